@@ -41,7 +41,7 @@ def main(argv: Sequence[str]) -> None:
 
     django.setup()
 
-    from scalable.domain.operations import Phase
+    from scalable.domain.topics.operations import Phase
     from scalable.services import scaling, topics
     from scalable.store.operations import read
 

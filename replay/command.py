@@ -17,11 +17,9 @@ from replay.profile import policy_of
 from replay.run import RULES, load_named, replay
 from replay.setup import Setup
 from replay.traces import TraceUnreadable
+from scalable.domain.autoscale.policy import PROFILES, parse_override, validate
 from scalable.domain.errors import ScalableError
-from scalable.domain.json_names import RepeatedName, unique_names
-from scalable.domain.json_text import load_shallow_json
-from scalable.domain.policy import parse_override, validate
-from scalable.domain.profiles import PROFILES
+from scalable.domain.strict_json import RepeatedName, load_shallow_json, unique_names
 
 
 def parser() -> argparse.ArgumentParser:

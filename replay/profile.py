@@ -13,12 +13,12 @@ from numpy.lib.stride_tricks import sliding_window_view
 from replay.history import History
 from replay.traces import Series
 from replay.world import MILLISECONDS, World
-from scalable.domain.autoscale import Snapshot, decide
-from scalable.domain.autoscale_cuts import hottest_part
-from scalable.domain.decision import Action, Decision
-from scalable.domain.layout import Layout, Segment
-from scalable.domain.load import LoadRecord, Peak, SegmentRates, Trend, is_material
-from scalable.domain.policy import AutoScalePolicy, resolve
+from scalable.domain.autoscale.decision import Action, Decision
+from scalable.domain.autoscale.evaluate import Snapshot, decide
+from scalable.domain.autoscale.policy import AutoScalePolicy, resolve
+from scalable.domain.autoscale.split_points import hottest_part
+from scalable.domain.load.rates import LoadRecord, Peak, SegmentRates, Trend, is_material
+from scalable.domain.topics.layout import Layout, Segment
 
 
 class Runs(NamedTuple):

@@ -13,8 +13,8 @@ import numpy.typing as npt
 
 from replay.history import History
 from replay.world import World
-from scalable.domain.autoscale_cuts import even_cuts
-from scalable.domain.decision import Action, Merge, Split
+from scalable.domain.autoscale.decision import Action, Merge, Split
+from scalable.domain.autoscale.split_points import even_cuts
 
 PRAVEGA_TARGET = 10_000.0
 PRAVEGA_SPLIT_AGE_SECONDS = 600

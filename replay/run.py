@@ -14,7 +14,7 @@ from replay.published import PravegaRules, YdbRules
 from replay.setup import Setup
 from replay.simulation import Outcome, Rules, play
 from replay.traces import Series
-from scalable.domain.profiles import PROFILES
+from scalable.domain.autoscale.policy import PROFILES
 
 PUBLISHED: dict[str, type[PravegaRules | YdbRules]] = {"pravega": PravegaRules, "ydb": YdbRules}
 RULES = (*PROFILES, *PUBLISHED)

@@ -13,8 +13,8 @@ from replay.keys import KeySpread
 from replay.setup import Setup
 from replay.traces import Series
 from replay.world import MILLISECONDS, World
-from scalable.domain.decision import Action, Merge, Split
-from scalable.domain.layout import Layout
+from scalable.domain.autoscale.decision import Action, Merge, Split
+from scalable.domain.topics.layout import Layout
 
 
 class Rules(Protocol):

@@ -20,8 +20,7 @@ from replay.run import RULES, load_named, replay
 from replay.setup import Setup
 from replay.traces import Series
 from replay.windows import WINDOWS
-from scalable.domain.policy import COUNTS, DEFAULTS
-from scalable.domain.profiles import RECOMMENDED
+from scalable.domain.autoscale.policy import COUNTS, DEFAULTS, RECOMMENDED
 
 VARIED = (
     "autoScaleIntervalSeconds",

@@ -6,8 +6,8 @@ import numpy as np
 
 from replay.keys import KeySpread
 from replay.setup import Setup
-from scalable.domain.decision import Action, Merge, Rebucket, Split
-from scalable.domain.layout import Layout, ReshapePlan
+from scalable.domain.autoscale.decision import Action, Merge, Rebucket, Split
+from scalable.domain.topics.layout import Layout, ReshapePlan
 
 MILLISECONDS = 1_000
 
@@ -48,7 +48,7 @@ class World:
         return added
 
     def _remember(self, plan: ReshapePlan, now_ms: int) -> None:
-        """Keep what `scalable.domain.flaps.merged_for_ms` works out where sealed segments are remembered."""
+        """Keep what `scalable.domain.autoscale.flapping.merged_for_ms` works out where sealed segments are remembered."""
         merged_at_ms = [self._merged_at_ms.pop(parent_id, None) for parent_id in plan.parent_ids]
         for parent_id in plan.parent_ids:
             self.merged_for_ms.pop(parent_id, None)

@@ -149,7 +149,7 @@ class PrunedSegment(models.Model):
 
 
 class Operation(models.Model):
-    """A split, merge or rebucket: its plan, how far it got, and who drives it (`scalable.domain.operations`).
+    """A split, merge or rebucket: its plan, how far it got, and who drives it (`scalable.domain.topics.operations`).
 
     `results` keeps what a phase found out and a later one compares with, `timings` the milliseconds of each.
     """

@@ -14,8 +14,13 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from django.core.exceptions import ImproperlyConfigured
 
 from scalable import environment as given
-from scalable.domain.broker_settings import CHANGE_THRESHOLD, SETTINGS, change_threshold, policy_defaults
-from scalable.domain.broker_settings import PREFIX as POLICIES
+from scalable.domain.autoscale.broker_settings import (
+    CHANGE_THRESHOLD,
+    SETTINGS,
+    change_threshold,
+    policy_defaults,
+)
+from scalable.domain.autoscale.broker_settings import PREFIX as POLICIES
 from scalable.domain.errors import PolicyInvalid, PolicyUnreadable
 from scalable.wire.batch_header import MAX_BATCH_BYTES
 

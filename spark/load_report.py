@@ -24,9 +24,9 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from scalable.domain.broker_settings import CHANGE_THRESHOLD, change_threshold
+from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
 from scalable.domain.errors import ScalableError
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
+from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
 from scalable.domain.names import TopicName
 from spark.history import KEPT_DAYS, History, Layouts, shown
 from spark.options import FORMAT

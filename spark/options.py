@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Literal, cast
 from uuid import uuid4
 
-from scalable.domain.checkpoint import Checkpoint, checkpoint_from_json
-from scalable.domain.json_text import load_shallow_json
 from scalable.domain.names import TopicName
+from scalable.domain.strict_json import load_shallow_json
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 from spark.rest import NodeClient
 
 FORMAT = "scalable-topic"

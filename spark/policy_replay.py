@@ -27,8 +27,8 @@ from replay.setup import Setup
 from replay.traces import Series
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import check_policies
-from scalable.domain.json_text import load_shallow_json
 from scalable.domain.keyspace import KEYSPACE_SIZE
+from scalable.domain.strict_json import load_shallow_json
 from spark.history import RecordedFiles, in_namespace, read_recorded, recorded_files, with_readable
 from spark.jobs import (
     TASKS_PER_CORE,

@@ -13,8 +13,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from scalable.domain.load import SegmentRates
-from scalable.domain.sketch import HotKeys
+from scalable.domain.load.hot_keys import HotKeys
+from scalable.domain.load.rates import SegmentRates
 
 PARTS = 32
 MINUTE_MS = 60_000
@@ -29,7 +29,7 @@ KNOWN_AFTER = 0.5
 
 
 class Keys(msgspec.Struct, frozen=True, array_like=True):
-    """Hot keys of a sample, see `scalable.domain.sketch`."""
+    """Hot keys of a sample, see `scalable.domain.load.hot_keys`."""
 
     seen: int
     error: int

@@ -21,8 +21,8 @@ from itertools import cycle
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from scalable.domain.checkpoint import SegmentExtent
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import SegmentExtent
 from scalable.wire.tls import environment_context
 
 FIRST_DELAY_SECONDS = 0.1

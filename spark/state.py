@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, SegmentRates, is_material
+from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, SegmentRates, is_material
 from spark.recent import Keys, Sample, Series, Tile, minute_of
 
 VERSION = 2

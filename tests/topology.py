@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from scalable.domain.layout import Layout
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.segments.registry import segment_port
 from scalable.services import driver, scaling, topics

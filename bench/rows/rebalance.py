@@ -20,8 +20,8 @@ from scalable import announce
 from scalable.client.connection import Connection, Endpoint, open_connection
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
-from scalable.domain.operations import Phase
-from scalable.domain.subscriptions import BucketKey, assign
+from scalable.domain.subscriptions.assignment import BucketKey, assign
+from scalable.domain.topics.operations import Phase
 from scalable.services import driver, scaling, topics
 from scalable.services.driver import Moment
 from scalable.wire.frames import PROTOCOL_VERSION, Assignment, Hello, Register, Released

@@ -12,7 +12,7 @@ from replay import keys, traces
 from replay.measures import Measures
 from replay.run import load_named, replay
 from replay.setup import Setup
-from scalable.domain.autoscale_cuts import balanced_cuts
+from scalable.domain.autoscale.split_points import balanced_cuts
 from scalable.domain.keyspace import FULL_RANGE
 
 TRIALS, KEYS, PARTS, SAMPLED = 400, 10_000, 32, 10_000

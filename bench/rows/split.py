@@ -15,7 +15,7 @@ from bench.no_op import ANSWERS, answer
 from launch.services import worker_spec
 from scalable import announce
 from scalable.domain.names import TopicName
-from scalable.domain.operations import Phase
+from scalable.domain.topics.operations import Phase
 from scalable.services import driver, scaling, topics
 from scalable.services.driver import Moment
 from scalable.store.operations import read

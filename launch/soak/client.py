@@ -19,7 +19,7 @@ from launch.soak.plan import KEYS_PER_PRODUCER, QUEUE_ACK_TIMEOUT_SECONDS, TOPIC
 from scalable.client import MessageId, Producer, StreamConsumer
 from scalable.client.checkpoint_consumer import CheckpointConsumer
 from scalable.client.queue_consumer import QueueConsumer
-from scalable.domain.checkpoint import checkpoint_from_json
+from scalable.domain.subscriptions.checkpoint import checkpoint_from_json
 
 BATCH_MESSAGES = 200
 BATCH_SECONDS = 0.3

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from scalable.domain.keyspace import HashRange
-from scalable.domain.sketch import HotKeys
+from scalable.domain.load.hot_keys import HotKeys
 from scalable.wire.frames import PARTS
 
 MAX_SPANS = 64

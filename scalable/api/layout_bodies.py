@@ -5,9 +5,9 @@ from typing import Annotated, Any, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.serializers import Body, HashRangeBody, Identifier, PageSize, Query, TimeMs
-from scalable.domain.forecast import Passing
 from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
-from scalable.domain.layout import Segment
+from scalable.domain.load.projection import Passing
+from scalable.domain.topics.layout import Segment
 from scalable.services.locating import Known, Lineage, Located, Reading
 from scalable.services.previewing import Child, Preview
 from scalable.store.history import PastSegment

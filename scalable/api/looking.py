@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from scalable.domain.errors import BatchInvalid
-from scalable.domain.sketch import shown
+from scalable.domain.load.hot_keys import shown
 from scalable.wire.batch import decode_keys
 from scalable.wire.batch_header import BatchHeader, Mode
 

@@ -16,7 +16,7 @@ from scalable.api.hub import Watch, hub, namespace_key
 from scalable.api.node import node
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topic_list import Difference, difference, hash_of, matches
+from scalable.domain.topics.topic_list import Difference, difference, hash_of, matches
 from scalable.services import namespace_watching
 from scalable.services.namespace_watching import Change, Position, TopicList
 from scalable.wire.frame import encode

@@ -13,8 +13,8 @@ from django.template.loader import render_to_string
 from scalable.api import errors
 from scalable.api.authentication import subject_of_user
 from scalable.domain.access import GRANTABLE, Right, Scope, Subject
+from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
-from scalable.domain.profiles import PROFILES
 from scalable.services import access
 
 CONTENT_SECURITY_POLICY = (

@@ -22,7 +22,7 @@ MAX_BACKLOG = 1_000
 
 
 class KeyCounts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Hot keys of the messages that were looked at, see `scalable.domain.sketch`."""
+    """Hot keys of the messages that were looked at, see `scalable.domain.load.hot_keys`."""
 
     seen: int
     error: int

@@ -18,7 +18,7 @@ from scalable.api.executor import Call
 from scalable.api.hub import Watch, hub, policy_key, topic_key
 from scalable.api.looking import Looker
 from scalable.api.sample_feed import KeyCounts, Sample, SampleFeed
-from scalable.domain.load import IDLE_INTERVAL_SECONDS
+from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
 from scalable.services import sampling
 from scalable.services.sampling import UNSAMPLED_TENANT, NewSegment, TopicSampling

@@ -4,7 +4,7 @@ from typing import Any, Literal
 
 from scalable.api.serializers import Body, HashRangeBody, Identifier
 from scalable.api.subscription_bodies import SubscriptionKind
-from scalable.domain.load import LoadRecord
+from scalable.domain.load.rates import LoadRecord
 from scalable.domain.names import SegmentName
 from scalable.services.segment_stats import InSegment, SegmentFigures
 

@@ -13,7 +13,7 @@ from django.http import QueryDict
 from msgspec import UNSET, Meta, UnsetType
 
 from scalable.domain.errors import InvalidParameter, UnknownField, UnreadableBody
-from scalable.domain.json_names import RepeatedName, refuse_repeated_names
+from scalable.domain.strict_json import RepeatedName, refuse_repeated_names
 
 MAX_BIGINT = 2**63 - 1
 MAX_TIME_MS = 253_402_300_799_000

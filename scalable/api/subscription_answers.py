@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from scalable.api.leader import SessionState
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.services.membership import Unit
 from scalable.services.peeking import Peeked, PeekedMessage
 from scalable.services.seeking import Moved

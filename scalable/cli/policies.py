@@ -12,9 +12,8 @@ from scalable.cli.session import Session, with_admin
 from scalable.cli.topics import epoch_option
 from scalable.cli.values import PAIR, properties_of, read_json
 from scalable.client import Admin
-from scalable.domain.json_names import RepeatedName
-from scalable.domain.json_text import NestedTooDeep
 from scalable.domain.names import TopicName
+from scalable.domain.strict_json import NestedTooDeep, RepeatedName
 
 
 @click.group()

@@ -21,8 +21,8 @@ from scalable.cli.topics import property_option, topic_argument
 from scalable.cli.values import is_text, properties_of
 from scalable.client import MessageId, Producer
 from scalable.client.batches import properties_size, utf8_size
-from scalable.domain.json_text import load_json
 from scalable.domain.names import TopicName
+from scalable.domain.strict_json import load_json
 
 WINDOW = 1_000
 """Messages whose answers are awaited together: what is kept in memory of an endless input."""

@@ -16,7 +16,7 @@ from scalable.cli.session import Session, with_admin
 from scalable.cli.values import SPAN
 from scalable.client import Admin
 from scalable.domain.errors import TokenNotFound
-from scalable.domain.json_text import load_json
+from scalable.domain.strict_json import load_json
 
 COLUMNS = ("id", "role", "created by", "created", "expires", "revoked")
 

@@ -10,12 +10,11 @@ from typing import Any
 
 import click
 
-from scalable.domain.checkpoint import Checkpoint, checkpoint_from_text
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
-from scalable.domain.json_names import unique_names
-from scalable.domain.json_text import load_shallow_json
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, SegmentName, TopicName
+from scalable.domain.strict_json import load_shallow_json, unique_names
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 ORDINARY_SCHEME = "persistent://"

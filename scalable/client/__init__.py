@@ -27,8 +27,8 @@ from scalable.client.sync import (
     SyncStreamConsumer,
 )
 from scalable.client.topology import Topology, TopologyWatch
-from scalable.domain.checkpoint import Checkpoint, checkpoint_from_text
-from scalable.domain.checkpoint import merge as merge_checkpoints
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
+from scalable.domain.subscriptions.checkpoint import merge as merge_checkpoints
 
 __all__ = [
     "Admin",

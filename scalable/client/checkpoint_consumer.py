@@ -12,8 +12,8 @@ from scalable.client.connection import Connection, ConnectionLost, Urls, error_o
 from scalable.client.inbox import Inbox, Message, OwnedSegment
 from scalable.client.member import DEFAULT_PREFETCH_MESSAGES, Member
 from scalable.client.starts import Start, checkpoint_body, checkpoint_of, registration
-from scalable.domain.checkpoint import Checkpoint, Skipped
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,

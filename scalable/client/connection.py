@@ -33,8 +33,8 @@ from scalable.domain.errors import (
     UnrecognisedError,
     error_from_json,
 )
-from scalable.domain.json_text import load_shallow_json
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.strict_json import load_shallow_json
 from scalable.wire.frames import (
     QUEUE_DELIVERY,
     SUBPROTOCOL,

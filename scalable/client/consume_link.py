@@ -20,7 +20,7 @@ from scalable.client.inbox import Inbox, OwnedSegment
 from scalable.client.membership import Membership
 from scalable.client.prefetch import Prefetch
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
     Acked,
     Attach,

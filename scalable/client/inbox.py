@@ -11,7 +11,7 @@ from scalable.client.batches import MessageId
 from scalable.client.places import place_named
 from scalable.client.prefetch import permits_due
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.batch import Record, decode_batch, decode_header
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 

@@ -10,7 +10,7 @@ from scalable.client.inbox import Inbox, Message
 from scalable.client.member import DEFAULT_PREFETCH_MESSAGES, Member
 from scalable.client.starts import Start, registration
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Register, Released
 
 

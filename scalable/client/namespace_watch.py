@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from scalable.client.connection import Connection, ConnectionLost, Endpoint, open_connection
 from scalable.client.watch import CLOSED, Watch
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.topic_list import hash_of
+from scalable.domain.topics.topic_list import hash_of
 from scalable.wire.frames import PROTOCOL_VERSION, Hello, TopicsDiff, TopicsSnapshot, WatchTopics
 
 

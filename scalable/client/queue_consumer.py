@@ -17,9 +17,9 @@ from scalable.client.receiver import Receiver
 from scalable.client.subscription_admin import Edge
 from scalable.client.time_limit import time_limit
 from scalable.client.topology import Topology, TopologyWatch
-from scalable.domain.checkpoint import Checkpoint
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 DEFAULT_PREFETCH_MESSAGES = 200
 MIN_ACK_TIMEOUT_SECONDS = 0.1

@@ -12,8 +12,8 @@ import httpx
 
 from scalable.client.connection import ConnectionLost, Endpoint, Urls
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
-from scalable.domain.json_text import load_json, load_shallow_json
 from scalable.domain.names import TopicName
+from scalable.domain.strict_json import load_json, load_shallow_json
 
 ROOT = "/admin/v2/scalable"
 TOKENS_PATH = "/admin/v2/tokens"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Literal
 
-from scalable.domain.checkpoint import Checkpoint
 from scalable.domain.errors import InvalidParameter
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire.frames import CheckpointBody, Register
 from scalable.wire.loads import MAX_TIME_MS
 

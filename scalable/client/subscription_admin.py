@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Literal
 
 from scalable.client.rest import Json, RestClient, body_of, listed, topic_path
-from scalable.domain.checkpoint import Checkpoint
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 Kind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
 Edge = Literal["earliest", "latest"]

@@ -21,9 +21,9 @@ from scalable.client.queue_consumer import QueueConsumer
 from scalable.client.queue_inbox import QueueMessage
 from scalable.client.receiver import MessageKind, Receiver
 from scalable.client.topology import Topology
-from scalable.domain.checkpoint import Checkpoint, Skipped
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 
 T = TypeVar("T")
 

@@ -9,10 +9,9 @@ from datetime import date
 from enum import StrEnum
 from typing import Any
 
+from scalable.domain.autoscale.policy import PROFILES, parse_override, resolve, validate
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import NamespaceName
-from scalable.domain.policy import parse_override, resolve, validate
-from scalable.domain.profiles import PROFILES
 
 PUBLISHED_RULES = ("pravega", "ydb")
 """Rules that a replay compares with, beside the profiles."""

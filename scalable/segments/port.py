@@ -2,7 +2,7 @@
 
 One suite (`tests/segments/suite.py`) runs against every adapter. A port is *transactional* when its rows are
 in the metadata database and it joins the caller's transaction: then a split commits in one step. Others are
-walked through the phases of `scalable.domain.operations`, so each of their effects must be safe to repeat.
+walked through the phases of `scalable.domain.topics.operations`, so each of their effects must be safe to repeat.
 """
 
 from collections.abc import Mapping, Sequence

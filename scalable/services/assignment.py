@@ -6,7 +6,6 @@ from functools import cached_property
 
 from django.db import transaction
 
-from scalable.domain.cursors import bucket_ranges, cursor_name
 from scalable.domain.errors import (
     GenerationSuperseded,
     PositionInvalid,
@@ -15,11 +14,12 @@ from scalable.domain.errors import (
     TermSuperseded,
 )
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.layout import Layout
 from scalable.domain.names import SegmentName
-from scalable.domain.ownership import Ownership
-from scalable.domain.segment import SegmentState
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
+from scalable.domain.subscriptions.ownership import Ownership
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import SegmentState
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services.controller import Leader, require

@@ -13,18 +13,18 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import announce
-from scalable.domain.autoscale import Decision, Merge, Rebucket, Split, decide
-from scalable.domain.decision import Action, GuardCode
-from scalable.domain.errors import ScalableError, SegmentsFixed, TopicNotFound
-from scalable.domain.flaps import recent, undoes
-from scalable.domain.names import TopicName
-from scalable.domain.policy import (
+from scalable.domain.autoscale.decision import Action, GuardCode
+from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Split, decide
+from scalable.domain.autoscale.flapping import recent, undoes
+from scalable.domain.autoscale.policy import (
     AutoScalePolicy,
     EffectivePolicy,
     bounded_seconds,
     parse_override,
     validate,
 )
+from scalable.domain.errors import ScalableError, SegmentsFixed, TopicNotFound
+from scalable.domain.names import TopicName
 from scalable.services.evaluation_inputs import Inputs, inputs_under, read_inputs
 from scalable.services.policies import resolve, settings_key
 from scalable.services.scaling import OperationView, request_merge, request_rebucket, request_split

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from sys import maxsize
 from typing import NamedTuple
 
-from scalable.domain.backlogs import Wait, drained_segments, waits
-from scalable.domain.cursors import cursor_names
 from scalable.domain.errors import BatchInvalid
-from scalable.domain.layout import Layout, Segment
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.backlog import Wait, drained_segments, waits
+from scalable.domain.subscriptions.cursors import cursor_names
+from scalable.domain.topics.layout import Layout, Segment
 from scalable.segments.port import CursorBacklog, SegmentKey, StoredBatch
 from scalable.segments.registry import segment_port
 from scalable.store import checkpoints

@@ -11,7 +11,6 @@ from functools import partial
 from django.db import transaction
 
 from scalable import announce
-from scalable.domain.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
 from scalable.domain.errors import (
     CheckpointSuperseded,
     GenerationSuperseded,
@@ -20,9 +19,10 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     SubscriptionTypeMismatch,
 )
-from scalable.domain.layout import Layout
-from scalable.domain.ownership import Ownership
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
+from scalable.domain.subscriptions.ownership import Ownership
+from scalable.domain.topics.layout import Layout
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services.controller import Leader, find_or_create, register_consumer, require

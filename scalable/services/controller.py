@@ -13,9 +13,9 @@ from django.db import transaction
 
 from scalable import announce
 from scalable.domain.errors import KeySharingMismatch, NoLeader
-from scalable.domain.lifetimes import resolve
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.retention import resolve
 from scalable.services.positions import Start
 from scalable.services.settling import settle_locked
 from scalable.services.subscriptions import create_subscription, find_subscription

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from django.db import DatabaseError
 
-from scalable.domain.cursors import cursor_names
 from scalable.domain.errors import ScalableError
-from scalable.domain.layout import Layout, Segment
+from scalable.domain.subscriptions.cursors import cursor_names
+from scalable.domain.topics.layout import Layout, Segment
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.store.subscriptions import SubscriptionView

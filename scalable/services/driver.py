@@ -24,7 +24,7 @@ from scalable.domain.errors import (
     SegmentNotFound,
     TopicNotFound,
 )
-from scalable.domain.operations import Phase, may_abort
+from scalable.domain.topics.operations import Phase, may_abort
 from scalable.segments.registry import segment_port
 from scalable.services.reshaping import Drive, Step, SubscriptionsMoved, step_to
 from scalable.services.scaling import announce_step, delete_children

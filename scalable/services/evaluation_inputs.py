@@ -6,11 +6,11 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.autoscale import Snapshot
-from scalable.domain.load import stale_after_seconds
-from scalable.domain.policy import AutoScalePolicy, bounded_seconds
-from scalable.domain.recent import Recent
-from scalable.domain.setbacks import Setbacks
+from scalable.domain.autoscale.backoff import Setbacks
+from scalable.domain.autoscale.evaluate import Snapshot
+from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
+from scalable.domain.load.history import Recent
+from scalable.domain.load.rates import stale_after_seconds
 from scalable.services.loads import load_known
 from scalable.services.past_merges import lives_of_merges
 from scalable.services.policies import UNREADABLE, resolve

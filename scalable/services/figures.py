@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from django.conf import settings
 
-from scalable.domain.subscriptions import SubscriptionType, assignable
+from scalable.domain.subscriptions.assignment import SubscriptionType, assignable
 from scalable.services.backlogs import backlogs_of
 from scalable.store import figures as store
 from scalable.store import subscriptions, topics

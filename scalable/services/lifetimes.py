@@ -7,8 +7,8 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.lifetimes import FOR_EVER_SECONDS, Resolved, resolve
 from scalable.domain.names import TopicName
+from scalable.domain.topics.retention import FOR_EVER_SECONDS, Resolved, resolve
 from scalable.services import auditing
 from scalable.store import retention as store
 from scalable.store import topics

@@ -10,9 +10,9 @@ from django.db import transaction
 
 from scalable import announce
 from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, TopicNotFound
-from scalable.domain.load import LoadRecord, SegmentRates, is_material, stale_after_seconds
+from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material, stale_after_seconds
+from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, layers, lived_ms
 from scalable.domain.names import TopicName
-from scalable.domain.rings import COARSER, MINUTE_MS, MINUTES, layers, lived_ms
 from scalable.services.policies import resolve
 from scalable.store import evaluations, rings, topics
 from scalable.store import loads as store

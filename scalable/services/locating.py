@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from scalable.domain.keyspace import bucket_hash, segment_hash
-from scalable.domain.layout import Segment
 from scalable.domain.names import TopicName
+from scalable.domain.topics.layout import Segment
 from scalable.services.backlogs import Backlog, SegmentBacklog, backlogs_of
 from scalable.store import history, subscriptions, topics
 from scalable.store.history import PastSegment

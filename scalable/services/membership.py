@@ -8,10 +8,10 @@ from functools import cached_property
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.subscriptions import BucketKey, SubscriptionType, assignable, waits_for
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType, assignable, waits_for
+from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.domain.topics.layout import Layout
 from scalable.store import leases
 from scalable.store import subscriptions as store
 from scalable.store.subscriptions import ConsumerView, SubscriptionView

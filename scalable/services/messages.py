@@ -20,8 +20,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.segment import Segment
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.topics.segment import Segment
 from scalable.segments.port import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
 from scalable.segments.registry import segment_port
 from scalable.services.moves import settle_refused

@@ -17,7 +17,7 @@ from django.db import IntegrityError, transaction
 from scalable import announce
 from scalable.domain.errors import SegmentStoreMissing, Unavailable
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services.cursors import cursors_in

@@ -6,7 +6,7 @@ from typing import Any
 from django.db import transaction
 
 from scalable import announce
-from scalable.domain.policy import EffectivePolicy, parse_override, validate
+from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.services import auditing
 from scalable.services.lifetimes import Lifetimes
 from scalable.services.policies import resolve

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
-from scalable.domain.flaps import merged_for_ms
-from scalable.domain.policy import AutoScalePolicy, bounded_seconds
-from scalable.domain.segment import Segment
+from scalable.domain.autoscale.flapping import merged_for_ms
+from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
+from scalable.domain.topics.segment import Segment
 from scalable.store import history
 from scalable.store.clock import moment
 from scalable.store.topics import TopicView

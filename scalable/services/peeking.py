@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
-from scalable.domain.backlogs import next_messages
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.subscriptions.backlog import next_messages
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services.backlogs import Look, SegmentBacklog, Standing, backlog_of, pending_in

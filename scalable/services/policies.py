@@ -7,8 +7,8 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain import policy as domain
-from scalable.domain.policy import EffectivePolicy
+from scalable.domain.autoscale import policy as domain
+from scalable.domain.autoscale.policy import EffectivePolicy
 
 UNREADABLE = (TypeError, ValueError, ArithmeticError, AttributeError)
 """What `resolve` raises for a stored policy that nobody could have set."""

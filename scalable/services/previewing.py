@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from scalable.domain.errors import SegmentsFixed
-from scalable.domain.forecast import Passing, added, passing, scaled, share_of
-from scalable.domain.layout import Layout, PlannedSegment, ReshapePlan, Segment
-from scalable.domain.load import SegmentRates
+from scalable.domain.load.projection import Passing, added, passing, scaled, share_of
+from scalable.domain.load.rates import SegmentRates
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.layout import Layout, PlannedSegment, ReshapePlan, Segment
 from scalable.services.loads import loads_for_decision
 from scalable.services.scaling import Planner, planner_of_merge, planner_of_rebucket, planner_of_split
 from scalable.store import loads, subscriptions, topics

@@ -20,10 +20,10 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     TopicNotFound,
 )
-from scalable.domain.layout import Layout, Segment
-from scalable.domain.lifetimes import is_past_retention
 from scalable.domain.names import SegmentName
-from scalable.domain.pruning import LONGEST_PAUSE, Pruning, pause_seconds, prune_oldest
+from scalable.domain.topics.layout import Layout, Segment
+from scalable.domain.topics.pruning import LONGEST_PAUSE, Pruning, pause_seconds, prune_oldest
+from scalable.domain.topics.retention import is_past_retention
 from scalable.segments.port import CursorBacklog, SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import auditing

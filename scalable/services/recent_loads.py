@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
+from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load import LoadRecord
-from scalable.domain.policy import AutoScalePolicy
-from scalable.domain.recent import HEAT_MINUTES, MINUTE_MS, TREND_MINUTES, Minute, Recent, recent
+from scalable.domain.load.history import HEAT_MINUTES, MINUTE_MS, TREND_MINUTES, Minute, Recent, recent
+from scalable.domain.load.rates import LoadRecord
 from scalable.store import history
 from scalable.store import loads as store
 from scalable.store.clock import moment

@@ -12,8 +12,8 @@ from typing import Any
 from django.conf import settings
 
 from scalable import announce
-from scalable.domain.operations import Phase, next_phase
-from scalable.domain.segment import PlannedSegment
+from scalable.domain.topics.operations import Phase, next_phase
+from scalable.domain.topics.segment import PlannedSegment
 from scalable.segments.port import Fence, SegmentKey, SegmentPort
 from scalable.services.settling import settle_topic
 from scalable.store import operations, topics

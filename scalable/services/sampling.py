@@ -4,9 +4,9 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
-from scalable.domain.policy import AutoScalePolicy
 from scalable.services import messages
 from scalable.services.policies import UNREADABLE, resolve
 from scalable.store import sampling as store

@@ -6,16 +6,16 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import announce
-from scalable.domain import buckets
 from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotRetriable,
     SegmentClaimed,
     SegmentsFixed,
 )
-from scalable.domain.layout import Layout, ReshapePlan
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind, Outcome, Phase, may_abort
+from scalable.domain.topics import buckets
+from scalable.domain.topics.layout import Layout, ReshapePlan
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase, may_abort
 from scalable.services import auditing
 from scalable.services.stores import delete_stores
 from scalable.store import operations as store

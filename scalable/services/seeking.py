@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 
 from django.db import transaction
 
-from scalable.domain.backlogs import next_messages, position_behind
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, SubscriptionTypeMismatch
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.backlog import next_messages, position_behind
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import auditing

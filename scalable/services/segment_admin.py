@@ -18,8 +18,8 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from scalable.domain.layout import Segment
 from scalable.domain.names import SAMPLES_TOPIC, SegmentName
+from scalable.domain.topics.layout import Segment
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import auditing, pruning, seeking

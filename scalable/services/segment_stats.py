@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from scalable.domain.layout import Segment
-from scalable.domain.load import LoadRecord, SegmentRates
+from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
+from scalable.domain.topics.layout import Segment
 from scalable.segments.port import SegmentKey, SegmentStats
 from scalable.segments.registry import segment_port
 from scalable.services.backlogs import SegmentBacklog, backlogs_of

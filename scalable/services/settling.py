@@ -14,19 +14,19 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import announce
-from scalable.domain.cursors import bucket_ranges, cursor_name, cursor_names
 from scalable.domain.errors import SegmentNotOwned, SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.ownership import Ownership, rebalance
-from scalable.domain.segment import Segment
-from scalable.domain.subscriptions import (
+from scalable.domain.subscriptions.assignment import (
     BucketKey,
     SubscriptionType,
     assignable,
     parents_owners,
     units_of,
 )
+from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name, cursor_names
+from scalable.domain.subscriptions.ownership import Ownership, rebalance
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.store import moves

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
-from scalable.domain.layout import Segment
+from scalable.domain.topics.layout import Segment
 from scalable.segments.port import STORES_AT_ONCE, NewStore
 from scalable.segments.registry import segment_port
 from scalable.store import topics as store

@@ -8,10 +8,10 @@ from django.db import transaction
 
 from scalable import announce
 from scalable.domain.access import Scope
+from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import SegmentClaimed, SegmentsFixed, TopicDeleted, TopicExists
-from scalable.domain.layout import Layout
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
-from scalable.domain.policy import EffectivePolicy, parse_override, validate
+from scalable.domain.topics.layout import Layout
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import auditing, grants

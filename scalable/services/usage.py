@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.segments.port import CursorUsage
 from scalable.services.backlogs import Backlog, SegmentBacklog
 from scalable.store.subscriptions import SubscriptionView

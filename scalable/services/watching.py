@@ -12,7 +12,7 @@ from django.utils import timezone
 
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.segment import Segment
+from scalable.domain.topics.segment import Segment
 from scalable.services import loads
 from scalable.services.policies import resolve
 from scalable.services.topics import ensure_topic

@@ -9,8 +9,8 @@ from django.db import connection
 
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.keyspace import HashRange
-from scalable.domain.segment import SegmentState
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.topics.segment import SegmentState
 from scalable.models import ConsumerRegistration
 
 # One statement, so that all of it is of one moment; a subscription of which nothing is owned has one row.

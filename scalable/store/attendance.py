@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from django.db.models import Q
 
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.models import Assignment, ConsumerRegistration
 from scalable.store.clock import milliseconds
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 
 from django.db.models import F
 
-from scalable.domain.checkpoint import PrunedExtent
+from scalable.domain.subscriptions.checkpoint import PrunedExtent
 from scalable.models import Assignment, PrunedSegment, Subscription
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from django.db import connection
 from django.db.models import Count
 
-from scalable.domain.autoscale import Decision
+from scalable.domain.autoscale.evaluate import Decision
 from scalable.domain.names import TopicName
 from scalable.models import Decision as DecisionRow
 from scalable.models import Operation, Subscription

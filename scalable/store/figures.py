@@ -9,8 +9,8 @@ from django.db import connection
 from django.db.models import Count, F
 
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind, Outcome
-from scalable.domain.segment import SegmentState
+from scalable.domain.topics.operations import OperationKind, Outcome
+from scalable.domain.topics.segment import SegmentState
 from scalable.models import Operation, Segment, SegmentLoad, Topic
 from scalable.store.clock import database_now
 from scalable.store.evaluations import COUNTERS

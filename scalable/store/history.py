@@ -8,7 +8,7 @@ from datetime import datetime
 from django.db.models import QuerySet
 
 from scalable.domain.keyspace import HashRange
-from scalable.domain.segment import Segment
+from scalable.domain.topics.segment import Segment
 from scalable.models import Assignment, PrunedSegment
 from scalable.store.clock import milliseconds
 

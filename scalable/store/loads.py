@@ -8,9 +8,9 @@ from typing import Any
 from django.db import connection
 from django.db.models import Exists, Max, OuterRef, Q, Sum
 
-from scalable.domain.load import LoadRecord, SegmentRates
+from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
-from scalable.domain.segment import SegmentState
+from scalable.domain.topics.segment import SegmentState
 from scalable.models import LoadTile, LoadWatermark, PrunedSegment, Segment, SegmentLoad, Topic
 from scalable.store.clock import milliseconds, moment
 

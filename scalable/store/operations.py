@@ -13,11 +13,11 @@ from django.db import connection
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Greatest
 
+from scalable.domain.autoscale.backoff import REMEMBERED_SECONDS, Setback
 from scalable.domain.errors import LeaseLost, OperationNotFound
-from scalable.domain.layout import ReshapePlan
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind, Outcome, Phase
-from scalable.domain.setbacks import REMEMBERED_SECONDS, Setback
+from scalable.domain.topics.layout import ReshapePlan
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.models import Operation as OperationRow
 from scalable.models import OperationClaim
 from scalable.store import evaluations

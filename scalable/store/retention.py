@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from django.db import connection
 
 from scalable.domain.errors import TopicNotFound
-from scalable.domain.segment import Segment
+from scalable.domain.topics.segment import Segment
 from scalable.models import Assignment, Namespace, Operation, PrunedSegment, SegmentLoad, Subscription, Topic
 from scalable.store.clock import ClockTimestamp, moment, seconds_from_now
 from scalable.store.history import all_parents

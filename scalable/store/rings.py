@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from django.db import connection
 from django.db.models import Q
 
-from scalable.domain.rings import RINGS, Layer, Ring
+from scalable.domain.load.rollups import RINGS, Layer, Ring
 from scalable.models import LoadTile
 from scalable.store.clock import milliseconds, moment
 from scalable.store.loads import SegmentRef, Tile

@@ -6,7 +6,7 @@ from typing import Any
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.segment import SegmentState
+from scalable.domain.topics.segment import SegmentState
 from scalable.models import Segment, Topic
 
 UNSAMPLED_TENANT = "system"

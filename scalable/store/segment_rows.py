@@ -9,7 +9,7 @@ from django.db import connection
 from django.db.models import QuerySet
 
 from scalable.domain.keyspace import HashRange
-from scalable.domain.segment import NOT_SEALED_MS, Segment, SegmentState
+from scalable.domain.topics.segment import NOT_SEALED_MS, Segment, SegmentState
 from scalable.models import Segment as SegmentRow
 from scalable.store.clock import Milliseconds, moment
 

@@ -13,12 +13,12 @@ from django.db import connection
 from django.db.models import Exists, F, OuterRef
 
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
-from scalable.domain.layout import Layout
 from scalable.domain.names import TopicName
-from scalable.domain.ownership import Ownership
-from scalable.domain.segment import Segment as SegmentValue
-from scalable.domain.segment import SegmentState
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.ownership import Ownership
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment as SegmentValue
+from scalable.domain.topics.segment import SegmentState
 from scalable.models import Assignment, ConsumerRegistration, Segment, Subscription, Topic
 from scalable.store import evaluations
 from scalable.store.clock import ClockTimestamp, milliseconds, moment, optional_milliseconds

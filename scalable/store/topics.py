@@ -8,7 +8,6 @@ from typing import Any
 from django.db import IntegrityError, connection, transaction
 from django.db.models import QuerySet
 
-from scalable.domain.cursors import cursor_names
 from scalable.domain.errors import (
     EpochMoved,
     NamespaceDeleting,
@@ -16,9 +15,10 @@ from scalable.domain.errors import (
     TopicExists,
     TopicNotFound,
 )
-from scalable.domain.layout import Layout, Segment, SegmentState
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.cursors import cursor_names
+from scalable.domain.topics.layout import Layout, Segment, SegmentState
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import ControllerLease, Namespace, Subscription
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow

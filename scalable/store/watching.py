@@ -10,7 +10,7 @@ from django.db.models import Q
 from django.db.models.expressions import RawSQL
 
 from scalable.domain.names import TopicName
-from scalable.domain.segment import Segment
+from scalable.domain.topics.segment import Segment
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
 from scalable.store.segment_rows import read_segments as read_rows

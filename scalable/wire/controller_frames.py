@@ -12,7 +12,7 @@ SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]
 
 
 class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """The JSON form of `scalable.domain.checkpoint.Checkpoint`."""
+    """The JSON form of `scalable.domain.subscriptions.checkpoint.Checkpoint`."""
 
     incarnation: Number
     positions: Annotated[Mapping[SegmentIdText, Number], msgspec.Meta(max_length=100_000)]

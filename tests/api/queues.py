@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple, TypeVar
 
 from launch.sandbox import LiveNode
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import messages, subscriptions
 from scalable.services.topics import TopicView
 from scalable.wire.batch import decode_batch

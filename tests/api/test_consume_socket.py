@@ -7,7 +7,7 @@ import pytest
 
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import HashRange
-from scalable.domain.operations import Outcome
+from scalable.domain.topics.operations import Outcome
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import messages, scaling

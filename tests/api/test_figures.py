@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from scalable.api import metrics
 from scalable.api.figures import COUNTED, FigureCollector
-from scalable.domain.operations import OperationKind, Outcome
+from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
 from scalable.services import controller, pruning, scaling, subscriptions, topics
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic

@@ -10,7 +10,7 @@ from pytest_django import Settings
 from websockets.exceptions import ConnectionClosed
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import Assignment as AssignmentRow
 from scalable.models import ConsumerRegistration
 from scalable.segments.port import SegmentKey

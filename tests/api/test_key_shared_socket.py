@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from launch.sandbox import LiveNode
-from scalable.domain.buckets import equal_splits
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.keyspace import bucket_hash, key_hash
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.domain.topics.buckets import equal_splits
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import scaling

@@ -7,7 +7,7 @@ import pytest
 
 from scalable.api.node import node
 from scalable.api.sockets.consume import ConsumeSocket
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 
 MANY = 2_000
 

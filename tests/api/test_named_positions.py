@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from launch.sandbox import LiveNode
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics

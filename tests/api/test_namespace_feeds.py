@@ -16,7 +16,7 @@ from scalable.asgi import socket_application
 from scalable.client.namespace_watch import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topic_list import hash_of
+from scalable.domain.topics.topic_list import hash_of
 from scalable.services import namespace_watching, namespaces
 from scalable.services.access import mint_token
 from scalable.wire.frames import (

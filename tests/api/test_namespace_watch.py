@@ -11,7 +11,7 @@ from pytest_django.fixtures import Settings
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.access import Scope
 from scalable.domain.errors import ScalableError
-from scalable.domain.topic_list import hash_of
+from scalable.domain.topics.topic_list import hash_of
 from scalable.services import grants, namespaces, topics
 from scalable.services.access import mint_token
 from scalable.wire.frames import PROTOCOL_VERSION, ErrorFrame, Hello, TopicsSnapshot, WatchTopics, encode

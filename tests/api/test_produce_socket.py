@@ -10,7 +10,7 @@ from msgspec import convert
 
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.operations import Outcome
+from scalable.domain.topics.operations import Outcome
 from scalable.services import messages, scaling, topics
 from scalable.services.topics import TopicView
 from scalable.wire.batch import Codec, Record, decode_batch, encode_batch

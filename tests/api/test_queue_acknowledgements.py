@@ -8,7 +8,7 @@ from django.db import connection, transaction
 
 from launch.sandbox import LiveNode
 from scalable.api.sockets.queue import MAX_WAITING_RANGES
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import subscriptions, topics

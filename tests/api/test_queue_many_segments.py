@@ -13,7 +13,7 @@ from scalable.api.executor import WAITING_PER_THREAD
 from scalable.api.hub import hub, queue_key
 from scalable.api.sockets.queue_gate import RECHECKS_PER_SECOND, Gates, SegmentGate
 from scalable.api.sockets.some_at_once import CALLS_AT_ONCE
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.segments.port import ClaimResult
 from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames import Detached, QueueDetach

@@ -7,8 +7,8 @@ import psutil
 import pytest
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import Outcome
 from scalable.services import scaling, subscriptions, topics
 from scalable.services.topics import TopicView
 from scalable.wire.batch import Record, encode_batch

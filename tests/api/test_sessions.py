@@ -10,7 +10,7 @@ import pytest
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.api.leader import SessionState
 from scalable.api.node import node as this_node
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import subscriptions
 from scalable.services.topics import TopicView
 from scalable.store import subscriptions as store

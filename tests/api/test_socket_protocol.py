@@ -12,7 +12,7 @@ from websockets.exceptions import InvalidStatus
 from websockets.typing import Subprotocol
 
 from launch.sandbox import LiveNode, ProcessFactory, token
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import subscriptions, topics
 from scalable.services.topics import TopicView
 from scalable.wire.frames import (

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import ConsumerRegistration
 from scalable.services import subscriptions
 from scalable.services.topics import TopicView

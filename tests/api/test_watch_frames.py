@@ -9,7 +9,7 @@ from scalable.api.feeds import Shared, session_field
 from scalable.client.topology import Topology as Held
 from scalable.client.topology import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
-from scalable.domain.layout import Layout
+from scalable.domain.topics.layout import Layout
 from scalable.services.watching import Topology, delta, segment_frame, snapshot
 from scalable.wire.frames import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder
 

@@ -9,8 +9,8 @@ from django.db import transaction
 
 from launch.sandbox import LiveNode
 from scalable.client.topology import Topology, apply_delta, from_snapshot
-from scalable.domain.layout import Layout
 from scalable.domain.names import TopicName
+from scalable.domain.topics.layout import Layout
 from scalable.services import driver, scaling, topics
 from scalable.services.topics import TopicView
 from scalable.store import topics as store

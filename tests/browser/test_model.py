@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from scalable.domain.layout import Layout
+from scalable.domain.topics.layout import Layout
 from scalable.services.watching import Topology, delta, snapshot
 from scalable.wire.frames import Delta, Snapshot, TopicDetail, encode
 from tests.api.test_watch_frames import change, state_of

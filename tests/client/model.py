@@ -17,9 +17,9 @@ from scalable.domain.errors import (
     StreamBroken,
 )
 from scalable.domain.keyspace import HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.operations import OperationKind
-from scalable.domain.segment import Segment, SegmentState
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.operations import OperationKind
+from scalable.domain.topics.segment import Segment, SegmentState
 from scalable.wire.frames import SegmentFrame
 from scalable.wire.marks import Mark, Verdict, clip, flatten, judge
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from scalable.client.bucket_inbox import OwnedBucket
 from scalable.client.inbox import Inbox, Message
-from scalable.domain.buckets import equal_splits
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.keyspace import bucket_hash, key_hash
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.domain.topics.buckets import equal_splits
 from scalable.wire.batch import Record, encode_batch
 from scalable.wire.bucket_batch import cut_batch
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery

@@ -11,10 +11,10 @@ import pytest
 from launch.process import ManagedProcess
 from scalable.client import Admin, CheckpointConsumer
 from scalable.client.starts import Start
-from scalable.domain.checkpoint import Checkpoint, Skipped
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from tests.client.proxy import Relay
 from tests.client.test_consumer import fill
 from tests.processes import LiveNode, ProcessFactory

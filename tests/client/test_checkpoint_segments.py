@@ -12,9 +12,9 @@ from scalable.client import CheckpointConsumer
 from scalable.client.consume_link import ConsumeLink
 from scalable.client.inbox import Inbox
 from scalable.client.prefetch import Prefetch
-from scalable.domain.checkpoint import Skipped
 from scalable.domain.errors import GenerationSuperseded
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.checkpoint import Skipped
 from scalable.wire.frames import (
     Assignment,
     Commit,

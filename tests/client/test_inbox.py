@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from scalable.client.checkpoint_consumer import CheckpointSegment
 from scalable.client.inbox import Inbox, Message, OwnedSegment
-from scalable.domain.checkpoint import Skipped
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.checkpoint import Skipped
 from scalable.wire.batch import Record, encode_batch
 from scalable.wire.frames import Acked, AssignedSegment, Assignment, Delivery
 

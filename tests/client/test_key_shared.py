@@ -10,7 +10,7 @@ import pytest
 
 from launch.process import ManagedProcess
 from scalable.client import Admin, KeySharedConsumer, Message, Producer
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from tests.client.test_consumer import fill
 from tests.processes import LiveNode, ProcessFactory
 

@@ -29,7 +29,7 @@ from scalable.domain.errors import (
     SegmentNotFound,
     SegmentNotOwned,
 )
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.data_frames import encode_delivery
 from scalable.wire.frames import (
     PROTOCOL_VERSION,

@@ -13,7 +13,7 @@ from scalable.client import Admin, Endpoint, NamespaceWatch, TopicsChange
 from scalable.client.namespace_watch import GenerationGap, TopicsFeed
 from scalable.domain.errors import Forbidden, InvalidName, NamespaceNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.topic_list import hash_of
+from scalable.domain.topics.topic_list import hash_of
 from scalable.services.access import mint_token
 from scalable.wire.frames import (
     PROTOCOL_VERSION,

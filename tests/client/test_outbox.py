@@ -17,7 +17,7 @@ from scalable.client.outgoing import MessageLimits, make_entry
 from scalable.client.topology import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.wire.frames import SegmentFrame
 from tests.client.model import ModelServer
 

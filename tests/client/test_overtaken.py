@@ -19,7 +19,7 @@ from scalable.client import (
     StreamConsumer,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics

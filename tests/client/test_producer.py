@@ -25,7 +25,7 @@ from scalable.domain.errors import (
     TopicNotFound,
     Unauthenticated,
 )
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.services import scaling
 from scalable.services.topics import TopicView
 from tests.client.proxy import Relay

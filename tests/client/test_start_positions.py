@@ -6,8 +6,8 @@ import pytest
 
 from scalable.client import Admin, StreamConsumer
 from scalable.client.starts import Start
-from scalable.domain.checkpoint import Checkpoint
 from scalable.domain.errors import InvalidParameter
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from tests.client.test_consumer import fill, read
 from tests.processes import LiveNode
 

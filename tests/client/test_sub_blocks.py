@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scalable.client.batches import sub_block_starts
-from scalable.domain.buckets import equal_splits
+from scalable.domain.topics.buckets import equal_splits
 
 FOUR = equal_splits(4)
 

@@ -20,11 +20,10 @@ from packaging.requirements import Requirement
 import scalable.api
 from scalable.api.serializers import MAX_BATCHES_BYTES, MAX_NAMES_PAGE, MAX_PAGE, BatchesQuery, Query
 from scalable.client.connection import RETRIABLE_ERRORS
-from scalable.domain.decision import GuardCode
+from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.policy import DEFAULTS, PROFILES
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import MAX_POLICIES, OPTIONS
-from scalable.domain.policy import DEFAULTS
-from scalable.domain.profiles import PROFILES
 from tests.docs.pages import ROOT, names, page, rows, section
 
 AUTOSCALE, REST = page("autoscale"), page("rest")

@@ -21,12 +21,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scalable.domain.autoscale import Decision, Rebucket, Snapshot, Split, decide
-from scalable.domain.decision import Action
+from scalable.domain.autoscale.decision import Action
+from scalable.domain.autoscale.evaluate import Decision, Rebucket, Snapshot, Split, decide
+from scalable.domain.autoscale.policy import parse_override, resolve
 from scalable.domain.keyspace import HashRange
-from scalable.domain.layout import Layout, ReshapePlan, Segment
-from scalable.domain.load import METRICS, LoadRecord, SegmentRates, is_material
-from scalable.domain.policy import parse_override, resolve
+from scalable.domain.load.rates import METRICS, LoadRecord, SegmentRates, is_material
+from scalable.domain.topics.layout import Layout, ReshapePlan, Segment
 
 SAMPLE_MS = 10_000
 UNITS = {"s": 1_000, "m": 60_000, "h": 3_600_000}

@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from scalable.domain.layout import Layout
-from scalable.domain.ownership import Ownership, rebalance
-from scalable.domain.subscriptions import BucketKey, assignable, parents_owners, units_of
+from scalable.domain.subscriptions.assignment import BucketKey, assignable, parents_owners, units_of
+from scalable.domain.subscriptions.ownership import Ownership, rebalance
+from scalable.domain.topics.layout import Layout
 from tests.domain.test_layout_properties import random_merge, random_split
 from tests.domain.test_subscriptions import fewest_moves
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.autoscale import Decision, Merge, Snapshot, Split, decide
-from scalable.domain.decision import STEADY, GuardCode
-from scalable.domain.layout import Layout
+from scalable.domain.autoscale.decision import STEADY, GuardCode
+from scalable.domain.autoscale.evaluate import Decision, Merge, Snapshot, Split, decide
+from scalable.domain.topics.layout import Layout
 from tests.domain.autoscale_cases import MINUTE_MS, NOW_MS, load, snapshot
 
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import assume, event, given
 from hypothesis import strategies as st
 
-from scalable.domain.autoscale import Decision, Merge, Snapshot, Split, decide
-from scalable.domain.decision import GuardCode
-from scalable.domain.layout import Layout
+from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.evaluate import Decision, Merge, Snapshot, Split, decide
+from scalable.domain.topics.layout import Layout
 from tests.domain.autoscale_cases import NOW_MS, OLD_MS, load, snapshot
 
 BUCKETS = 16

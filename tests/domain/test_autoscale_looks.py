@@ -7,10 +7,10 @@ import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
 
-from scalable.domain.autoscale import Decision, Merge, Snapshot, decide
-from scalable.domain.decision import GuardCode
-from scalable.domain.layout import Layout
-from scalable.domain.load import Peak, SegmentRates, Trend
+from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.evaluate import Decision, Merge, Snapshot, decide
+from scalable.domain.load.rates import Peak, SegmentRates, Trend
+from scalable.domain.topics.layout import Layout
 from tests.domain.autoscale_cases import MINUTE_MS, NOW_MS, load, snapshot
 
 LOOKS = 60

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.autoscale import Merge, Snapshot, Split, decide
-from scalable.domain.decision import STEADY
+from scalable.domain.autoscale.decision import STEADY
+from scalable.domain.autoscale.evaluate import Merge, Snapshot, Split, decide
 from tests.domain.autoscale_cases import MINUTE_MS, NOW_MS, OLD_MS, load, snapshot
 
 rates = st.floats(0, 1e9)

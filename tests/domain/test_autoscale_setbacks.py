@@ -2,11 +2,11 @@
 
 import pytest
 
-from scalable.domain.autoscale import Merge, Rebucket, Snapshot, decide
-from scalable.domain.decision import GuardCode
-from scalable.domain.layout import Layout
-from scalable.domain.operations import Outcome
-from scalable.domain.setbacks import Setback, Setbacks
+from scalable.domain.autoscale.backoff import Setback, Setbacks
+from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.evaluate import Merge, Rebucket, Snapshot, decide
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.operations import Outcome
 from tests.domain.autoscale_cases import NOW_MS, OLD_MS, load, snapshot
 
 SEGMENTS = 4

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from scalable.domain.backlogs import (
+from scalable.domain.subscriptions.backlog import (
     Wait,
     drained_segments,
     even_shares,
@@ -12,7 +12,7 @@ from scalable.domain.backlogs import (
     position_behind,
     waits,
 )
-from scalable.domain.layout import Layout
+from scalable.domain.topics.layout import Layout
 
 
 def grown() -> Layout:

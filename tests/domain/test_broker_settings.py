@@ -4,10 +4,9 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.broker_settings import SETTINGS, change_threshold, policy_defaults
+from scalable.domain.autoscale.broker_settings import SETTINGS, change_threshold, policy_defaults
+from scalable.domain.autoscale.policy import RECOMMENDED, PolicySource, resolve
 from scalable.domain.errors import PolicyInvalid, PolicyUnreadable
-from scalable.domain.policy import PolicySource, resolve
-from scalable.domain.profiles import RECOMMENDED
 
 PIP_483 = {
     "scalableTopicAutoScaleEnabled": ("true", "enabled", True),

@@ -4,8 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from scalable.domain.buckets import MAX_PER_SEGMENT, MAX_PER_TOPIC, equal_splits, initial_splits
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.errors import (
     BucketCountUnchanged,
     InvalidBucketCount,
@@ -15,8 +13,10 @@ from scalable.domain.errors import (
     TooManyBuckets,
 )
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.layout import Layout, ReshapePlan, layout_from_json
-from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.domain.topics.buckets import MAX_PER_SEGMENT, MAX_PER_TOPIC, equal_splits, initial_splits
+from scalable.domain.topics.layout import Layout, ReshapePlan, layout_from_json
+from scalable.domain.topics.operations import OperationKind
 
 NOW_MS = 123
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.checkpoint import Checkpoint, SegmentExtent, checkpoint_from_json
 from scalable.domain.errors import InvalidParameter
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, checkpoint_from_json
 
 INCARNATION = 7
 

@@ -5,7 +5,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.domain.checkpoint import (
+from scalable.domain.subscriptions.checkpoint import (
     Checkpoint,
     PrunedExtent,
     SegmentExtent,

@@ -2,8 +2,15 @@
 
 import pytest
 
-from scalable.domain.checkpoint import Checkpoint, PrunedExtent, SegmentExtent, Skipped, merge, resume
 from scalable.domain.errors import InvalidParameter
+from scalable.domain.subscriptions.checkpoint import (
+    Checkpoint,
+    PrunedExtent,
+    SegmentExtent,
+    Skipped,
+    merge,
+    resume,
+)
 
 EXTENTS = {1: SegmentExtent(0, 4, True), 2: SegmentExtent(2, 5, False), 3: SegmentExtent(0, 1, False, (1,))}
 PRUNED = {0: PrunedExtent(10, (1, 2))}

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.forecast import added, passing, scaled, share_of
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.load import SegmentRates
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.load.projection import added, passing, scaled, share_of
+from scalable.domain.load.rates import SegmentRates
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.topics.layout import Layout
 
 
 def test_without_measurements_traffic_is_even() -> None:

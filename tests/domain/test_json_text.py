@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from scalable.domain.checkpoint import checkpoint_from_text
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.json_text import MAX_DEPTH, NestedTooDeep, load_json, load_shallow_json
+from scalable.domain.strict_json import MAX_DEPTH, NestedTooDeep, load_json, load_shallow_json
+from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 
 TOO_DEEP = 100_000
 

@@ -17,7 +17,7 @@ from scalable.domain.errors import (
     TooManyParts,
 )
 from scalable.domain.keyspace import MAX_PARTS, HashRange, key_hash, segment_hash
-from scalable.domain.layout import (
+from scalable.domain.topics.layout import (
     Layout,
     PlannedSegment,
     ReshapePlan,
@@ -25,7 +25,7 @@ from scalable.domain.layout import (
     SegmentState,
     layout_from_json,
 )
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 
 NOW_MS = 1_700_000_000_000
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.lifetimes import FOR_EVER_SECONDS, SettingSource, is_past_retention, resolve
+from scalable.domain.topics.retention import FOR_EVER_SECONDS, SettingSource, is_past_retention, resolve
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.operations import TRANSITIONS, Phase, may_abort, next_phase
+from scalable.domain.topics.operations import TRANSITIONS, Phase, may_abort, next_phase
 
 
 def walk(phase: Phase, *, transactional: bool) -> list[Phase]:

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, UnknownField
-from scalable.domain.policy import (
+from scalable.domain.autoscale.policy import (
     DEFAULTS,
     LONGEST_PEAK_SECONDS,
+    PROFILES,
     AutoScalePolicy,
     PolicySource,
     parse_override,
@@ -17,7 +17,7 @@ from scalable.domain.policy import (
     validate,
     violations,
 )
-from scalable.domain.profiles import PROFILES
+from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, UnknownField
 
 DOCUMENTED_DEFAULTS = {
     "profile": "pip-483",

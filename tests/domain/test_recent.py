@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.autoscale_view import View
+from scalable.domain.autoscale.snapshot import View
 from scalable.domain.keyspace import KEYSPACE_SIZE, HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.load import LoadRecord, SegmentRates
-from scalable.domain.recent import HIGHEST_FACTOR_OUT, MINUTE_MS, Minute, Recent, recent
-from scalable.domain.segment import Segment
+from scalable.domain.load.history import HIGHEST_FACTOR_OUT, MINUTE_MS, Minute, Recent, recent
+from scalable.domain.load.rates import LoadRecord, SegmentRates
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment
 from tests.domain.autoscale_cases import NOW_MS, load, snapshot
 
 START_MS = NOW_MS // MINUTE_MS * MINUTE_MS

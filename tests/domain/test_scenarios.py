@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.layout import Layout
+from scalable.domain.topics.layout import Layout
 from tests.domain.scenario import Story, Traffic, play
 
 STORIES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))

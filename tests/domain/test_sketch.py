@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.sketch import LONGEST_KEY, HotKeys, shown
+from scalable.domain.load.hot_keys import LONGEST_KEY, HotKeys, shown
 
 KEYS = st.lists(st.sampled_from([f"k{number}" for number in range(12)]), max_size=200)
 

@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import SegmentNotFound
-from scalable.domain.layout import Layout
-from scalable.domain.subscriptions import (
+from scalable.domain.subscriptions.assignment import (
     BucketKey,
     KeyT,
     assign,
@@ -20,6 +19,7 @@ from scalable.domain.subscriptions import (
     units_of,
     waits_for,
 )
+from scalable.domain.topics.layout import Layout
 from tests.domain.test_layout import initial, merge, split
 from tests.domain.test_layout_properties import random_step
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.topic_list import difference, hash_of, matches
+from scalable.domain.topics.topic_list import difference, hash_of, matches
 
 
 @pytest.mark.parametrize(

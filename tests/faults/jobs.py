@@ -6,7 +6,7 @@ import redis
 from celery import shared_task
 from django.conf import settings
 
-from scalable.domain.operations import Phase
+from scalable.domain.topics.operations import Phase
 from scalable.services.driver import Moment, drive_operation
 from scalable.store.operations import read
 from tasks.runner import runner_name

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from scalable.domain.errors import SegmentTerminated
-from scalable.domain.operations import TRANSACTIONAL_NEXT, TRANSITIONS, OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import TRANSACTIONAL_NEXT, TRANSITIONS, OperationKind, Outcome, Phase
 from scalable.services import sweeping
 from scalable.services.scaling import OperationView
 from scalable.services.topics import TopicView

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import redis
 
-from scalable.domain.operations import Phase
+from scalable.domain.topics.operations import Phase
 from scalable.services.driver import Moment
 
 EVENTS = "faults:events"

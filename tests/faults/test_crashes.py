@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 import redis
 
-from scalable.domain.operations import OperationKind, Phase
+from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.models import Operation
 from scalable.services import sweeping
 from scalable.services.driver import Moment

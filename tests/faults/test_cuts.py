@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from django.db import DatabaseError, connection, connections
 
-from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.models import Operation
 from scalable.services import sweeping
 from scalable.services.driver import Moment, drive_operation

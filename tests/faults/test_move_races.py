@@ -3,7 +3,7 @@
 import pytest
 
 from scalable.domain.errors import GenerationSuperseded, PositionInvalid, SegmentNotOwned
-from scalable.domain.operations import Outcome
+from scalable.domain.topics.operations import Outcome
 from scalable.segments.registry import segment_port
 from scalable.services import seeking, subscription_stats, sweeping
 from scalable.services.topics import TopicView

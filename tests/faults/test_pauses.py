@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 import redis
 
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.services import sweeping, topics
 from scalable.services.driver import Moment
 from scalable.store.operations import read

@@ -9,8 +9,8 @@ import pytest
 from django.db import connections
 
 from scalable.domain.errors import ScalableError, SegmentTerminated, SubscriptionNotFound, TopicNotFound
-from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import Outcome
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import loads, scaling, subscriptions, sweeping, topics

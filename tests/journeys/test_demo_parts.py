@@ -22,11 +22,11 @@ from launch.demo.streams import STREAMS, Stream
 from launch.demo.weather import TOTAL_OBSERVATIONS, read_weather
 from launch.process import LaunchError
 from scalable.client import Admin
+from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.domain.layout import Layout
 from scalable.domain.names import TopicName
-from scalable.domain.policy import parse_override, resolve, violations
+from scalable.domain.topics.layout import Layout
 from tests.processes import LiveNode
 
 

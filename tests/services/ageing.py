@@ -4,8 +4,8 @@ from datetime import timedelta
 
 from django.db.models import F
 
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import PrunedSegment, Segment
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port

@@ -4,7 +4,7 @@ import uuid
 
 from django.db import transaction
 
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import assignment, controller, messages, settling

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from scalable.domain.operations import Phase
+from scalable.domain.topics.operations import Phase
 from scalable.models import Operation
 from scalable.services.driver import Moment, Probe, drive_operation
 from scalable.services.scaling import OperationView

@@ -7,8 +7,8 @@ import pytest
 from django.db import connections, transaction
 
 from scalable.domain.errors import GenerationSuperseded, KeySharingMismatch, SegmentNotOwned
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import Topic
 from scalable.segments.registry import segment_port
 from scalable.services import assignment, controller, settling, subscriptions

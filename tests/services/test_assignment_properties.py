@@ -7,8 +7,8 @@ import pytest
 from pytest_django import Settings
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
-from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions import BucketKey, assignable, units_of
+from scalable.domain.subscriptions.assignment import BucketKey, assignable, units_of
+from scalable.domain.topics.operations import Outcome
 from scalable.models import Assignment
 from scalable.services import scaling, settling
 from scalable.store import subscriptions as store

@@ -7,7 +7,7 @@ import pytest
 from django.utils import timezone
 
 from scalable.domain.names import TopicName
-from scalable.domain.operations import Outcome
+from scalable.domain.topics.operations import Outcome
 from scalable.models import (
     ConsumerRegistration,
     Evaluation,

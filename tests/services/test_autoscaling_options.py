@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, SegmentsFixed, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.operations import Outcome
+from scalable.domain.topics.operations import Outcome
 from scalable.models import Evaluation, Segment, Subscription
 from scalable.services import (
     autoscaling,

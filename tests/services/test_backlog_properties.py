@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from scalable.domain.cursors import bucket_ranges, cursor_name
-from scalable.domain.layout import Layout, Segment
-from scalable.domain.operations import Outcome
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
+from scalable.domain.topics.layout import Layout, Segment
+from scalable.domain.topics.operations import Outcome
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.services import scaling, seeking
 from scalable.services.backlogs import backlog_of

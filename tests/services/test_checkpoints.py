@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from scalable.domain.checkpoint import Checkpoint, Skipped
 from scalable.domain.errors import (
     CheckpointSuperseded,
     GenerationSuperseded,
@@ -14,8 +13,9 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     TermSuperseded,
 )
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.registry import segment_port
 from scalable.services import (
     checkpoints,

@@ -10,8 +10,8 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     SubscriptionTypeMismatch,
 )
-from scalable.domain.operations import OperationKind, Outcome
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.models import ConsumerRegistration
 from scalable.segments.registry import segment_port
 from scalable.services import scaling, settling, subscriptions

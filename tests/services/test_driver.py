@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.errors import OperationNotAbortable
-from scalable.domain.operations import OperationKind, Outcome, Phase
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.segments.memory import MemorySegments
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.segments.registry import use_port

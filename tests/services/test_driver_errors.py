@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from pytest_django import Settings
 
-from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.models import Operation, Segment
 from scalable.segments.embedded import EmbeddedSegments
 from scalable.segments.memory import MemorySegments

@@ -7,7 +7,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from scalable.domain.autoscale import Decision, Snapshot, decide
+from scalable.domain.autoscale.evaluate import Decision, Snapshot, decide
 from scalable.models import (
     Evaluation,
     LoadWatermark,

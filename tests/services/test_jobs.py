@@ -10,6 +10,7 @@ from django.db.models import F
 from replay.run import RULES
 from scalable import announce
 from scalable.announce import JobRequested, Notice
+from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import (
     InvalidName,
     InvalidParameter,
@@ -22,7 +23,6 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.jobs import PUBLISHED_RULES, Counts, JobKind, JobState
-from scalable.domain.profiles import PROFILES
 from scalable.job_models import SparkJob
 from scalable.services import auditing, jobs
 from scalable.services.jobs import Go

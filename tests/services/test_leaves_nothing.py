@@ -19,7 +19,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import Namespace, Topic
 from scalable.segments.embedded import EmbeddedSegments
 from scalable.segments.memory import MemorySegments

@@ -8,11 +8,11 @@ import pytest
 from django.utils import timezone
 
 from scalable import announce
-from scalable.domain.decision import GuardCode
+from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, TopicNotFound
-from scalable.domain.load import IDLE_INTERVAL_SECONDS
+from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import LoadTile
 from scalable.services import loads, topics
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic, preview_decision

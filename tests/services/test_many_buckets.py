@@ -7,9 +7,10 @@ import pytest
 
 from scalable.api.leader import SessionState
 from scalable.api.subscription_answers import assignments_body, stats_body
-from scalable.domain import buckets, keyspace
+from scalable.domain import keyspace
 from scalable.domain.errors import TooManyBuckets
 from scalable.domain.keyspace import HashRange
+from scalable.domain.topics import buckets
 from scalable.services import scaling, settling
 from scalable.services.subscription_stats import assignments, subscription_stats
 from scalable.services.topics import TopicView

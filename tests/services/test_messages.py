@@ -16,7 +16,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.memory import MemorySegments
 from scalable.segments.port import AppendResult
 from scalable.segments.registry import use_port

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from scalable.domain.autoscale.policy import MAX_SECONDS, TIMES, resolve, violations
 from scalable.domain.errors import PolicyInvalid
-from scalable.domain.policy import MAX_SECONDS, TIMES, resolve, violations
 from scalable.models import Evaluation, Topic
 from scalable.services import autoscaling, sampling, topics
 from scalable.services.autoscaling import evaluate_due_topics, preview_decision

@@ -8,8 +8,8 @@ import pytest
 from django.db import connections
 
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
-from scalable.domain.operations import OperationKind, Phase
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.models import Assignment, LoadTile, Namespace, PrunedSegment, SegmentLoad
 from scalable.segments.memory import MemorySegments
 from scalable.segments.port import CursorBacklog, SegmentKey, SegmentPort

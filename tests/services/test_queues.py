@@ -15,8 +15,8 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     TopicDeleted,
 )
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.port import ClaimedBatch, ClaimResult, SegmentKey, SegmentPort
 from scalable.segments.registry import segment_port
 from scalable.services import pruning, queues, scaling, seeking, subscriptions, topics

@@ -8,9 +8,9 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from scalable.domain.autoscale import Decision, Snapshot
-from scalable.domain.decision import Guard
-from scalable.domain.policy import LONGEST_PEAK_SECONDS
+from scalable.domain.autoscale.decision import Guard
+from scalable.domain.autoscale.evaluate import Decision, Snapshot
+from scalable.domain.autoscale.policy import LONGEST_PEAK_SECONDS
 from scalable.models import LoadTile, Topic
 from scalable.services import loads, pruning, topics
 from scalable.services.autoscaling import preview_decision

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from django.db import connection
 
-from scalable.domain.operations import OperationKind
-from scalable.domain.rings import HOURS, MINUTES, RINGS, TENS, layers, lived_ms
+from scalable.domain.load.rollups import HOURS, MINUTES, RINGS, TENS, layers, lived_ms
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import LoadTile, Segment
 from scalable.services import loads, pruning
 from scalable.services.topics import TopicView

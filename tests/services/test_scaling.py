@@ -24,7 +24,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.services import autoscaling, scaling, topics
 from scalable.services.topics import TopicView
 from tests.topology import ACTOR, drive, layout_of, make_topic, request, store_ids, topic_name

@@ -15,8 +15,8 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     Unavailable,
 )
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import Segment
 from scalable.segments.embedded import EmbeddedSegments
 from scalable.segments.memory import MemorySegments

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from django.db.models import F
 
-from scalable.domain.operations import Outcome
-from scalable.domain.setbacks import Setback
+from scalable.domain.autoscale.backoff import Setback
+from scalable.domain.topics.operations import Outcome
 from scalable.models import Evaluation, Operation, Subscription
 from scalable.services import autoscaling, scaling
 from scalable.services.autoscaling import evaluate_due_topics

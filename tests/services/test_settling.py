@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.services import controller, seeking, settling, subscriptions
 from scalable.services.controller import Leader
 from scalable.store import subscriptions as store

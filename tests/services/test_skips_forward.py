@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from scalable.domain.names import SegmentName
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.segments.registry import segment_port
 from scalable.services import seeking, segment_admin

@@ -11,8 +11,8 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
 )
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import Subscription
 from scalable.segments.embedded import EmbeddedSegments
 from scalable.segments.memory import MemorySegments

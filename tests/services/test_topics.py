@@ -8,6 +8,7 @@ from django.apps import apps
 from django.db import connection, models
 from pytest_django import DjangoAssertNumQueries, Settings
 
+from scalable.domain.autoscale.policy import PolicySource
 from scalable.domain.errors import (
     InvalidInitialSegments,
     NamespaceNotFound,
@@ -21,8 +22,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind
-from scalable.domain.policy import PolicySource
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.embedded import EmbeddedSegments
 from scalable.segments.memory import MemorySegments
 from scalable.segments.port import Fence, NewStore, SegmentKey

@@ -11,8 +11,8 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     Unavailable,
 )
-from scalable.domain.operations import OperationKind
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import CursorMove
 from scalable.segments.embedded import EmbeddedSegments
 from scalable.segments.registry import segment_port, use_port

@@ -6,8 +6,8 @@ import pytest
 from django.db import connection
 
 from scalable.domain.errors import PositionInvalid
-from scalable.domain.lifetimes import Resolved, SettingSource
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics.retention import Resolved, SettingSource
 from scalable.segments.memory import MemorySegments
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.segments.registry import segment_port, use_port

@@ -5,9 +5,9 @@ import struct
 import pytest
 from crc32c import crc32c
 
-from scalable.domain.cursors import bucket_ranges, cursor_name
 from scalable.domain.errors import BatchInvalid
-from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.services import peeking, seeking
 from scalable.services.topics import TopicView

@@ -8,7 +8,7 @@ from django.db import transaction
 
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import MAX_PARTS
-from scalable.domain.layout import Layout
+from scalable.domain.topics.layout import Layout
 from scalable.services import scaling, topics, watching
 from scalable.services.watching import Topology
 from scalable.store import topics as store

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from scalable.domain.load import SegmentRates
+from scalable.domain.load.rates import SegmentRates
 
 SLOT_MS = 100
 EVERY_MS = 1_000

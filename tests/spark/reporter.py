@@ -16,7 +16,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from launch.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.load import METRICS, SegmentRates
+from scalable.domain.load.rates import METRICS, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port

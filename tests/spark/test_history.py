@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
-from scalable.domain.load import SegmentRates
+from scalable.domain.load.rates import SegmentRates
 from spark.compact import compact
 from spark.history import LAYOUT_AGE_MS, LAYOUT_KEPT_MS, History, Layouts, read_history, recorded_files
 from spark.load_report import LoadReport

@@ -14,8 +14,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 from launch.services import web_spec
-from scalable.domain.decision import GuardCode
-from scalable.domain.load import SegmentRates, is_material
+from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.load.rates import SegmentRates, is_material
 from scalable.services import autoscaling
 from scalable.services.topics import TopicView
 from tests.processes import LiveNode, ProcessFactory

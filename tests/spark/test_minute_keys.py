@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.sketch import HotKeys
+from scalable.domain.load.hot_keys import HotKeys
 from spark.recent import KEYS_OF_A_MINUTE, MINUTE_MS, PARTS, Keys, Sample, Series
 
 MINUTE = 28_000_000 * MINUTE_MS

@@ -20,7 +20,7 @@ from pyspark.sql import functions as sf
 from pyspark.sql.types import StructType, _parse_datatype_string
 
 from scalable.client import ConnectionLost
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.registry import segment_port
 from scalable.services.topics import TopicView
 from spark.options import sink_options

@@ -15,7 +15,7 @@ from pyspark.sql.types import StructType
 
 from scalable.domain.errors import InvalidParameter, ScalableError
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics

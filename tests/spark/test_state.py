@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.domain.load import SegmentRates, is_material
+from scalable.domain.load.rates import SegmentRates, is_material
 from scalable.wire.loads import parse_loads, parse_tiles
 from spark.load_report import parse_options
 from spark.recent import minute_of

@@ -8,8 +8,8 @@ from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 
-from scalable.domain.layout import Layout
 from scalable.domain.names import TopicName
+from scalable.domain.topics.layout import Layout
 from scalable.models import Operation, OperationClaim, PrunedSegment, Segment, Topic
 from scalable.store import topics
 from scalable.store.topics import TopicView

@@ -15,7 +15,7 @@ from launch.process import ManagedProcess
 from launch.services import beat_spec
 from scalable import announce
 from scalable.announce import ConsumersChanged
-from scalable.domain.operations import OperationKind, Outcome
+from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.models import Namespace
 from scalable.services import autoscaling, namespaces, scaling, topics
 from scalable.services.topics import TopicView

@@ -12,7 +12,7 @@ import pytest
 from pytest_django import DjangoAssertNumQueries
 from pytest_django.fixtures import Settings
 
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.operations import OperationKind
 from scalable.models import Segment
 from scalable.store import operations
 from tasks import jobs

@@ -14,7 +14,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from scalable import settings
-from scalable.domain.broker_settings import CHANGE_THRESHOLD, SETTINGS
+from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, SETTINGS
 from scalable.environment import READ_BY_PROGRAMS
 from spark.withheld import WITHHELD
 from tests.tidy.sources import ROOT

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.buckets import equal_splits
-from scalable.domain.cursors import bucket_ranges
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash
+from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.domain.topics.buckets import equal_splits
 from scalable.wire.batch import Codec, Record, decode_batch, decode_header, encode_batch
 from scalable.wire.batch_header import encode_header
 from scalable.wire.bucket_batch import cut_batch, decode_cut, places

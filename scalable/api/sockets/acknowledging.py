@@ -21,7 +21,7 @@ from scalable.domain.errors import (
     ScalableError,
     SegmentNotOwned,
 )
-from scalable.domain.subscriptions import BucketKey, SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.services import messages, subscriptions
 from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames import Ack, Acked, Frame

@@ -27,7 +27,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.services import subscriptions
 from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames import (

@@ -11,7 +11,6 @@ from scalable.api.leader import Led
 from scalable.api.node import node
 from scalable.api.sockets.following import FollowingSocket
 from scalable.domain.access import Right
-from scalable.domain.checkpoint import Checkpoint
 from scalable.domain.errors import (
     CheckpointSuperseded,
     FrameInvalid,
@@ -24,7 +23,8 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.services import checkpoints, controller
 from scalable.services.assignment import AssignmentView, OwnedSegment, Release
 from scalable.services.checkpoints import Held

@@ -31,7 +31,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import queues, subscriptions
 from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames import (

@@ -11,7 +11,7 @@ from scalable.api.sampler import sampler
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions import BucketKey
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.segments.port import ReadResult, StoredBatch
 from scalable.services import messages, subscriptions
 from scalable.services.subscriptions import ReadingRight

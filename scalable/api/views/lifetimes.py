@@ -22,7 +22,7 @@ from scalable.domain.errors import (
     TopicNotFound,
     TopicsSwitchedOff,
 )
-from scalable.domain.lifetimes import Resolved
+from scalable.domain.topics.retention import Resolved
 from scalable.services import lifetimes, namespace_policies, namespaces
 from scalable.services.lifetimes import LONGEST_SECONDS, EffectiveLifetimes, Lifetimes
 

@@ -43,7 +43,7 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     TopicNotFound,
 )
-from scalable.domain.subscriptions import SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import loads, peeking, seeking, subscription_stats, subscriptions, topics
 from scalable.services.positions import AtPositions, AtTime, Start
 from scalable.services.seeking import Moved

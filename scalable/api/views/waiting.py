@@ -22,7 +22,7 @@ from scalable.domain.errors import (
     error_from_json,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.operations import Outcome
+from scalable.domain.topics.operations import Outcome
 from scalable.services import scaling
 from scalable.services.scaling import OperationView
 

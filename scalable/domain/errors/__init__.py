@@ -1,6 +1,46 @@
 """Every error that the product can answer with: a stable code, named fields, a sentence, a hint."""
 
-from scalable.domain.errors.admin import (
+from scalable.domain.errors.base import (
+    BY_CODE,
+    Internal,
+    ScalableError,
+    Unavailable,
+    UnrecognisedError,
+    error_from_json,
+)
+from scalable.domain.errors.jobs import JobBusy, JobEnded, JobFileNotFound, JobNotFound
+from scalable.domain.errors.leadership import LeaseLost, NodeNotFound, NoLeader, NotLeader, TermSuperseded
+from scalable.domain.errors.messaging import (
+    BatchInvalid,
+    BatchPartlyDuplicate,
+    BatchTooLarge,
+    BodyTooSlow,
+    CheckpointSuperseded,
+    CrossSiteRequest,
+    CursorSought,
+    Forbidden,
+    FrameInvalid,
+    FrameTooLarge,
+    FrameUnknownType,
+    GenerationSuperseded,
+    HelloMissing,
+    KeySharingMismatch,
+    MessageTooLarge,
+    PermitsExceeded,
+    PositionInvalid,
+    ProtocolUnsupported,
+    ReaderTooSlow,
+    SegmentNotOwned,
+    SegmentStoreMissing,
+    SegmentTerminated,
+    SessionSuperseded,
+    StreamBroken,
+    SubscriptionNotFound,
+    SubscriptionTypeMismatch,
+    TooManyRequests,
+    Unauthenticated,
+)
+from scalable.domain.errors.requests import (
     ClusterNotFound,
     CursorNeeded,
     IdempotencyAnswerLost,
@@ -13,15 +53,7 @@ from scalable.domain.errors.admin import (
     SegmentNotLoaded,
     UnknownPath,
 )
-from scalable.domain.errors.base import (
-    BY_CODE,
-    Internal,
-    ScalableError,
-    Unavailable,
-    UnrecognisedError,
-    error_from_json,
-)
-from scalable.domain.errors.control import (
+from scalable.domain.errors.topics import (
     AccessFull,
     BucketCountUnchanged,
     EpochMoved,
@@ -65,38 +97,6 @@ from scalable.domain.errors.control import (
     UnknownField,
     UnreadableBody,
 )
-from scalable.domain.errors.data import (
-    BatchInvalid,
-    BatchPartlyDuplicate,
-    BatchTooLarge,
-    BodyTooSlow,
-    CheckpointSuperseded,
-    CrossSiteRequest,
-    CursorSought,
-    Forbidden,
-    FrameInvalid,
-    FrameTooLarge,
-    FrameUnknownType,
-    GenerationSuperseded,
-    HelloMissing,
-    KeySharingMismatch,
-    MessageTooLarge,
-    PermitsExceeded,
-    PositionInvalid,
-    ProtocolUnsupported,
-    ReaderTooSlow,
-    SegmentNotOwned,
-    SegmentStoreMissing,
-    SegmentTerminated,
-    SessionSuperseded,
-    StreamBroken,
-    SubscriptionNotFound,
-    SubscriptionTypeMismatch,
-    TooManyRequests,
-    Unauthenticated,
-)
-from scalable.domain.errors.jobs import JobBusy, JobEnded, JobFileNotFound, JobNotFound
-from scalable.domain.errors.leadership import LeaseLost, NodeNotFound, NoLeader, NotLeader, TermSuperseded
 
 __all__ = [
     "BY_CODE",

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from scalable.domain import buckets
-from scalable.domain.decision import Guard, GuardCode
-from scalable.domain.layout import Layout, Segment
-from scalable.domain.load import METRICS, LoadRecord, Peak, Trend
-from scalable.domain.policy import AutoScalePolicy
-from scalable.domain.setbacks import Setbacks
+from scalable.domain.autoscale.backoff import Setbacks
+from scalable.domain.autoscale.decision import Guard, GuardCode
+from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.load.rates import METRICS, LoadRecord, Peak, Trend
+from scalable.domain.topics import buckets
+from scalable.domain.topics.layout import Layout, Segment
 
 Rates = tuple[float, ...]
 """One number for each of METRICS, in their order."""

@@ -13,11 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import linear_regression
 
-from scalable.domain.forecast import share_of
 from scalable.domain.keyspace import HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.load import LoadRecord, Peak, SegmentRates, Trend
-from scalable.domain.segment import Segment
+from scalable.domain.load.projection import share_of
+from scalable.domain.load.rates import LoadRecord, Peak, SegmentRates, Trend
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment
 
 MINUTE_MS = 60_000
 HEAT_MINUTES = 3

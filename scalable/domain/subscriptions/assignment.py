@@ -2,7 +2,7 @@
 
 A segment is open to a subscription when all its ancestors that are still kept are drained there: sealed,
 and all of it acknowledged. Drained segments are owned by nobody. Who owns the open ones is decided by
-`assign`; how a segment passes from one consumer to another is in `scalable.domain.ownership`.
+`assign`; how a segment passes from one consumer to another is in `scalable.domain.subscriptions.ownership`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple, TypeVar
 
-from scalable.domain.layout import Layout
-from scalable.domain.segment import Segment
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment
 
 KeyT = TypeVar("KeyT", bound=Hashable)
 

@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from scalable.domain.keyspace import HashRange
-from scalable.domain.layout import Layout
-from scalable.domain.load import SegmentRates
-from scalable.domain.subscriptions import BucketKey, assign, assignable, parents_owners, units_of
+from scalable.domain.load.rates import SegmentRates
+from scalable.domain.subscriptions.assignment import BucketKey, assign, assignable, parents_owners, units_of
+from scalable.domain.topics.layout import Layout
 
 
 class Passing(NamedTuple):

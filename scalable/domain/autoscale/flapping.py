@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import pairwise
 from typing import Protocol
 
-from scalable.domain.decision import Action, Merge, Rebucket, Split
-from scalable.domain.layout import Layout
-from scalable.domain.segment import Segment
+from scalable.domain.autoscale.decision import Action, Merge, Rebucket, Split
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment
 
 Parents = Mapping[int, Collection[int]]
 

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from scalable.domain.layout import Layout
-from scalable.domain.segment import Segment
+from scalable.domain.topics.layout import Layout
+from scalable.domain.topics.segment import Segment
 
 LONGEST_PAUSE = 16
 """So many intervals at most lie between two sweeps of a topic that keeps quiet."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from scalable.domain.decision import Guard, GuardCode
-from scalable.domain.operations import Outcome
+from scalable.domain.autoscale.decision import Guard, GuardCode
+from scalable.domain.topics.operations import Outcome
 
 FIRST_WAIT_SECONDS: Mapping[Outcome, float] = {Outcome.FAILED: 60.0, Outcome.ABORTED: 600.0}
 LONGEST_WAIT_SECONDS = 3_600.0

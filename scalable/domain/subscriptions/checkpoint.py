@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.json_text import load_shallow_json
+from scalable.domain.strict_json import load_shallow_json
 
 TEXT_VERSION = 1
 

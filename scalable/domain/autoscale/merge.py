@@ -1,27 +1,84 @@
-"""What merges: neighbours that stay below every merge threshold, or fit into one (PIP-483, Pass 2)."""
+"""What merges: neighbours that stay below every merge threshold, or fit into one (PIP-483, Pass 2).
+
+What merges at the cap of segments, so that hot ones can be split: pairs well below what is split.
+
+What no merge may do, whichever rule wants it: leave too few, make a lineage too deep, or undo a split.
+"""
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, pairwise
 
-from scalable.domain.autoscale_isolation import would_be_isolated
-from scalable.domain.autoscale_limits import (
-    Run,
-    adjacent,
-    depth_guards,
-    fewest,
-    isolation_guards,
-    lifted_at,
-    lost_buckets,
-    spare_buckets,
-)
-from scalable.domain.autoscale_view import Rates, View, added, ids_of, metric_name, milliseconds, ratio
-from scalable.domain.decision import COLD_RULE, KINDS, Guard, GuardCode, Margin, Merge, Wish
-from scalable.domain.layout import Segment
+from scalable.domain.autoscale.decision import COLD_RULE, KINDS, Guard, GuardCode, Margin, Merge, Wish
+from scalable.domain.autoscale.snapshot import Rates, View, added, ids_of, metric_name, milliseconds, ratio
+from scalable.domain.autoscale.split_points import would_be_isolated
+from scalable.domain.topics.layout import Segment
+
+Run = tuple[Segment, ...]
+
+
+def adjacent(pair: Sequence[Segment]) -> bool:
+    """Tell whether the second segment begins where the first one ends."""
+    return pair[0].hash_range.end + 1 == pair[1].hash_range.start
+
+
+def fewest(view: View) -> int:
+    """Give below how many segments a topic is not merged."""
+    consumers = view.largest_subscription[1] if view.policy.merge_keeps_consumers else 0
+    return max(view.policy.min_segments, consumers)
+
+
+def lost_buckets(view: View, run: Run) -> int:
+    """Give how many entry buckets fewer there are once a run is one segment (PIP-486)."""
+    return max(0, sum(segment.bucket_count for segment in run) - view.snapshot.max_buckets)
+
+
+def spare_buckets(view: View) -> float:
+    """Give how many entry buckets may go before a consumer that shares segments is left without."""
+    if not view.policy.entry_bucket_lane:
+        return math.inf
+    capacity = sum(segment.bucket_count for segment in view.active)
+    return capacity - min(view.bucket_consumer_count, capacity)
+
+
+def depth_guards(view: View, segment: Segment, rule: str) -> Iterator[Guard]:
+    """Hold a segment back whose lineage has as many merges as it may have (PIP-483, Anti-flip-flop)."""
+    limit = view.policy.max_dag_depth
+    depth = view.snapshot.layout.merge_depth(segment.segment_id, limit)
+    if depth >= limit:
+        yield Guard(GuardCode.MAX_DAG_DEPTH, rule, (segment.segment_id,), depth, limit)
+
+
+def isolation_guards(view: View, run: Run, rule: str) -> Iterator[Guard]:
+    """Hold a run back out of which a dominant key would be cut again."""
+    if _is_isolated(view, run):
+        until_ms = lifted_at(view, run, lambda at_ms: not _is_isolated(view, run, at_ms))
+        share = view.policy.dominant_key_share
+        yield Guard(GuardCode.DOMINANT_KEY, rule, ids_of(run), None, share, until_ms)
+
+
+def _is_isolated(view: View, run: Run, at_ms: int | None = None) -> bool:
+    """Tell whether a dominant key would be cut out of a run, or of any of its beginnings."""
+    return any(would_be_isolated(view, run[:length], at_ms) for length in range(2, len(run) + 1))
+
+
+def lifted_at(view: View, run: Run, is_free: Callable[[int], bool]) -> int | None:
+    """Give the first instant at which so many peaks of a run have passed that it is free, or None."""
+    instants = sorted(
+        {
+            peak.until_ms
+            for segment in run
+            for peak in view.snapshot.peaks.get(segment.segment_id, ())
+            if peak.until_ms > view.now_ms
+        }
+    )
+    found = bisect_left(instants, True, key=is_free)
+    return instants[found] if found < len(instants) else None
 
 
 def merge_wishes(view: View) -> list[Wish]:
@@ -258,3 +315,58 @@ def _capacity_guards(view: View, run: Run) -> Iterator[Guard]:
         capacity = sum(segment.bucket_count for segment in view.active)
         code, ids = GuardCode.CONSUMERS_NEED_BUCKETS, ids_of(run)
         yield Guard(code, COLD_RULE, ids, capacity - lost, capacity - spare)
+
+
+ROOM_RULE = "makes-room"
+ROOM_SHARE = 0.75
+
+
+def room_wishes(view: View, splits: Sequence[Wish]) -> list[Wish]:
+    """Give merges that make room at the cap for the splits that are wanted.
+
+    What a pair would carry is at most three quarters of what the segment carries that is split in exchange:
+    each exchange lowers the highest load, so that they come to an end. That the pair was busier lately, or is
+    young, does not matter where a segment is overloaded now; all else that merges keep to does. Where that
+    holds back each pair, the first is told with its guards.
+    """
+    scores = (view.scores[key] for wish in splits if wish.action for key in wish.action.segment_ids)
+    hot = sorted(scores, reverse=True)
+    room, spare = min(len(hot), len(view.active) - fewest(view)), spare_buckets(view)
+    wishes: list[Wish] = []
+    barred: list[Wish] = []
+    taken: set[int] = set()
+    for warmth, pair in sorted(_pairs(view), key=lambda each: each[0]):
+        if len(wishes) >= room or warmth > ROOM_SHARE * hot[len(wishes)]:
+            break
+        lost = lost_buckets(view, pair)
+        if lost > spare or not taken.isdisjoint(ids_of(pair)):
+            continue
+        wish = _room_wish(view, pair, ROOM_SHARE * hot[len(wishes)])
+        if wish.guards:
+            barred.append(wish)
+            continue
+        spare -= lost
+        taken.update(ids_of(pair))
+        wishes.append(wish)
+    return wishes or barred[:1]
+
+
+def _pairs(view: View) -> Iterator[tuple[float, Run]]:
+    """Give the neighbours of known load, with how near they are to a split threshold together."""
+    for pair in pairwise(view.known):
+        if adjacent(pair):
+            yield ratio(added(view.demand[key] for key in ids_of(pair)), view.split_limits), pair
+
+
+def _room_wish(view: View, pair: Run, share: float) -> Wish:
+    index = view.hottest_metric(pair[0].segment_id)
+    rate = sum(view.demand[segment_id][index] for segment_id in ids_of(pair))
+    margin = Margin(ROOM_RULE, metric_name(index), ids_of(pair), rate, share * view.split_limits[index])
+    return Wish(ROOM_RULE, Merge(ids_of(pair)), margin, tuple(_room_guards(view, pair)))
+
+
+def _room_guards(view: View, pair: Run) -> Iterator[Guard]:
+    yield from view.setback_guards(ROOM_RULE, KINDS[Merge], ids_of(pair))
+    for segment in pair:
+        yield from depth_guards(view, segment, ROOM_RULE)
+    yield from isolation_guards(view, pair, ROOM_RULE)

@@ -13,12 +13,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
-from scalable.domain.autoscale_buckets import bucket_wishes, is_for_splits
-from scalable.domain.autoscale_merges import cold_margin, coldest_pair, merge_wishes
-from scalable.domain.autoscale_room import room_wishes
-from scalable.domain.autoscale_splits import consumer_margin, consumer_wishes, load_margin, load_wishes
-from scalable.domain.autoscale_view import Snapshot, View, ids_of
-from scalable.domain.decision import (
+from scalable.domain.autoscale.decision import (
     ALL_RULES,
     KINDS,
     LOAD_RULES,
@@ -33,7 +28,17 @@ from scalable.domain.decision import (
     Split,
     Wish,
 )
-from scalable.domain.policy import AutoScalePolicy, violations
+from scalable.domain.autoscale.merge import cold_margin, coldest_pair, merge_wishes, room_wishes
+from scalable.domain.autoscale.policy import AutoScalePolicy, violations
+from scalable.domain.autoscale.snapshot import Snapshot, View, ids_of
+from scalable.domain.autoscale.split import (
+    bucket_wishes,
+    consumer_margin,
+    consumer_wishes,
+    is_for_splits,
+    load_margin,
+    load_wishes,
+)
 
 __all__ = ["Decision", "Merge", "Rebucket", "Snapshot", "Split", "decide"]
 

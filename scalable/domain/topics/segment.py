@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
-from scalable.domain.buckets import bucket_count
 from scalable.domain.keyspace import HashRange
-from scalable.domain.operations import OperationKind
+from scalable.domain.topics.buckets import bucket_count
+from scalable.domain.topics.operations import OperationKind
 
 NOT_SEALED_EPOCH = 0
 NOT_SEALED_MS = -1

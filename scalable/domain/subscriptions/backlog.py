@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from scalable.domain.layout import Layout
-from scalable.domain.subscriptions import assignable
+from scalable.domain.subscriptions.assignment import assignable
+from scalable.domain.topics.layout import Layout
 
 
 class Wait(NamedTuple):

@@ -10,9 +10,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from scalable.domain.autoscale.policy import ATTRIBUTES, parse_override, resolve, validate
 from scalable.domain.errors import PolicyUnreadable
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
-from scalable.domain.policy import ATTRIBUTES, parse_override, resolve, validate
+from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
 
 PREFIX = "scalableTopic"
 CHANGE_THRESHOLD = f"{PREFIX}LoadReportRateChangeThreshold"

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
-from scalable.domain.subscriptions import KeyT, assign
+from scalable.domain.subscriptions.assignment import KeyT, assign
 
 
 @dataclass(frozen=True, slots=True)
