@@ -25,7 +25,7 @@ from launch.sandbox import Sandbox
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.segments.registry import segment_port
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 
 KEY = SegmentKey(10**9, 0)
 APPENDS_PER_ACKNOWLEDGEMENT = 25

@@ -4,7 +4,7 @@ import asyncio
 import struct
 from urllib.parse import urlsplit
 
-from scalable.wire.frames import SUBPROTOCOL
+from scalable.wire.frames.control import SUBPROTOCOL
 
 CONNECTING_AT_ONCE = 50
 _TEXT, _PING, _PONG = 1, 9, 10

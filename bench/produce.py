@@ -8,7 +8,7 @@ from websockets.typing import Subprotocol
 
 from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Hello,

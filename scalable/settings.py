@@ -22,7 +22,7 @@ from scalable.domain.autoscale.broker_settings import (
 )
 from scalable.domain.autoscale.broker_settings import PREFIX as POLICIES
 from scalable.domain.errors import PolicyInvalid, PolicyUnreadable
-from scalable.wire.batch_header import MAX_BATCH_BYTES
+from scalable.wire.records.header import MAX_BATCH_BYTES
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 MIB = 1024 * 1024

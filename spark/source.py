@@ -27,7 +27,7 @@ from pyspark.sql.streaming.datasource import (
 from pyspark.sql.types import StructType
 
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json, resume
-from scalable.wire.batch import Record, decode_batch, decode_header
+from scalable.wire.records.batch import Record, decode_batch, decode_header
 from spark.options import FORMAT, SourceOptions, sink_options, source_options
 from spark.rest import NodeRefused, TopicExtents
 from spark.sink import TopicStreamWriter, TopicWriter

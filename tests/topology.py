@@ -11,7 +11,7 @@ from scalable.services import driver, scaling, topics
 from scalable.services.scaling import OperationView
 from scalable.services.topics import TopicView
 from scalable.store.operations import read
-from scalable.wire.batch import Record, decode_batch, encode_batch
+from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 ACTOR = "test"
 

@@ -16,8 +16,7 @@ from bench.hint import CommitAndHint
 from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
 from scalable.services import topics
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Ack,
@@ -33,6 +32,7 @@ from scalable.wire.frames import (
     encode,
     encode_publish,
 )
+from scalable.wire.records.batch import Record, encode_batch
 
 MESSAGES = 200
 WARM_UP_MESSAGES = 50

@@ -24,7 +24,7 @@ from scalable.domain.subscriptions.assignment import BucketKey, assign
 from scalable.domain.topics.operations import Phase
 from scalable.services import driver, scaling, topics
 from scalable.services.driver import Moment
-from scalable.wire.frames import PROTOCOL_VERSION, Assignment, Hello, Register, Released
+from scalable.wire.frames.control import PROTOCOL_VERSION, Assignment, Hello, Register, Released
 from tasks.apps import enqueue
 
 T = TypeVar("T")

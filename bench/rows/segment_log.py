@@ -17,7 +17,7 @@ from scalable.domain.names import TopicName
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.segments.registry import segment_port
 from scalable.services import topics
-from scalable.wire.batch import Codec, Record, decode_batch, encode_batch
+from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 
 MESSAGES = 100_000
 MESSAGES_PER_BATCH = 1_000

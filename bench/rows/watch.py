@@ -26,7 +26,7 @@ from scalable.domain.names import TopicName
 from scalable.services import topics
 from scalable.store import topics as store
 from scalable.store.clock import database_now, milliseconds
-from scalable.wire.frames import PROTOCOL_VERSION, Hello, encode
+from scalable.wire.frames.control import PROTOCOL_VERSION, Hello, encode
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.hot_keys import HotKeys
-from scalable.wire.frames import PARTS
+from scalable.wire.frames.control import PARTS
 
 MAX_SPANS = 64
 

@@ -17,7 +17,7 @@ from scalable.api.node import node
 from scalable.domain.names import TopicName
 from scalable.services import watching
 from scalable.services.watching import Topology
-from scalable.wire.frames import Delta, Snapshot, encode
+from scalable.wire.frames.control import Delta, Snapshot, encode
 
 logger = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.load.hot_keys import shown
-from scalable.wire.batch import decode_keys
-from scalable.wire.batch_header import BatchHeader, Mode
+from scalable.wire.records.batch import decode_keys
+from scalable.wire.records.header import BatchHeader, Mode
 
 RECORDS_PER_SECOND = 10_000
 """A record costs 0.2 to 0.3 microseconds: a few thousandths of a core."""

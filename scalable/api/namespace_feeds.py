@@ -19,8 +19,8 @@ from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import Difference, difference, hash_of, matches
 from scalable.services import namespace_watching
 from scalable.services.namespace_watching import Change, Position, TopicList
-from scalable.wire.frame import encode
-from scalable.wire.namespace_frames import TopicsDiff, TopicsSnapshot
+from scalable.wire.frames.base import encode
+from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot
 
 T = TypeVar("T")
 

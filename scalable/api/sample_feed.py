@@ -9,7 +9,7 @@ import msgspec
 
 from scalable.api.executor import Call
 from scalable.services import sampling
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 
 logger = logging.getLogger(__name__)
 

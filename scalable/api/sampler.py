@@ -22,8 +22,8 @@ from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
 from scalable.services import sampling
 from scalable.services.sampling import UNSAMPLED_TENANT, NewSegment, TopicSampling
-from scalable.wire.batch_header import BatchHeader
-from scalable.wire.frames import Publish
+from scalable.wire.frames.control import Publish
+from scalable.wire.records.header import BatchHeader
 
 IDLE_INTERVAL_MS = IDLE_INTERVAL_SECONDS * 1_000
 LOOK_SECONDS = 1.0

@@ -10,7 +10,7 @@ from rich.tree import Tree
 
 from scalable.client import Topology
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.wire.frames import SegmentFrame
+from scalable.wire.frames.control import SegmentFrame
 
 BAR_CELLS = 32
 MAX_LINES = 200

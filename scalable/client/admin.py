@@ -281,7 +281,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         max_bytes: int = 1 << 20,
         incarnation: int | None = None,
     ) -> BatchPage:
-        """Read encoded batches (`scalable.wire.batch`) that hold messages at or above the offset.
+        """Read encoded batches (`scalable.wire.records.batch`) that hold messages at or above the offset.
 
         Raises TopicDeleted when the topic is not of the incarnation that is meant.
         """

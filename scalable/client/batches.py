@@ -10,8 +10,8 @@ from typing import Any
 
 from scalable.domain.errors import StreamBroken
 from scalable.domain.keyspace import HashRange
-from scalable.wire.batch import NO_SEQUENCE, Record
-from scalable.wire.marks import Mark, bounds
+from scalable.wire.records.batch import NO_SEQUENCE, Record
+from scalable.wire.records.deduplication import Mark, bounds
 
 LENGTH_BYTES = 2
 """Before each name and value of a property stands its length."""

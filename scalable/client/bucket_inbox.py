@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from scalable.client.inbox import Message, OwnedSegment, messages_of
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.wire.bucket_batch import decode_cut
-from scalable.wire.consume_frames import MAX_ACK_RANGES
-from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery
+from scalable.wire.frames.consume import MAX_ACK_RANGES
+from scalable.wire.frames.control import Ack, Acked, AssignedSegment, Delivery
+from scalable.wire.records.bucket_batch import decode_cut
 
 Range = tuple[int, int]
 

@@ -14,7 +14,7 @@ from scalable.client.member import DEFAULT_PREFETCH_MESSAGES, Member
 from scalable.client.starts import Start, checkpoint_body, checkpoint_of, registration
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     AssignedSegment,
     Assignment,
     Commit,

@@ -35,7 +35,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import load_shallow_json
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     QUEUE_DELIVERY,
     SUBPROTOCOL,
     Close,

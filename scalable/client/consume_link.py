@@ -21,7 +21,7 @@ from scalable.client.membership import Membership
 from scalable.client.prefetch import Prefetch
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Acked,
     Attach,
     Delivery,

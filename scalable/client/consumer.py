@@ -11,7 +11,7 @@ from scalable.client.member import DEFAULT_PREFETCH_MESSAGES, Member
 from scalable.client.prefetch import Prefetch
 from scalable.client.starts import Start, registration
 from scalable.domain.names import TopicName
-from scalable.wire.frames import Register, Released
+from scalable.wire.frames.control import Register, Released
 
 
 class Positions(dict[int, int]):

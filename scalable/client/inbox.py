@@ -12,8 +12,8 @@ from scalable.client.places import place_named
 from scalable.client.prefetch import permits_due
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.batch import Record, decode_batch, decode_header
-from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
+from scalable.wire.frames.control import Ack, Acked, AssignedSegment, Assignment, Delivery
+from scalable.wire.records.batch import Record, decode_batch, decode_header
 
 
 @dataclass(frozen=True, slots=True)

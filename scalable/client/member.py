@@ -34,7 +34,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Assignment,
     ErrorFrame,
     Frame,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted
 from scalable.domain.names import TopicName, validate_part
-from scalable.wire.frames import PROTOCOL_VERSION, Hello
+from scalable.wire.frames.control import PROTOCOL_VERSION, Hello
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ from scalable.client.connection import Connection, ConnectionLost, Endpoint, ope
 from scalable.client.watch import CLOSED, Watch
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.topics.topic_list import hash_of
-from scalable.wire.frames import PROTOCOL_VERSION, Hello, TopicsDiff, TopicsSnapshot, WatchTopics
+from scalable.wire.frames.control import PROTOCOL_VERSION, Hello, TopicsDiff, TopicsSnapshot, WatchTopics
 
 
 class GenerationGap(Exception):

@@ -16,8 +16,8 @@ from typing import Any
 from scalable.client.batches import TRIED_AGAIN, Batch, BatchLimits, Entry, Lane, MessageId, cut, is_duplicate
 from scalable.client.topology import Topology
 from scalable.domain.errors import StreamBroken, error_from_json
-from scalable.wire.frames import SegmentFrame
-from scalable.wire.marks import Mark
+from scalable.wire.frames.control import SegmentFrame
+from scalable.wire.records.deduplication import Mark
 
 FIRST_HOLD_SECONDS = 0.05
 LONGEST_HOLD_SECONDS = 2.0

@@ -12,8 +12,7 @@ from typing import Any, NamedTuple, SupportsIndex, TypedDict
 from scalable.client.batches import LENGTH_BYTES, Entry, utf8_size
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.wire.batch import NO_SEQUENCE, Codec, Record, encode_batch
-from scalable.wire.texts import too_long
+from scalable.wire.records.batch import NO_SEQUENCE, Codec, Record, encode_batch, too_long
 
 COMPRESSIONS = tuple(codec.name.lower() for codec in Codec)
 MAX_SEQUENCE = MAX_TIME_MS = 2**63 - 1

@@ -39,8 +39,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.wire.batch import NO_SEQUENCE, encode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PARTS,
     PROTOCOL_VERSION,
     ErrorFrame,
@@ -52,6 +51,7 @@ from scalable.wire.frames import (
     count_parts,
     encode_publish,
 )
+from scalable.wire.records.batch import NO_SEQUENCE, encode_batch
 
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000

@@ -12,8 +12,16 @@ from scalable.client.membership import Membership
 from scalable.client.places import place_named
 from scalable.client.prefetch import permits_due
 from scalable.domain.names import TopicName
-from scalable.wire.batch import Record, decode_batch, decode_header
-from scalable.wire.frames import MAX_ATTACHED, MAX_RANGES, Frame, NegativeAck, QueueAck, QueueDelivery, Renew
+from scalable.wire.frames.control import (
+    MAX_ATTACHED,
+    MAX_RANGES,
+    Frame,
+    NegativeAck,
+    QueueAck,
+    QueueDelivery,
+    Renew,
+)
+from scalable.wire.records.batch import Record, decode_batch, decode_header
 
 Range = tuple[int, int]
 SEGMENTS_PER_SOCKET = MAX_ATTACHED // 2

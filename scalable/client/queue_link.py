@@ -22,7 +22,7 @@ from scalable.client.prefetch import Prefetch
 from scalable.client.queue_inbox import QueueInbox, QueueSegment
 from scalable.client.time_limit import time_limit
 from scalable.domain.errors import CursorSought, PositionInvalid, SegmentNotFound
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Detached,
     ErrorFrame,
     QueueAcked,

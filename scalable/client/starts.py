@@ -7,7 +7,7 @@ from typing import Literal
 
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.wire.frames import CheckpointBody, Register
+from scalable.wire.frames.control import CheckpointBody, Register
 from scalable.wire.loads import MAX_TIME_MS
 
 Start = Literal["earliest", "latest"] | datetime | int | Checkpoint

@@ -15,7 +15,7 @@ from scalable.client.watch import CLOSED, Watch
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Delta,
     Hello,

@@ -12,8 +12,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.segments.port import CursorState, SegmentKey
-from scalable.wire.batch import BatchHeader, check_batch
-from scalable.wire.marks import Mark, flatten
+from scalable.wire.records.batch import BatchHeader, check_batch
+from scalable.wire.records.deduplication import Mark, flatten
 
 MAX_BATCHES_PER_APPEND = 1_000
 MAX_BATCHES_AHEAD = 1_000

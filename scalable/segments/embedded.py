@@ -36,8 +36,8 @@ from scalable.segments.port import (
     SegmentStats,
     StoredBatch,
 )
-from scalable.wire.batch import BatchHeader
-from scalable.wire.marks import Mark, clip, flatten
+from scalable.wire.records.batch import BatchHeader
+from scalable.wire.records.deduplication import Mark, clip, flatten
 
 
 class EmbeddedSegments(EmbeddedClaims):

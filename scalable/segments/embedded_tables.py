@@ -10,7 +10,7 @@ from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound
 from scalable.domain.keyspace import HashRange
 from scalable.segments import statements
 from scalable.segments.port import MAX_ACKNOWLEDGED, CursorState, Fence, SegmentKey
-from scalable.wire.marks import Mark
+from scalable.wire.records.deduplication import Mark
 
 Row = tuple[Any, ...]
 

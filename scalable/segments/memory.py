@@ -35,8 +35,8 @@ from scalable.segments.port import (
     SegmentStats,
     StoredBatch,
 )
-from scalable.wire.batch import NO_SEQUENCE, BatchHeader, decode_header
-from scalable.wire.marks import Mark, Verdict, clip, flatten, judge
+from scalable.wire.records.batch import NO_SEQUENCE, BatchHeader, decode_header
+from scalable.wire.records.deduplication import Mark, Verdict, clip, flatten, judge
 
 
 @dataclass(slots=True)

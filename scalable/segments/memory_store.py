@@ -10,8 +10,8 @@ from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound
 from scalable.domain.keyspace import HashRange
 from scalable.segments.pending import Pending
 from scalable.segments.port import CursorState, SegmentKey, StoredBatch
-from scalable.wire.batch import NO_SEQUENCE
-from scalable.wire.marks import Mark, flatten
+from scalable.wire.records.batch import NO_SEQUENCE
+from scalable.wire.records.deduplication import Mark, flatten
 
 INCARNATIONS_PER_CURSOR = 2**20
 """So many times a cursor can be sought before its incarnation is the first one of another cursor."""

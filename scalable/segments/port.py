@@ -69,7 +69,7 @@ class AppendResult:
 
 @dataclass(frozen=True, slots=True)
 class StoredBatch:
-    """One record batch as stored: `payload` is the encoded batch (`scalable.wire.batch`)."""
+    """One record batch as stored: `payload` is the encoded batch (`scalable.wire.records.batch`)."""
 
     base_offset: int
     count: int

@@ -20,8 +20,8 @@ from scalable.segments.registry import segment_port
 from scalable.store import checkpoints
 from scalable.store.subscriptions import SubscriptionView
 from scalable.store.topics import TopicView
-from scalable.wire.batch import Record, decode_batch
-from scalable.wire.bucket_batch import places
+from scalable.wire.records.batch import Record, decode_batch
+from scalable.wire.records.bucket_batch import places
 
 LOOK_BYTES = 16 * 1024 * 1024
 """How much is read of a topic to tell apart what the entry buckets of its segments have acknowledged."""

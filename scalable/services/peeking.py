@@ -14,7 +14,7 @@ from scalable.services.backlogs import Look, SegmentBacklog, Standing, backlog_o
 from scalable.store import subscriptions as store
 from scalable.store import topics
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.batch import Record, decode_header
+from scalable.wire.records.batch import Record, decode_header
 
 LOOK_BYTES = 32 * 1024 * 1024
 """How much is read at most, whatever is asked for."""

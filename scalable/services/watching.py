@@ -22,7 +22,7 @@ from scalable.store.clock import milliseconds
 from scalable.store.operations import OperationView
 from scalable.store.sampling import UNSAMPLED_TENANT
 from scalable.store.watching import TopicHead
-from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
+from scalable.wire.frames.control import Delta, SegmentFrame, Snapshot, TopicDetail
 
 LOOK_UP = "look-up"
 RECENT_OPERATIONS = 20

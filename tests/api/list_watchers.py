@@ -8,7 +8,7 @@ from launch.sandbox import LiveNode
 from scalable.client.namespace_watch import TopicsFeed
 from scalable.domain.names import TopicName
 from scalable.services import topics
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Frame,
     Hello,

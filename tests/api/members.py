@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from launch.sandbox import LiveNode
-from scalable.wire.frames import Assignment, Attach, Register, Welcome
+from scalable.wire.frames.control import Assignment, Attach, Register, Welcome
 from tests.api.peers import Peer, socket
 
 PRODUCE = "produce/public/default/orders"

@@ -13,8 +13,7 @@ from websockets.typing import Subprotocol
 
 from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
-from scalable.wire.batch import Codec, Record, encode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     QUEUE_DELIVERY,
     SUBPROTOCOL,
@@ -31,6 +30,7 @@ from scalable.wire.frames import (
     encode,
     encode_publish,
 )
+from scalable.wire.records.batch import Codec, Record, encode_batch
 
 F = TypeVar("F")
 P = ParamSpec("P")

@@ -9,8 +9,7 @@ from launch.sandbox import LiveNode
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import messages, subscriptions
 from scalable.services.topics import TopicView
-from scalable.wire.batch import decode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Frame,
     NegativeAck,
     QueueAck,
@@ -19,6 +18,7 @@ from scalable.wire.frames import (
     QueueDelivery,
     Welcome,
 )
+from scalable.wire.records.batch import decode_batch
 from tests.api.peers import Peer, ask, socket
 from tests.topology import make_topic
 

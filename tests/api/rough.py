@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from scalable.wire.frames import PROTOCOL_VERSION, Hello
+from scalable.wire.frames.control import PROTOCOL_VERSION, Hello
 from tests.api.peers import ROOT
 from tests.api.test_hosts import UPGRADE, request
 from tests.processes import LiveNode

@@ -8,7 +8,7 @@ from launch.sandbox import LiveNode
 from scalable.api.sockets.acknowledging import MAX_WAITING_ACKS
 from scalable.api.sockets.controller import MAX_WAITING_FRAMES
 from scalable.services.topics import TopicView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Ack,
     Assignment,
     CheckpointBody,

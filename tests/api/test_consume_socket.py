@@ -12,8 +12,7 @@ from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import messages, scaling
 from scalable.services.topics import TopicView
-from scalable.wire.batch import decode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Ack,
     Acked,
     Delivery,
@@ -28,6 +27,7 @@ from scalable.wire.frames import (
     Released,
     Welcome,
 )
+from scalable.wire.records.batch import decode_batch
 from tests.api.members import PRODUCE, attach, member, reader
 from tests.api.peers import Peer, any_keys, ask, batch, keys_in, socket
 from tests.topology import ACTOR, drive, make_topic

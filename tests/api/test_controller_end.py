@@ -12,7 +12,7 @@ from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSupe
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     CheckpointBody,
     Commit,

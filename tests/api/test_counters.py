@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from scalable.api.counters import MAX_SPANS, SegmentCounts
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.wire.frames import PARTS
+from scalable.wire.frames.control import PARTS
 
 
 @st.composite

@@ -9,7 +9,7 @@ from scalable.api import namespace_feeds as module
 from scalable.api.namespace_feeds import NamespaceFeeds
 from scalable.domain.errors import TooManyRequests
 from scalable.services import namespace_watching
-from scalable.wire.frames import Hello, WatchTopics, encode
+from scalable.wire.frames.control import Hello, WatchTopics, encode
 from tests.api.list_watchers import create
 from tests.api.peers import ask
 from tests.api.test_namespace_feeds import LIMIT_SECONDS, SPACE, Listener, hints_only, join, knock, reads

@@ -15,7 +15,7 @@ from scalable.client.topology import Topology, apply_delta, from_snapshot
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.services import topics, watching
-from scalable.wire.frames import Delta, ServerFrame, Snapshot, decode, decoder
+from scalable.wire.frames.control import Delta, ServerFrame, Snapshot, decode, decoder
 from tests.api.peers import ask
 from tests.api.stalled import StalledPeer
 from tests.api.watchers import ACTOR, create, lookup_path, split

@@ -15,9 +15,7 @@ from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import scaling
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.bucket_batch import decode_cut
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Ack,
     Acked,
     Assignment,
@@ -31,6 +29,8 @@ from scalable.wire.frames import (
     Skipped,
     Welcome,
 )
+from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.bucket_batch import decode_cut
 from tests.api.members import CONTROL, reader
 from tests.api.peers import Peer, ask, rest, socket
 from tests.api.test_consume_socket import nothing_comes, publish

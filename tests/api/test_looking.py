@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from scalable.api.counters import SegmentCounts
 from scalable.api.looking import MOST_RECORDS, RECORDS_PER_SECOND, Looker
-from scalable.wire.batch import Record, decode_header, encode_batch
+from scalable.wire.records.batch import Record, decode_header, encode_batch
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=5)
 PROPERTIES = st.dictionaries(TEXT, TEXT, max_size=1)

@@ -17,7 +17,7 @@ from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics
 from scalable.services.topics import TopicView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Ack,
     Acked,
     Assignment,

@@ -10,9 +10,8 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.client.starts import registration
 from scalable.domain.errors import FrameInvalid, InvalidParameter
-from scalable.wire import frames
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames import control as frames
+from scalable.wire.frames.control import (
     Assignment,
     ErrorFrame,
     Frame,
@@ -22,8 +21,9 @@ from scalable.wire.frames import (
     decode,
     decoder,
 )
+from scalable.wire.frames.queue import MAX_ACK_TIMEOUT_MS, MAX_DELAY_MS, MIN_ACK_TIMEOUT_MS
 from scalable.wire.loads import MAX_TIME_MS
-from scalable.wire.queue_frames import MAX_ACK_TIMEOUT_MS, MAX_DELAY_MS, MIN_ACK_TIMEOUT_MS
+from scalable.wire.records.batch import Record, encode_batch
 from tests.api.members import CONTROL, PRODUCE
 from tests.api.peers import ask, raw_socket, rest, socket
 from tests.api.queues import make_queue, queue_peer

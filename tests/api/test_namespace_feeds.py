@@ -19,7 +19,7 @@ from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import hash_of
 from scalable.services import namespace_watching, namespaces
 from scalable.services.access import mint_token
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Hello,
     ServerFrame,
     TopicsDiff,

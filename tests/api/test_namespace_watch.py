@@ -14,7 +14,14 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.topics.topic_list import hash_of
 from scalable.services import grants, namespaces, topics
 from scalable.services.access import mint_token
-from scalable.wire.frames import PROTOCOL_VERSION, ErrorFrame, Hello, TopicsSnapshot, WatchTopics, encode
+from scalable.wire.frames.control import (
+    PROTOCOL_VERSION,
+    ErrorFrame,
+    Hello,
+    TopicsSnapshot,
+    WatchTopics,
+    encode,
+)
 from tests.api.list_watchers import ACTOR, ListPeer, create, delete, list_socket, listing, name_in
 from tests.api.peers import ask, raw_socket
 

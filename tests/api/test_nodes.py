@@ -15,7 +15,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from scalable.client.inbox import Inbox
 from scalable.services.topics import TopicView
 from scalable.store import leases
-from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
+from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
 from tests.api.members import CONTROL, member
 from tests.api.peers import ask, eventually, socket
 from tests.api.test_sessions import paused

@@ -13,8 +13,16 @@ from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.topics.operations import Outcome
 from scalable.services import messages, scaling, topics
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Codec, Record, decode_batch, encode_batch
-from scalable.wire.frames import ErrorFrame, Publish, Receipt, Refused, SegmentFrame, Welcome, count_parts
+from scalable.wire.frames.control import (
+    ErrorFrame,
+    Publish,
+    Receipt,
+    Refused,
+    SegmentFrame,
+    Welcome,
+    count_parts,
+)
+from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 from tests.api.peers import Peer, ask, batch, eventually, keys_in, socket
 from tests.topology import ACTOR, drive, make_topic
 

@@ -13,7 +13,7 @@ from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import subscriptions, topics
 from scalable.services.topics import TopicView
-from scalable.wire.frames import MAX_RANGES, ErrorFrame, QueueAck
+from scalable.wire.frames.control import MAX_RANGES, ErrorFrame, QueueAck
 from tests.api.peers import any_keys, ask, batch
 from tests.api.queues import make_queue, publish, queue_peer
 from tests.topology import ACTOR

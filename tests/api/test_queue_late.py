@@ -13,7 +13,7 @@ from scalable.api.node import node
 from scalable.api.sockets import outbox, queue_reader
 from scalable.segments.port import ClaimResult
 from scalable.services import queues
-from scalable.wire.frames import QueueAttach, Renew, decode_queue_delivery
+from scalable.wire.frames.control import QueueAttach, Renew, decode_queue_delivery
 from tests.api.knocking import Message
 from tests.api.peers import any_keys, ask, batch
 from tests.api.queues import QUEUE, QueuePeer, Taken, make_queue, offsets, publish, queue_peer, taken_of

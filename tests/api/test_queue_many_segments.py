@@ -16,7 +16,7 @@ from scalable.api.sockets.some_at_once import CALLS_AT_ONCE
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.segments.port import ClaimResult
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import Detached, QueueDetach
+from scalable.wire.frames.control import Detached, QueueDetach
 from tests.api.peers import any_keys, ask, batch
 from tests.api.queues import QueuePeer, Taken, make_queue, publish, queue_peer
 from tests.topology import append_everywhere

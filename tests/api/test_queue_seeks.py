@@ -1,7 +1,7 @@
 """What consumers of a queue hear of a seek: at once, on every node, of every segment they have attached."""
 
 from launch.sandbox import ProcessFactory
-from scalable.wire.frames import SegmentDone, SegmentReopened
+from scalable.wire.frames.control import SegmentDone, SegmentReopened
 from tests.api.peers import ask, rest
 from tests.api.queues import make_queue, offsets, publish, queue_peer
 from tests.api.test_queue_socket import some, split

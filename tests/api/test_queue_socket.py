@@ -11,8 +11,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import Outcome
 from scalable.services import scaling, subscriptions, topics
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Close,
     Detached,
     ErrorFrame,
@@ -27,6 +26,7 @@ from scalable.wire.frames import (
     SegmentDone,
     Welcome,
 )
+from scalable.wire.records.batch import Record, encode_batch
 from tests.api.peers import any_keys, ask, batch, socket
 from tests.api.queues import QUEUE, make_queue, offsets, publish, queue_peer
 from tests.topology import ACTOR, drive

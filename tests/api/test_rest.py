@@ -7,7 +7,7 @@ import pytest
 
 from scalable.domain.names import TopicName
 from scalable.services import autoscaling, messages, topics
-from scalable.wire.batch import Record, decode_batch, encode_batch
+from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.api.rest import NAMESPACE, Orders, Rest, drive
 
 ORDERS = TopicName("public", "default", "orders")

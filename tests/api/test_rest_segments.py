@@ -6,7 +6,7 @@ from scalable.domain.names import TopicName
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import messages, topics
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from tests.api.rest import NAMESPACE, Orders, Rest
 
 ORDERS = TopicName("public", "default", "orders")

@@ -4,7 +4,7 @@ from scalable.api.counters import SegmentCounts
 from scalable.api.sample_feed import MAX_SAMPLES, KeyCounts, Sample, SampleFeed
 from scalable.api.sampler import MOST_KEYS
 from scalable.domain.load.hot_keys import LONGEST_KEY, shown
-from scalable.wire.batch import decode_header
+from scalable.wire.records.batch import decode_header
 
 LONGEST_NAME = "\U0001f600" * 255
 COUNT = 10**12

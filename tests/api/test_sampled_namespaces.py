@@ -17,8 +17,8 @@ from scalable.domain.names import TopicName
 from scalable.services import namespace_policies, namespaces, sampling, topics
 from scalable.services.sampling import TopicSampling
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Record, decode_header, encode_batch
-from scalable.wire.frames import Publish
+from scalable.wire.frames.control import Publish
+from scalable.wire.records.batch import Record, decode_header, encode_batch
 from tests.api.peers import ask, eventually
 
 SOON_SECONDS = 10.0

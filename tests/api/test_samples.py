@@ -11,8 +11,8 @@ from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.services import messages, topics
 from scalable.services.sampling import SAMPLES_TOPIC
-from scalable.wire.batch import decode_batch
-from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
+from scalable.wire.frames.control import Publish, Receipt, Welcome, count_parts
+from scalable.wire.records.batch import decode_batch
 from tests.api.peers import ask, batch, eventually, keys_in, socket
 
 NAME = TopicName("public", "default", "orders")

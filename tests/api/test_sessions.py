@@ -15,7 +15,7 @@ from scalable.services import subscriptions
 from scalable.services.topics import TopicView
 from scalable.store import subscriptions as store
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,
     ErrorFrame,

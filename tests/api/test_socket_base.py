@@ -14,7 +14,7 @@ from scalable.api.sockets import outbox
 from scalable.api.sockets.base import Socket
 from scalable.api.sockets.outbox import Ending, Outbox, Perishable
 from scalable.domain.errors import ReaderTooSlow
-from scalable.wire.frames import PROTOCOL_VERSION, Frame, Gone, Hello, encode
+from scalable.wire.frames.control import PROTOCOL_VERSION, Frame, Gone, Hello, encode
 
 
 class Server:

@@ -15,7 +15,7 @@ from launch.sandbox import LiveNode, ProcessFactory, token
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import subscriptions, topics
 from scalable.services.topics import TopicView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Ack,

@@ -9,7 +9,7 @@ from scalable.models import ConsumerRegistration
 from scalable.services import subscriptions
 from scalable.services.topics import TopicView
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,
     CheckpointBody,

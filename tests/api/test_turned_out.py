@@ -22,7 +22,7 @@ from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.services import access, grants, tenants, tokens
 from scalable.services.rules import rules
-from scalable.wire.frames import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
+from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
 from tests.api.peers import ROOT, Peer, ask, raw_socket
 from tests.api.watchers import ACTOR, create, lookup_path, split
 

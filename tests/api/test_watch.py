@@ -13,7 +13,7 @@ from scalable.client import Producer
 from scalable.client.topology import Topology
 from scalable.domain.names import TopicName
 from scalable.services import controller, scaling, topics
-from scalable.wire.frames import PROTOCOL_VERSION, Attach, ErrorFrame, Gone, Hello, Snapshot
+from scalable.wire.frames.control import PROTOCOL_VERSION, Attach, ErrorFrame, Gone, Hello, Snapshot
 from tests.api.peers import ask, raw_socket
 from tests.api.watchers import (
     ACTOR,

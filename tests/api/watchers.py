@@ -15,7 +15,7 @@ from scalable.services import driver, scaling, topics
 from scalable.services.topics import TopicView
 from scalable.store import topics as store
 from scalable.store.clock import database_now, milliseconds
-from scalable.wire.frames import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
+from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
 from tests.api.peers import Peer, raw_socket
 
 ACTOR = "test"

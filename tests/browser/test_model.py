@@ -8,7 +8,7 @@ import msgspec
 
 from scalable.domain.topics.layout import Layout
 from scalable.services.watching import Topology, delta, snapshot
-from scalable.wire.frames import Delta, Snapshot, TopicDetail, encode
+from scalable.wire.frames.control import Delta, Snapshot, TopicDetail, encode
 from tests.api.test_watch_frames import change, state_of
 from tests.browser.conftest import Console
 

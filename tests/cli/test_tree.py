@@ -10,7 +10,7 @@ from rich.console import Console
 from scalable.cli.tree import MAX_LINES, draw
 from scalable.client import Topology
 from scalable.domain.topics.layout import Layout
-from scalable.wire.frames import SegmentFrame
+from scalable.wire.frames.control import SegmentFrame
 
 
 def topology_of(layout: Layout) -> Topology:

@@ -20,8 +20,8 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.operations import OperationKind
 from scalable.domain.topics.segment import Segment, SegmentState
-from scalable.wire.frames import SegmentFrame
-from scalable.wire.marks import Mark, Verdict, clip, flatten, judge
+from scalable.wire.frames.control import SegmentFrame
+from scalable.wire.records.deduplication import Mark, Verdict, clip, flatten, judge
 
 
 @dataclass

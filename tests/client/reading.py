@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from scalable.client import Admin
-from scalable.wire.batch import Record, decode_batch
+from scalable.wire.records.batch import Record, decode_batch
 
 
 def stored_records(admin: Admin, topic: str) -> list[Record]:

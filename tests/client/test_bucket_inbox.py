@@ -8,9 +8,9 @@ from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.buckets import equal_splits
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.bucket_batch import cut_batch
-from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery
+from scalable.wire.frames.control import Ack, Acked, AssignedSegment, Delivery
+from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.bucket_batch import cut_batch
 from tests.client.test_inbox import TOPIC, assigned, assignment, offsets, take
 
 SPLITS = equal_splits(2)

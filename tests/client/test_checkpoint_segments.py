@@ -15,7 +15,7 @@ from scalable.client.prefetch import Prefetch
 from scalable.domain.errors import GenerationSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Assignment,
     Commit,
     Committed,

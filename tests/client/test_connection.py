@@ -38,7 +38,7 @@ from scalable.domain.errors import (
     UnrecognisedError,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames import SUBPROTOCOL, ErrorFrame, Hello, Welcome, encode
+from scalable.wire.frames.control import SUBPROTOCOL, ErrorFrame, Hello, Welcome, encode
 
 TOPIC = "topic://public/default/t"
 

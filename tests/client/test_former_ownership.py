@@ -22,7 +22,7 @@ from scalable.client.membership import Membership
 from scalable.client.prefetch import Prefetch
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Acked,
     AssignedSegment,
     Detached,

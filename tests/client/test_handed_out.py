@@ -12,7 +12,7 @@ from scalable.client.handed_out import HandedOut, Place
 from scalable.client.inbox import OwnedSegment
 from scalable.client.prefetch import Prefetch, SharedPrefetch
 from scalable.client.queue_inbox import QueueSegment
-from scalable.wire.frames import AssignedSegment
+from scalable.wire.frames.control import AssignedSegment
 
 A, B = Place(1, 0, 7), Place(2, 0, 7)
 

@@ -7,8 +7,8 @@ from scalable.client.inbox import Inbox, Message, OwnedSegment
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.frames import Acked, AssignedSegment, Assignment, Delivery
+from scalable.wire.frames.control import Acked, AssignedSegment, Assignment, Delivery
+from scalable.wire.records.batch import Record, encode_batch
 
 TOPIC = TopicName("public", "default", "t")
 

@@ -30,8 +30,7 @@ from scalable.domain.errors import (
     SegmentNotOwned,
 )
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.data_frames import encode_delivery
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Ack,
@@ -52,7 +51,8 @@ from scalable.wire.frames import (
     decoder,
     encode,
 )
-from scalable.wire.queue_frames import encode_queue_delivery
+from scalable.wire.frames.data import encode_delivery
+from scalable.wire.frames.queue import encode_queue_delivery
 from tests.client import test_queue_inbox as queue
 from tests.client.test_inbox import TOPIC, assigned, assignment, delivery, offsets, take
 

@@ -19,7 +19,7 @@ from scalable.client.membership import Membership
 from scalable.client.prefetch import Prefetch
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Ack,
     AssignedSegment,
     Attach,

@@ -15,7 +15,7 @@ from scalable.domain.errors import Forbidden, InvalidName, NamespaceNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.topic_list import hash_of
 from scalable.services.access import mint_token
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     NamespaceClientFrame,
     TopicsDiff,

@@ -18,7 +18,7 @@ from scalable.client.topology import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.topics.operations import OperationKind
-from scalable.wire.frames import SegmentFrame
+from scalable.wire.frames.control import SegmentFrame
 from tests.client.model import ModelServer
 
 KEYS = [f"key-{number}" for number in range(24)]

@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 from scalable.client.membership import Membership
 from scalable.client.queue_inbox import SEGMENTS_PER_SOCKET, QueueInbox, QueueMessage
 from scalable.domain.names import TopicName
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     MAX_ATTACHED,
     DeliveredRange,
     Frame,
@@ -19,6 +18,7 @@ from scalable.wire.frames import (
     QueueDelivery,
     Renew,
 )
+from scalable.wire.records.batch import Record, encode_batch
 
 TOPIC = TopicName("public", "default", "t")
 LEASE_SECONDS = 40.0

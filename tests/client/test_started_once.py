@@ -18,7 +18,7 @@ from scalable.client import (
     StreamConsumer,
 )
 from scalable.client.connection import ConnectionLost
-from scalable.wire.frames import Frame, Leave
+from scalable.wire.frames.control import Frame, Leave
 from tests.processes import LiveNode
 
 Make = Callable[[str, str, str], Any]

@@ -9,7 +9,7 @@ import pytest
 from scalable.client import Admin, ConnectionLost
 from scalable.client.connection import Endpoint, open_connection
 from scalable.domain.names import TopicName
-from scalable.wire.frames import PROTOCOL_VERSION, Hello
+from scalable.wire.frames.control import PROTOCOL_VERSION, Hello
 
 TOPIC = TopicName("public", "default", "none")
 UNREADABLE = [b"[" * 60_000, b"<html>"]

@@ -11,7 +11,7 @@ from scalable.client import Admin, Endpoint, TopologyWatch
 from scalable.client.topology import RevisionGap, Topology, apply_delta, with_successors
 from scalable.domain.errors import TopicDeleted
 from scalable.domain.names import TopicName
-from scalable.wire.frames import Delta, SegmentFrame
+from scalable.wire.frames.control import Delta, SegmentFrame
 from tests.client.proxy import Relay
 from tests.processes import LiveNode
 

@@ -11,8 +11,11 @@ from django.conf import settings
 from scalable.api.sockets import acknowledging, controller, produce
 from scalable.client import connection
 from scalable.services import messages
-from scalable.wire import batch_header, consume_frames, controller_frames, frames, queue_frames
-from scalable.wire.frames import Frame
+from scalable.wire.frames import consume, queue
+from scalable.wire.frames import control as frames
+from scalable.wire.frames import controller as controller_frames
+from scalable.wire.frames.control import Frame
+from scalable.wire.records import header
 from tests.docs.pages import page, rows, section
 
 PAGE = page("websocket")
@@ -28,11 +31,11 @@ FRAMES: dict[str, set[type[Frame]]] = {
     },
     "consume": {
         *set(get_args(frames.ConsumeClientFrame)) - EVERY_SOCKET,
-        *get_args(consume_frames.ConsumeServerFrame),
+        *get_args(consume.ConsumeServerFrame),
     },
     "queue": {
         *set(get_args(frames.QueueClientFrame)) - EVERY_SOCKET,
-        *get_args(queue_frames.QueueServerFrame),
+        *get_args(queue.QueueServerFrame),
         frames.Detached,
     },
 }
@@ -135,14 +138,14 @@ def test_the_limits_are_those_of_the_code() -> None:
     ]
     expected = {
         "a frame of a client": {settings.SCALABLE_MAX_FRAME_BYTES, *heads},
-        "a batch as it is sent": {batch_header.MAX_BATCH_BYTES},
+        "a batch as it is sent": {header.MAX_BATCH_BYTES},
         "a batch uncompressed": {
             settings.SCALABLE_MAX_MESSAGE_BYTES,
             produce.BATCH_OVERHEAD_BYTES,
-            batch_header.MAX_UNCOMPRESSED_BYTES,
+            header.MAX_UNCOMPRESSED_BYTES,
         },
         "segments that a queue socket has attached": {frames.MAX_ATTACHED},
-        "ranges in a frame": {consume_frames.MAX_ACK_RANGES, frames.MAX_RANGES},
+        "ranges in a frame": {consume.MAX_ACK_RANGES, frames.MAX_RANGES},
         "successors that a refusal names": {messages.MAX_SUCCESSORS},
     }
     told = limits()
@@ -155,7 +158,7 @@ def test_what_comes_too_fast_and_too_large_is_told() -> None:
     one = len(
         frames.encode_queue_delivery(frames.QueueDelivery(0, 0, 0, (frames.DeliveredRange(0, 1, 1),), b""))
     )
-    range_bytes = queue_frames._RANGE.size
+    range_bytes = queue._RANGE.size
     text = " ".join(section(PAGE, "Every socket").split())
     for sentence in (
         f"{controller.MAX_WAITING_FRAMES:,} frames of a controller session",

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import CursorSought
 from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.wire.batch import decode_header
+from scalable.wire.records.batch import decode_header
 from tests.segments.samples import batch, delayed, incarnation_of, new_store
 
 HOUR = 3600.0

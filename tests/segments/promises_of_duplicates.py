@@ -7,7 +7,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.segments.port import AppendResult, SegmentKey, SegmentPort
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from tests.segments.samples import (
     HIGH,
     LOW,

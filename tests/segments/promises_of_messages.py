@@ -10,7 +10,7 @@ from scalable.domain.errors import (
     SegmentTerminated,
 )
 from scalable.segments.port import AppendResult, Fence, SegmentPort
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from tests.segments.samples import (
     HIGH,
     LOW,

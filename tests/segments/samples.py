@@ -10,7 +10,7 @@ from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
 from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.wire.batch import Record, decode_batch, encode_batch
+from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 Result = TypeVar("Result")
 LOW, HIGH = FULL_RANGE.midpoint_split()

@@ -15,8 +15,8 @@ from scalable.services.backlogs import backlog_of
 from scalable.services.positions import AtPositions
 from scalable.services.topics import TopicView
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.batch import Record, encode_batch
-from scalable.wire.bucket_batch import cut_batch, decode_cut
+from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.bucket_batch import cut_batch, decode_cut
 from tests.segments.samples import keys_within
 from tests.services.test_subscriptions import create
 from tests.topology import ACTOR, drive, layout_of, make_topic

@@ -40,7 +40,7 @@ from scalable.services import (
 )
 from scalable.services.topics import TopicView
 from scalable.store import retention
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from tests.services.ageing import acknowledge, subscribe
 from tests.services.group import Group, leader_of, new_node
 from tests.topology import ACTOR, append_everywhere, drive, layout_of

@@ -22,7 +22,7 @@ from scalable.segments.port import AppendResult
 from scalable.segments.registry import use_port
 from scalable.services import messages, scaling, topics
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from tests.services.group import Group
 from tests.topology import ACTOR, drive, make_topic, request, topic_name
 

@@ -23,7 +23,7 @@ from scalable.services import pruning, queues, scaling, seeking, subscriptions, 
 from scalable.services.positions import AtTime
 from scalable.services.topics import TopicView
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.batch import Record, decode_batch, encode_batch
+from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.segments.samples import incarnation_of
 from tests.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
 

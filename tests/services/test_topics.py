@@ -28,7 +28,7 @@ from scalable.segments.memory import MemorySegments
 from scalable.segments.port import Fence, NewStore, SegmentKey
 from scalable.segments.registry import segment_port, use_port
 from scalable.services import messages, sweeping, topics, watching
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from tests.topology import (
     ACTOR,
     append_everywhere,

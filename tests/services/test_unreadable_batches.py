@@ -11,7 +11,7 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.services import peeking, seeking
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Record, check_batch, decode_batch, decode_header, encode_batch
+from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.services.test_subscriptions import backlog, create
 from tests.topology import append, drive, layout_of, make_topic, request
 

@@ -13,8 +13,8 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.services import sampling
 from scalable.services.sampling import NewSegment, TopicSampling
-from scalable.wire.batch import Record, decode_batch, decode_header, encode_batch
-from scalable.wire.frames import Publish
+from scalable.wire.frames.control import Publish
+from scalable.wire.records.batch import Record, decode_batch, decode_header, encode_batch
 from tests.spark.oracle import Message
 
 START_MS = 1_795_000_020_000

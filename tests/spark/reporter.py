@@ -22,7 +22,7 @@ from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import topics
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Record, encode_batch
+from scalable.wire.records.batch import Record, encode_batch
 from spark.load_report import ReportOptions, start_query
 from tests.processes import LiveNode, ProcessFactory
 from tests.spark.oracle import MINUTE_MS, Message, Oracle, encoded

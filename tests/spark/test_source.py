@@ -20,7 +20,7 @@ from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics
 from scalable.services.topics import TopicView
-from scalable.wire.batch import Codec, Record, encode_batch
+from scalable.wire.records.batch import Codec, Record, encode_batch
 from spark.rest import NodeClient, NodeRefused, NodeUnavailable
 from spark.source import ARROW_SCHEMA, ScalableTopicSource, TopicChanged, TopicStreamReader
 from tests.processes import LiveNode

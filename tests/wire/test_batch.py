@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import bucket_hash, segment_hash
-from scalable.wire.batch import (
+from scalable.wire.records.batch import (
     MAX_BATCH_BYTES,
     MAX_UNCOMPRESSED_BYTES,
     NO_SEQUENCE,

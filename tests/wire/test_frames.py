@@ -13,7 +13,7 @@ from msgspec import inspect
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PARTS,
     Ack,
     Acked,

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import HashRange, segment_hash
-from scalable.wire.batch import Record
-from scalable.wire.marks import Mark, Verdict, bounds, clip, cut, flatten, judge
+from scalable.wire.records.batch import Record
+from scalable.wire.records.deduplication import Mark, Verdict, bounds, clip, cut, flatten, judge
 
 HASHES = st.integers(0, 65535)
 RANGES = st.tuples(HASHES, HASHES).map(lambda pair: HashRange(min(pair), max(pair)))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     DeliveredRange,
     Frame,
     NegativeAck,

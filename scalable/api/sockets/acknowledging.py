@@ -24,7 +24,7 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.services import messages, subscriptions
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import Ack, Acked, Frame
+from scalable.wire.frames.control import Ack, Acked, Frame
 
 GATHERING_SECONDS = 0.003
 MAX_WAITING_ACKS = 4_096

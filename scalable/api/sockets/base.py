@@ -38,7 +38,7 @@ from scalable.domain.errors import (
     Unauthenticated,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Close,
     ErrorFrame,

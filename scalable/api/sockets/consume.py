@@ -30,7 +30,7 @@ from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.services import subscriptions
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Ack,
     Attach,
     ConsumeClientFrame,

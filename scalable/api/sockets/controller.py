@@ -31,7 +31,7 @@ from scalable.services.checkpoints import Held
 from scalable.services.controller import Leader
 from scalable.services.positions import AtPositions, AtTime, Start
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     AssignedSegment,
     Assignment,
     CheckpointBody,

@@ -6,7 +6,7 @@ from scalable.api.hub import hub, topic_key
 from scalable.api.node import node
 from scalable.api.sockets.base import Socket
 from scalable.domain.errors import SubscriptionNotFound, TermSuperseded, TopicDeleted, TopicNotFound
-from scalable.wire.frames import Gone
+from scalable.wire.frames.control import Gone
 
 RECHECK_SECONDS = 30.0
 

@@ -21,7 +21,7 @@ from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, U
 from scalable.domain.names import TopicName
 from scalable.services import access
 from scalable.services.rules import rules
-from scalable.wire.frames import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
+from scalable.wire.frames.control import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
 Scope = Mapping[str, Any]
 Send = Callable[[dict[str, Any]], Awaitable[None]]

@@ -7,7 +7,7 @@ from scalable.api.feeds import Feed, feeds
 from scalable.api.sockets.base import Socket
 from scalable.api.sockets.outbox import Outbox
 from scalable.domain.errors import TopicDeleted
-from scalable.wire.frames import Gone, Hello
+from scalable.wire.frames.control import Gone, Hello
 
 
 class LookupSocket(Socket):

@@ -12,14 +12,14 @@ from scalable.api.sockets.base import Socket
 from scalable.api.sockets.outbox import Outbox
 from scalable.domain.errors import FrameInvalid, ReaderTooSlow, TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Frame,
     Hello,
     NamespaceClientFrame,
     WatchTopics,
     decoder,
 )
-from scalable.wire.namespace_frames import MAX_FILTER_BYTES
+from scalable.wire.frames.namespace import MAX_FILTER_BYTES
 
 
 class NamespaceWatchSocket(Socket):

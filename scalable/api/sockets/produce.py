@@ -28,14 +28,14 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.segments.port import AppendResult
 from scalable.services import messages
-from scalable.wire.batch_header import BatchHeader, decode_header
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     Hello,
     Publish,
     Receipt,
     Refused,
     decode_publish,
 )
+from scalable.wire.records.header import BatchHeader, decode_header
 
 MAX_QUEUED_BYTES = 32 * 1024 * 1024
 MAX_STREAMS = 4_096

@@ -34,7 +34,7 @@ from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import queues, subscriptions
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import (
+from scalable.wire.frames.control import (
     MAX_ATTACHED,
     MAX_RANGES,
     Detached,

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from scalable.wire.frames import NegativeAck, QueueAck, Renew
+from scalable.wire.frames.control import NegativeAck, QueueAck, Renew
 
 Range = tuple[int, int]
 

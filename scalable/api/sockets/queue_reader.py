@@ -19,7 +19,7 @@ from scalable.domain.names import TopicName
 from scalable.segments.port import ClaimedBatch, ClaimedRange, ClaimResult
 from scalable.services import queues
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
+from scalable.wire.frames.control import DeliveredRange, QueueDelivery, encode_queue_delivery
 
 logger = logging.getLogger(__name__)
 

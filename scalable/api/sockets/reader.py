@@ -16,8 +16,16 @@ from scalable.segments.port import ReadResult, StoredBatch
 from scalable.services import messages, subscriptions
 from scalable.services.subscriptions import ReadingRight
 from scalable.store.subscriptions import SubscriptionView
-from scalable.wire.bucket_batch import cut_batch
-from scalable.wire.frames import Acked, Delivery, EndOfSegment, Frame, Skipped, encode, encode_delivery
+from scalable.wire.frames.control import (
+    Acked,
+    Delivery,
+    EndOfSegment,
+    Frame,
+    Skipped,
+    encode,
+    encode_delivery,
+)
+from scalable.wire.records.bucket_batch import cut_batch
 
 PAGE_BYTES = 1024 * 1024
 PAGE_BATCHES = 64

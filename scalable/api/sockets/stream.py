@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from scalable.domain.errors import ScalableError
-from scalable.wire.batch_header import BatchHeader
-from scalable.wire.frames import Publish
+from scalable.wire.frames.control import Publish
+from scalable.wire.records.header import BatchHeader
 
 MAX_GROUP_BATCHES = 128
 MAX_GROUP_BYTES = 4 * 1024 * 1024

@@ -126,7 +126,7 @@ def encode_header(
 def decode_header(data: bytes | memoryview, *, cut: bool = False) -> BatchHeader:
     """Read and check the header of a batch without touching its body; raises BatchInvalid.
 
-    A `cut` batch may lack sub-blocks that its index names (`scalable.wire.bucket_batch`).
+    A `cut` batch may lack sub-blocks that its index names (`scalable.wire.records.bucket_batch`).
     """
     form = _fixed_of(data[2] if len(data) > 2 else VERSION)
     if len(data) < form.size:

@@ -7,7 +7,7 @@ import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.domain.keyspace import HashRange
-from scalable.wire.frame import MAX_BIGINT
+from scalable.wire.frames.base import MAX_BIGINT
 
 PUBLISH = 0x01
 DELIVERY = 0x02

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash
-from scalable.wire.batch import Record, decode_block
-from scalable.wire.batch_header import BatchHeader, BucketEntry, Mode, decode_header
+from scalable.wire.records.batch import Record, decode_block
+from scalable.wire.records.header import BatchHeader, BucketEntry, Mode, decode_header
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from scalable.wire.frame import Frame, Number, ServerSent
+from scalable.wire.frames.base import Frame, Number, ServerSent
 
 MAX_ACK_RANGES = 1_000
 

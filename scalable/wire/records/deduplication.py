@@ -11,7 +11,7 @@ from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from scalable.domain.keyspace import MAX_HASH, HashRange, segment_hash
-from scalable.wire.batch import NO_SEQUENCE, Record
+from scalable.wire.records.batch import NO_SEQUENCE, Record
 
 
 class Mark(NamedTuple):

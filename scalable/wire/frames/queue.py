@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
-from scalable.wire.frame import MAX_BIGINT, Frame, Number, ServerSent
+from scalable.wire.frames.base import MAX_BIGINT, Frame, Number, ServerSent
 
 QUEUE_DELIVERY = 0x03
 MAX_RANGES = 1_000

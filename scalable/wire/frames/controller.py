@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from scalable.wire.frame import Frame, Number, ServerSent
+from scalable.wire.frames.base import Frame, Number, ServerSent
 from scalable.wire.loads import TimeMs
 
 SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]

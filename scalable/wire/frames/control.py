@@ -11,8 +11,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from scalable.wire.consume_frames import Ack, Acked, Attach, Detach, Detached, EndOfSegment, Flow, Skipped
-from scalable.wire.controller_frames import (
+from scalable.wire.frames.base import Frame, Number, ServerSent, decode, decoder, encode
+from scalable.wire.frames.consume import Ack, Acked, Attach, Detach, Detached, EndOfSegment, Flow, Skipped
+from scalable.wire.frames.controller import (
     AssignedSegment,
     Assignment,
     CheckpointBody,
@@ -25,7 +26,7 @@ from scalable.wire.controller_frames import (
     Restore,
     SegmentEnded,
 )
-from scalable.wire.data_frames import (
+from scalable.wire.frames.data import (
     DELIVERY,
     PARTS,
     PUBLISH,
@@ -37,9 +38,8 @@ from scalable.wire.data_frames import (
     encode_delivery,
     encode_publish,
 )
-from scalable.wire.frame import Frame, Number, ServerSent, decode, decoder, encode
-from scalable.wire.namespace_frames import TopicsDiff, TopicsSnapshot, WatchTopics
-from scalable.wire.queue_frames import (
+from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot, WatchTopics
+from scalable.wire.frames.queue import (
     MAX_ATTACHED,
     MAX_RANGES,
     QUEUE_DELIVERY,

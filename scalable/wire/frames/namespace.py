@@ -4,7 +4,7 @@ from typing import Annotated
 
 import msgspec
 
-from scalable.wire.frame import Frame, ServerSent
+from scalable.wire.frames.base import Frame, ServerSent
 
 FilterKey = Annotated[str, msgspec.Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
 FilterValue = Annotated[str, msgspec.Meta(max_length=4096, pattern=r"^[^\x00]*$")]

@@ -3,11 +3,13 @@
 A batch is a header with an index, then one sub-block per entry bucket. Inside a sub-block the fields of the
 records lie column by column, so that thousands of records cost few calls. Each sub-block is compressed and
 checked for itself and can be decoded alone.
+
+How long a key, or a name or value of a property, may be; asked before writing, and when writing failed.
 """
 
 import struct
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from operator import lt
 from typing import Self, TypeVar
@@ -18,7 +20,7 @@ from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import MAX_HASH, encoded_key_hash, key_hash
-from scalable.wire.batch_header import (
+from scalable.wire.records.header import (
     MAX_BATCH_BYTES,
     MAX_BUCKETS,
     MAX_RECORDS,
@@ -34,7 +36,34 @@ from scalable.wire.batch_header import (
     decode_header,
     encode_header,
 )
-from scalable.wire.texts import first_problem
+
+MAX_TEXT_BYTES = 65_535
+"""In UTF-8: the batch format has two bytes for the length (docs/batch-format.md)."""
+
+NAMED_CHARACTERS = 100
+"""An error names a property by so much of its name, which may be as long as any text."""
+
+
+def first_problem(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -> str | None:
+    """Name the first text that is too long, of (key, properties) of each record; None when none is."""
+    for key, properties in texts:
+        if key is not None and (problem := too_long("a key", key)):
+            return problem
+        for name, value in properties.items():
+            what = f"the property {name[:NAMED_CHARACTERS]!r}"
+            problem = too_long("a property's name", name) or too_long(what, value)
+            if problem:
+                return problem
+    return None
+
+
+def too_long(what: str, text: str) -> str | None:
+    """Say of a text that it is longer than it may be; None when it is not."""
+    size = len(text.encode(errors="replace"))
+    if size <= MAX_TEXT_BYTES:
+        return None
+    return f"{what} has {size} bytes, and {MAX_TEXT_BYTES} are possible: what is longer belongs in the value"
+
 
 __all__ = [
     "MAX_BATCH_BYTES",
