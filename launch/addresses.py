@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from launch.ports import HOST, is_free
 from launch.process import LaunchError
 from launch.tls import LOOPBACK, Tls
-from scalable.environment import check_site
+from scalable.utils.env import check_site
 
 EVERYWHERE = {"0.0.0.0": HOST, "::": "::1"}
 """Addresses that stand for all of this machine, and how this machine itself reaches them."""

@@ -3,7 +3,7 @@
 from django.apps import AppConfig
 from django.core.checks import Tags, register
 
-from scalable import announce
+from scalable import events
 from scalable.api import bus, deployment
 
 
@@ -21,6 +21,6 @@ class ScalableConfig(AppConfig):
         register(deployment.check_lengths, Tags.security, deploy=True)
         register(deployment.check_encryption, Tags.security, deploy=True)
         register(deployment.check_names, Tags.security)
-        announce.listen(rules.hear)
-        announce.listen(bus.publish)
+        events.listen(rules.hear)
+        events.listen(bus.publish)
         refused_logins.listen()

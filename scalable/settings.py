@@ -13,7 +13,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
-from scalable import environment as given
 from scalable.domain.autoscale.broker_settings import (
     CHANGE_THRESHOLD,
     SETTINGS,
@@ -22,6 +21,7 @@ from scalable.domain.autoscale.broker_settings import (
 )
 from scalable.domain.autoscale.broker_settings import PREFIX as POLICIES
 from scalable.domain.errors import PolicyInvalid, PolicyUnreadable
+from scalable.utils import env
 from scalable.wire.records.header import MAX_BATCH_BYTES
 
 BASE_DIR = Path(__file__).resolve().parent.parent
@@ -41,8 +41,8 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     parts = urlsplit(url)
     options: dict[str, Any] = dict(parse_qsl(parts.query))
     # A paused holder of a lock or of an open transaction must not block a takeover.
-    lock_ms = given.whole("SCALABLE_LOCK_TIMEOUT_MS", 5_000)
-    idle_ms = given.whole("SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", 10_000)
+    lock_ms = env.whole("SCALABLE_LOCK_TIMEOUT_MS", 5_000)
+    idle_ms = env.whole("SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", 10_000)
     options["options"] = f"-c lock_timeout={lock_ms} -c idle_in_transaction_session_timeout={idle_ms}"
     options["connect_timeout"] = 5
     for name, value in SILENT_SERVER.items():
@@ -76,96 +76,96 @@ def _of_policies(read: Callable[[Mapping[str, str]], T]) -> T:
 
 # The product's own settings
 
-SCALABLE_DATA_DIR = Path(given.text("SCALABLE_DATA_DIR", str(BASE_DIR / ".data")))
-SCALABLE_NODE_URL = given.site("SCALABLE_NODE_URL", "http://127.0.0.1:8080")
-_token_secret = given.secret("SCALABLE_TOKEN_SECRET")
+SCALABLE_DATA_DIR = Path(env.text("SCALABLE_DATA_DIR", str(BASE_DIR / ".data")))
+SCALABLE_NODE_URL = env.site("SCALABLE_NODE_URL", "http://127.0.0.1:8080")
+_token_secret = env.secret("SCALABLE_TOKEN_SECRET")
 SCALABLE_TOKEN_SECRET = _token_secret or secrets.token_urlsafe(48)
 SCALABLE_TOKEN_SECRET_GIVEN = bool(_token_secret)
-SCALABLE_TLS_CA = given.file("SCALABLE_TLS_CA")
-SCALABLE_TLS_CERT = given.file("SCALABLE_TLS_CERT")
-SCALABLE_TLS_KEY = given.file("SCALABLE_TLS_KEY")
-_database_url = given.server("DATABASE_URL", "", ("postgresql", "postgres"))
+SCALABLE_TLS_CA = env.file("SCALABLE_TLS_CA")
+SCALABLE_TLS_CERT = env.file("SCALABLE_TLS_CERT")
+SCALABLE_TLS_KEY = env.file("SCALABLE_TLS_KEY")
+_database_url = env.server("DATABASE_URL", "", ("postgresql", "postgres"))
 SCALABLE_DATABASE_GIVEN = bool(_database_url)
-SCALABLE_TOKEN_PUBLIC_KEY = given.public_key("SCALABLE_TOKEN_PUBLIC_KEY")
-SCALABLE_BEHIND_PROXY = given.flag("SCALABLE_BEHIND_PROXY", False)
-SCALABLE_PROXY_ADDRESSES = given.networks("SCALABLE_PROXY_ADDRESSES", "127.0.0.1,::1")
-SCALABLE_SUPERUSER_ROLES = given.names("SCALABLE_SUPERUSER_ROLES", "admin")
-SCALABLE_ACCESS_RESYNC_SECONDS = given.number("SCALABLE_ACCESS_RESYNC_SECONDS", 2, least=0.01)
-SCALABLE_LOGIN_ATTEMPTS = given.whole("SCALABLE_LOGIN_ATTEMPTS", 10, least=1)
-SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS = given.whole("SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS", 50, least=1)
-SCALABLE_LOGIN_WINDOW_SECONDS = given.whole("SCALABLE_LOGIN_WINDOW_SECONDS", 300, least=1)
-SCALABLE_REQUESTS_PER_SECOND = given.number("SCALABLE_REQUESTS_PER_SECOND", 1_000)
-SCALABLE_MAX_SOCKETS = given.whole("SCALABLE_MAX_SOCKETS", 50_000, least=1)
-SCALABLE_MAX_SOCKETS_PER_ROLE = given.whole("SCALABLE_MAX_SOCKETS_PER_ROLE", 20_000, least=1)
-SCALABLE_MAX_GRANTS = given.whole("SCALABLE_MAX_GRANTS", 100_000)
-SCALABLE_MAX_TOKENS = given.whole("SCALABLE_MAX_TOKENS", 100_000)
-SCALABLE_TOPICS_ENABLED = given.flag("SCALABLE_TOPICS_ENABLED", given.flag("scalableTopicEnabled", True))
-SCALABLE_READ_ONLY = given.flag("SCALABLE_READ_ONLY", False)
-SCALABLE_AUDIT_RETENTION_DAYS = given.whole("SCALABLE_AUDIT_RETENTION_DAYS", 365, most=36_600)
-SCALABLE_NODE_HEARTBEAT_SECONDS = given.number("SCALABLE_NODE_HEARTBEAT_SECONDS", 2, least=0.01)
-SCALABLE_NODE_TIMEOUT_SECONDS = given.number("SCALABLE_NODE_TIMEOUT_SECONDS", 10, least=0.01)
+SCALABLE_TOKEN_PUBLIC_KEY = env.public_key("SCALABLE_TOKEN_PUBLIC_KEY")
+SCALABLE_BEHIND_PROXY = env.flag("SCALABLE_BEHIND_PROXY", False)
+SCALABLE_PROXY_ADDRESSES = env.networks("SCALABLE_PROXY_ADDRESSES", "127.0.0.1,::1")
+SCALABLE_SUPERUSER_ROLES = env.names("SCALABLE_SUPERUSER_ROLES", "admin")
+SCALABLE_ACCESS_RESYNC_SECONDS = env.number("SCALABLE_ACCESS_RESYNC_SECONDS", 2, least=0.01)
+SCALABLE_LOGIN_ATTEMPTS = env.whole("SCALABLE_LOGIN_ATTEMPTS", 10, least=1)
+SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS = env.whole("SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS", 50, least=1)
+SCALABLE_LOGIN_WINDOW_SECONDS = env.whole("SCALABLE_LOGIN_WINDOW_SECONDS", 300, least=1)
+SCALABLE_REQUESTS_PER_SECOND = env.number("SCALABLE_REQUESTS_PER_SECOND", 1_000)
+SCALABLE_MAX_SOCKETS = env.whole("SCALABLE_MAX_SOCKETS", 50_000, least=1)
+SCALABLE_MAX_SOCKETS_PER_ROLE = env.whole("SCALABLE_MAX_SOCKETS_PER_ROLE", 20_000, least=1)
+SCALABLE_MAX_GRANTS = env.whole("SCALABLE_MAX_GRANTS", 100_000)
+SCALABLE_MAX_TOKENS = env.whole("SCALABLE_MAX_TOKENS", 100_000)
+SCALABLE_TOPICS_ENABLED = env.flag("SCALABLE_TOPICS_ENABLED", env.flag("scalableTopicEnabled", True))
+SCALABLE_READ_ONLY = env.flag("SCALABLE_READ_ONLY", False)
+SCALABLE_AUDIT_RETENTION_DAYS = env.whole("SCALABLE_AUDIT_RETENTION_DAYS", 365, most=36_600)
+SCALABLE_NODE_HEARTBEAT_SECONDS = env.number("SCALABLE_NODE_HEARTBEAT_SECONDS", 2, least=0.01)
+SCALABLE_NODE_TIMEOUT_SECONDS = env.number("SCALABLE_NODE_TIMEOUT_SECONDS", 10, least=0.01)
 if SCALABLE_NODE_HEARTBEAT_SECONDS >= SCALABLE_NODE_TIMEOUT_SECONDS:
     raise ImproperlyConfigured(
         f"SCALABLE_NODE_HEARTBEAT_SECONDS={SCALABLE_NODE_HEARTBEAT_SECONDS:g} is not below"
         f" SCALABLE_NODE_TIMEOUT_SECONDS={SCALABLE_NODE_TIMEOUT_SECONDS:g}: every node would count as dead"
     )
-SCALABLE_OPERATION_LEASE_SECONDS = given.number("SCALABLE_OPERATION_LEASE_SECONDS", 30, least=0.01)
-SCALABLE_OPERATION_SWEEP_SECONDS = given.number("SCALABLE_OPERATION_SWEEP_SECONDS", 5, least=0.01)
-SCALABLE_OPERATION_WAIT_SECONDS = given.number("SCALABLE_OPERATION_WAIT_SECONDS", 30)
-SCALABLE_SESSION_GRACE_SECONDS = given.number("SCALABLE_SESSION_GRACE_SECONDS", 60)
-SCALABLE_HANDOVER_SECONDS = given.number("SCALABLE_HANDOVER_SECONDS", 10)
-SCALABLE_RETENTION_SECONDS = given.whole("SCALABLE_RETENTION_SECONDS", 0, most=given.MOST_SECONDS)
-SCALABLE_AUTO_CREATE_TOPICS = given.flag("SCALABLE_AUTO_CREATE_TOPICS", False)
-SCALABLE_RETENTION_SWEEP_SECONDS = given.number("SCALABLE_RETENTION_SWEEP_SECONDS", 30, least=0.01)
-SCALABLE_ENTRY_BUCKET_BUDGET = given.whole("SCALABLE_ENTRY_BUCKET_BUDGET", 4, least=1)
-SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT = given.whole("SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT", 1_024, least=1)
-SCALABLE_AUTOSCALE_TICK_SECONDS = given.number("SCALABLE_AUTOSCALE_TICK_SECONDS", 1, least=0.01)
+SCALABLE_OPERATION_LEASE_SECONDS = env.number("SCALABLE_OPERATION_LEASE_SECONDS", 30, least=0.01)
+SCALABLE_OPERATION_SWEEP_SECONDS = env.number("SCALABLE_OPERATION_SWEEP_SECONDS", 5, least=0.01)
+SCALABLE_OPERATION_WAIT_SECONDS = env.number("SCALABLE_OPERATION_WAIT_SECONDS", 30)
+SCALABLE_SESSION_GRACE_SECONDS = env.number("SCALABLE_SESSION_GRACE_SECONDS", 60)
+SCALABLE_HANDOVER_SECONDS = env.number("SCALABLE_HANDOVER_SECONDS", 10)
+SCALABLE_RETENTION_SECONDS = env.whole("SCALABLE_RETENTION_SECONDS", 0, most=env.MOST_SECONDS)
+SCALABLE_AUTO_CREATE_TOPICS = env.flag("SCALABLE_AUTO_CREATE_TOPICS", False)
+SCALABLE_RETENTION_SWEEP_SECONDS = env.number("SCALABLE_RETENTION_SWEEP_SECONDS", 30, least=0.01)
+SCALABLE_ENTRY_BUCKET_BUDGET = env.whole("SCALABLE_ENTRY_BUCKET_BUDGET", 4, least=1)
+SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT = env.whole("SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT", 1_024, least=1)
+SCALABLE_AUTOSCALE_TICK_SECONDS = env.number("SCALABLE_AUTOSCALE_TICK_SECONDS", 1, least=0.01)
 SCALABLE_POLICY_DEFAULTS = _of_policies(policy_defaults)
 SCALABLE_LOAD_CHANGE_THRESHOLD = _of_policies(change_threshold)
-SCALABLE_FLAP_WINDOW_SECONDS = given.number("SCALABLE_FLAP_WINDOW_SECONDS", 3_600)
-SCALABLE_METRICS_TOPICS = given.whole("SCALABLE_METRICS_TOPICS", 50)
-SCALABLE_METRICS_SEGMENTS = given.whole("SCALABLE_METRICS_SEGMENTS", 1_000)
-SCALABLE_METRICS_CACHE_SECONDS = given.number("SCALABLE_METRICS_CACHE_SECONDS", 10)
-SCALABLE_WATCH_RESYNC_SECONDS = given.number("SCALABLE_WATCH_RESYNC_SECONDS", 4, least=0.01)
-SCALABLE_HINTS_ENABLED = given.flag("SCALABLE_HINTS_ENABLED", True)
-SCALABLE_MAX_FRAME_BYTES = given.whole("SCALABLE_MAX_FRAME_BYTES", 8 * MIB, least=MIB // 16, most=16 * MIB)
-SCALABLE_MAX_MESSAGE_BYTES = given.whole("SCALABLE_MAX_MESSAGE_BYTES", 5 * MIB, least=1)
+SCALABLE_FLAP_WINDOW_SECONDS = env.number("SCALABLE_FLAP_WINDOW_SECONDS", 3_600)
+SCALABLE_METRICS_TOPICS = env.whole("SCALABLE_METRICS_TOPICS", 50)
+SCALABLE_METRICS_SEGMENTS = env.whole("SCALABLE_METRICS_SEGMENTS", 1_000)
+SCALABLE_METRICS_CACHE_SECONDS = env.number("SCALABLE_METRICS_CACHE_SECONDS", 10)
+SCALABLE_WATCH_RESYNC_SECONDS = env.number("SCALABLE_WATCH_RESYNC_SECONDS", 4, least=0.01)
+SCALABLE_HINTS_ENABLED = env.flag("SCALABLE_HINTS_ENABLED", True)
+SCALABLE_MAX_FRAME_BYTES = env.whole("SCALABLE_MAX_FRAME_BYTES", 8 * MIB, least=MIB // 16, most=16 * MIB)
+SCALABLE_MAX_MESSAGE_BYTES = env.whole("SCALABLE_MAX_MESSAGE_BYTES", 5 * MIB, least=1)
 if (_most := min(SCALABLE_MAX_FRAME_BYTES, MAX_BATCH_BYTES) * 7 // 8) < SCALABLE_MAX_MESSAGE_BYTES:
     raise ImproperlyConfigured(
         f"SCALABLE_MAX_MESSAGE_BYTES={SCALABLE_MAX_MESSAGE_BYTES} cannot be sent: {_most} is the most, seven"
         " eighths of SCALABLE_MAX_FRAME_BYTES or of a batch (8 MiB), for keys and heads want room, too"
     )
-SCALABLE_PRODUCE_PERMITS = given.whole("SCALABLE_PRODUCE_PERMITS", 64, least=1)
-SCALABLE_CONSUME_MAX_PERMITS = given.whole("SCALABLE_CONSUME_MAX_PERMITS", 10_000, least=1)
-SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS = given.number("SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS", 30, least=0.01)
-SCALABLE_REQUEST_HEAD_SECONDS = given.number("SCALABLE_REQUEST_HEAD_SECONDS", 30, least=0.01)
-SCALABLE_REQUEST_ANSWER_SECONDS = given.number("SCALABLE_REQUEST_ANSWER_SECONDS", 30, least=0.01)
-SCALABLE_REQUEST_BODY_SECONDS = given.number("SCALABLE_REQUEST_BODY_SECONDS", 30, least=0.01)
-SCALABLE_SOCKET_HELLO_SECONDS = given.number("SCALABLE_SOCKET_HELLO_SECONDS", 10, least=0.01)
-SCALABLE_SOCKET_SEND_SECONDS = given.number("SCALABLE_SOCKET_SEND_SECONDS", 10, least=0.01)
-SCALABLE_WATCH_QUEUE_FRAMES = given.whole("SCALABLE_WATCH_QUEUE_FRAMES", 64, least=1)
-SCALABLE_EXECUTOR_THREADS = given.whole("SCALABLE_EXECUTOR_THREADS", 8, least=1)
-SCALABLE_REQUEST_CONNECTIONS = given.whole("SCALABLE_REQUEST_CONNECTIONS", 8, least=1)
-_segments_database_url = given.server("SCALABLE_SEGMENTS_DATABASE_URL", "", ("postgresql", "postgres"))
+SCALABLE_PRODUCE_PERMITS = env.whole("SCALABLE_PRODUCE_PERMITS", 64, least=1)
+SCALABLE_CONSUME_MAX_PERMITS = env.whole("SCALABLE_CONSUME_MAX_PERMITS", 10_000, least=1)
+SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS = env.number("SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS", 30, least=0.01)
+SCALABLE_REQUEST_HEAD_SECONDS = env.number("SCALABLE_REQUEST_HEAD_SECONDS", 30, least=0.01)
+SCALABLE_REQUEST_ANSWER_SECONDS = env.number("SCALABLE_REQUEST_ANSWER_SECONDS", 30, least=0.01)
+SCALABLE_REQUEST_BODY_SECONDS = env.number("SCALABLE_REQUEST_BODY_SECONDS", 30, least=0.01)
+SCALABLE_SOCKET_HELLO_SECONDS = env.number("SCALABLE_SOCKET_HELLO_SECONDS", 10, least=0.01)
+SCALABLE_SOCKET_SEND_SECONDS = env.number("SCALABLE_SOCKET_SEND_SECONDS", 10, least=0.01)
+SCALABLE_WATCH_QUEUE_FRAMES = env.whole("SCALABLE_WATCH_QUEUE_FRAMES", 64, least=1)
+SCALABLE_EXECUTOR_THREADS = env.whole("SCALABLE_EXECUTOR_THREADS", 8, least=1)
+SCALABLE_REQUEST_CONNECTIONS = env.whole("SCALABLE_REQUEST_CONNECTIONS", 8, least=1)
+_segments_database_url = env.server("SCALABLE_SEGMENTS_DATABASE_URL", "", ("postgresql", "postgres"))
 SCALABLE_SEGMENT_PORT = "external" if _segments_database_url else "embedded"
-SCALABLE_REDIS_URL = given.server("REDIS_URL", "redis://127.0.0.1:6379/0", ("redis", "rediss"))
+SCALABLE_REDIS_URL = env.server("REDIS_URL", "redis://127.0.0.1:6379/0", ("redis", "rediss"))
 SCALABLE_REDIS_PREFIX = "scalable:"
-SPARK_MASTER = given.text("SPARK_MASTER", "local[2]")
+SPARK_MASTER = env.text("SPARK_MASTER", "local[2]")
 
 # Django
 
 DEBUG = False
-_secret_key = given.secret("SCALABLE_SECRET_KEY")
+_secret_key = env.secret("SCALABLE_SECRET_KEY")
 SECRET_KEY = _secret_key or secrets.token_urlsafe(48)
 SCALABLE_SECRET_KEY_GIVEN = bool(_secret_key)
 _node = urlsplit(SCALABLE_NODE_URL)
 _is_encrypted = _node.scheme == "https"
-ALLOWED_HOSTS = [*given.names("SCALABLE_ALLOWED_HOSTS", "127.0.0.1,localhost,[::1]"), _node.hostname or ""]
+ALLOWED_HOSTS = [*env.names("SCALABLE_ALLOWED_HOSTS", "127.0.0.1,localhost,[::1]"), _node.hostname or ""]
 ROOT_URLCONF = "scalable.urls"
 ASGI_APPLICATION = "scalable.asgi.application"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = [
-    "django.contrib.admin.apps.SimpleAdminConfig",  # its site is in scalable.admin
+    "django.contrib.admin.apps.SimpleAdminConfig",  # its site is in scalable.admin.access
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",
@@ -243,15 +243,15 @@ SESSION_ENGINE = "scalable.api.sessions"
 SESSION_COOKIE_NAME = f"scalable_session_{_node.port or _node.scheme}"
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
-SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = given.flag("SCALABLE_SECURE_COOKIES", _is_encrypted)
-SESSION_COOKIE_AGE = given.whole("SCALABLE_SESSION_SECONDS", 12 * 3600, least=1)
+SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = env.flag("SCALABLE_SECURE_COOKIES", _is_encrypted)
+SESSION_COOKIE_AGE = env.whole("SCALABLE_SESSION_SECONDS", 12 * 3600, least=1)
 CSRF_COOKIE_SAMESITE = "Lax"
-CSRF_TRUSTED_ORIGINS = [SCALABLE_NODE_URL, *given.origins("SCALABLE_TRUSTED_ORIGINS")]
+CSRF_TRUSTED_ORIGINS = [SCALABLE_NODE_URL, *env.origins("SCALABLE_TRUSTED_ORIGINS")]
 SECURE_REFERRER_POLICY = "same-origin"
-SECURE_SSL_REDIRECT = given.flag("SCALABLE_REDIRECT_TO_HTTPS", _is_encrypted)
+SECURE_SSL_REDIRECT = env.flag("SCALABLE_REDIRECT_TO_HTTPS", _is_encrypted)
 SECURE_REDIRECT_EXEMPT = [r"^livez$", r"^readyz$"]  # probes come past the proxy
 _is_lasting = _is_encrypted and _node.hostname != "localhost"
-SECURE_HSTS_SECONDS = given.whole("SCALABLE_HSTS_SECONDS", 31_536_000 if _is_lasting else 0)
+SECURE_HSTS_SECONDS = env.whole("SCALABLE_HSTS_SECONDS", 31_536_000 if _is_lasting else 0)
 # Whether other hosts of the domain are encrypted is not for this product to say.
 SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 X_FRAME_OPTIONS = "DENY"
@@ -296,7 +296,7 @@ CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None  # a worker outlasts its broker, however long that is away
 CELERY_BROKER_TRANSPORT_OPTIONS = {
     "global_keyprefix": f"{SCALABLE_REDIS_PREFIX}celery:",
-    "visibility_timeout": given.whole("SCALABLE_TASK_VISIBILITY_SECONDS", 300, least=1),
+    "visibility_timeout": env.whole("SCALABLE_TASK_VISIBILITY_SECONDS", 300, least=1),
     "socket_connect_timeout": 5,
     "socket_keepalive": True,
 }
@@ -321,9 +321,9 @@ LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
     "filters": {
-        "trace": {"()": "scalable.trace.TraceFilter"},
-        "calm_refusals": {"()": "scalable.trace.CalmRefusals"},
-        "without_query": {"()": "scalable.trace.WithoutQuery"},
+        "trace": {"()": "scalable.utils.log_context.TraceFilter"},
+        "calm_refusals": {"()": "scalable.utils.log_context.CalmRefusals"},
+        "without_query": {"()": "scalable.utils.log_context.WithoutQuery"},
     },
     "formatters": {
         "line": {"format": "%(asctime)s %(levelname)s %(name)s: %(message)s%(about)s"},
@@ -335,11 +335,11 @@ LOGGING = {
     "handlers": {
         "console": {
             "class": "logging.StreamHandler",
-            "formatter": given.choice("SCALABLE_LOG_FORMAT", "line", ("line", "json")),
+            "formatter": env.choice("SCALABLE_LOG_FORMAT", "line", ("line", "json")),
             "filters": ["trace", "calm_refusals"],
         }
     },
-    "root": {"handlers": ["console"], "level": given.choice("SCALABLE_LOG_LEVEL", "INFO", _LOG_LEVELS)},
+    "root": {"handlers": ["console"], "level": env.choice("SCALABLE_LOG_LEVEL", "INFO", _LOG_LEVELS)},
     "loggers": {
         # A line for each beat of the clock would bury everything else.
         **{name: {"level": "WARNING"} for name in ("celery.worker.strategy", "celery.app.trace")},
@@ -353,4 +353,4 @@ LOGGING = {
 }
 
 # Behind all that is read.
-SCALABLE_IGNORED_NAMES = given.ignored(os.environ, {POLICIES: {*SETTINGS, CHANGE_THRESHOLD}})
+SCALABLE_IGNORED_NAMES = env.ignored(os.environ, {POLICIES: {*SETTINGS, CHANGE_THRESHOLD}})

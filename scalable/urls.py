@@ -8,7 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, URLResolver, include, path
 from django.views.decorators.csrf import csrf_exempt
 
-from scalable.admin import site
+from scalable.admin.access import site
 from scalable.api import bus, errors, pages
 from scalable.api.node import node
 from scalable.api.urls import is_of_topics

@@ -2,8 +2,8 @@
 
 from django.apps import AppConfig
 
-from scalable import announce
-from scalable.announce import ConsumersChanged, JobRequested, Notice, OperationRequested
+from scalable import events
+from scalable.events import ConsumersChanged, JobRequested, Notice, OperationRequested
 from tasks.app import app
 from tasks.nudges import nudges
 
@@ -15,7 +15,7 @@ class TasksConfig(AppConfig):
 
     def ready(self) -> None:
         app.set_current()
-        announce.listen(enqueue)
+        events.listen(enqueue)
 
 
 def enqueue(notice: Notice) -> None:

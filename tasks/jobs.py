@@ -8,7 +8,6 @@ from typing import ParamSpec
 from celery import shared_task
 from django.conf import settings
 
-from scalable import trace
 from scalable.services import (
     auditing,
     autoscaling,
@@ -19,6 +18,7 @@ from scalable.services import (
     pruning,
     sweeping,
 )
+from scalable.utils import log_context
 from tasks import spark_jobs
 from tasks.app import RETENTION_WORK_SECONDS
 from tasks.runner import runner_name
@@ -67,7 +67,7 @@ def alone(task: Callable[[], None]) -> Callable[[], None]:
 @of_topics
 def drive(operation_id: str) -> None:
     """Drive an operation to its end."""
-    with trace.about(operation_id=operation_id):
+    with log_context.about(operation_id=operation_id):
         driver.drive_operation(operation_id=operation_id, runner=runner_name())
 
 

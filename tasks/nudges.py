@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Sequence
 
-from scalable.sender import Sender
+from scalable.utils.background_sender import Sender
 from tasks.app import app
 
 logger = logging.getLogger(__name__)

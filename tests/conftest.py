@@ -106,9 +106,9 @@ def rules_forgotten() -> None:
 @pytest.fixture(autouse=True)
 def trace_cleared() -> None:
     """Let no test act in the name of whoever asked in the one before: all run in one context."""
-    from scalable import trace
+    from scalable.utils import log_context
 
-    trace.clear()
+    log_context.clear()
 
 
 @pytest.hookimpl(wrapper=True)

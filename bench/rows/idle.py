@@ -10,7 +10,7 @@ import redis
 from bench.harness import Bench, Comparison, bench_row
 from bench.rows.split import SplitTopic
 from launch.process import ProcessSpec
-from scalable import announce
+from scalable import events
 from scalable.api.bus import channel
 from scalable.services import driver
 from tasks.apps import enqueue
@@ -59,7 +59,7 @@ def rate_beside(bench: Bench, count: int) -> float:
 )
 def idle(bench: Bench) -> Iterator[Comparison]:
     """Splits in one process, while the others hear of each."""
-    announce.silence(enqueue)
+    events.silence(enqueue)
     try:
         yield bench.compare(
             "listeners of the notices",
@@ -69,4 +69,4 @@ def idle(bench: Bench) -> Iterator[Comparison]:
             " the quicker a split is, the more the hundred wake-ups weigh",
         )
     finally:
-        announce.listen(enqueue)
+        events.listen(enqueue)

@@ -16,7 +16,7 @@ from bench.produce import ProduceSocket
 from bench.splitting import Splitter
 from launch.sandbox import LiveNode
 from launch.services import worker_spec
-from scalable import announce
+from scalable import events
 from scalable.client import BatchLimits, Producer
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
@@ -130,8 +130,8 @@ async def floor_p99(bench: Bench, node: LiveNode) -> float:
 )
 def pause(bench: Bench) -> Iterator[Comparison]:
     """Send one key all the time while its segment is split; then watch a key of another segment."""
-    announce.silence(enqueue)
-    announce.listen(enqueue)
+    events.silence(enqueue)
+    events.listen(enqueue)
     bench.processes.run(worker_spec(environment={"REDIS_URL": bench.redis_url}, name="bench-pause"))
     with psycopg.connect(bench.database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE bench_pause AS SELECT 1 AS id, 0 AS value")
@@ -154,4 +154,4 @@ def pause(bench: Bench) -> Iterator[Comparison]:
             note="the split runs on the same two cores",
             goal="<= 1.1",
         )
-    announce.silence(enqueue)
+    events.silence(enqueue)

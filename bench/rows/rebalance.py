@@ -16,7 +16,7 @@ from django.db import connections
 
 from bench.harness import Bench, Comparison, bench_row
 from launch.sandbox import LiveNode
-from scalable import announce
+from scalable import events
 from scalable.client.connection import Connection, Endpoint, open_connection
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
@@ -231,7 +231,7 @@ def grown(bench: Bench) -> Iterator[Comparison]:
 
     It takes four splits, since one has 256 children at most.
     """
-    announce.silence(enqueue)
+    events.silence(enqueue)
     node = bench.node()
     for commit, which in ((0, "first"), (WIDE - 1, "last")):
         yield bench.compare(

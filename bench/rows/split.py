@@ -13,7 +13,7 @@ import redis
 from bench.harness import Bench, Comparison, bench_row
 from bench.no_op import ANSWERS, answer
 from launch.services import worker_spec
-from scalable import announce
+from scalable import events
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Phase
 from scalable.services import driver, scaling, topics
@@ -104,7 +104,7 @@ class ThroughWorker:
 )
 def split(bench: Bench) -> Iterator[Comparison]:
     """Split in this process, then through the queue."""
-    announce.silence(enqueue)
+    events.silence(enqueue)
     with psycopg.connect(bench.database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE bench_commit AS SELECT 1 AS id, 0 AS value")
         commit = partial(connection.execute, "UPDATE bench_commit SET value = value + 1")
@@ -127,8 +127,8 @@ def split(bench: Bench) -> Iterator[Comparison]:
 
 def through(worker: ThroughWorker) -> float:
     """Let requests reach the queue for one round."""
-    announce.listen(enqueue)
+    events.listen(enqueue)
     try:
         return worker.round_ms()
     finally:
-        announce.silence(enqueue)
+        events.silence(enqueue)

@@ -21,7 +21,7 @@ from launch.ports import HOST, free_port
 from launch.process import ManagedProcess, ProcessSpec
 from launch.sandbox import LiveNode
 from launch.services import server_argv, serves
-from scalable import announce
+from scalable import events
 from scalable.domain.names import TopicName
 from scalable.services import topics
 from scalable.store import topics as store
@@ -67,7 +67,7 @@ def commit_split(name: TopicName) -> None:
         plan = topic.layout.plan_split(widest.segment_id)
         layout = topic.layout.reserve(plan).apply(plan, now_ms=milliseconds(database_now()))
         revision = store.write_layout(topic, layout)
-        announce.publish(announce.TopicChanged(topic.incarnation, str(name), revision))
+        events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
 
 
 def watch_url(node: LiveNode, name: TopicName) -> str:

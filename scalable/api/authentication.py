@@ -8,7 +8,6 @@ from rest_framework.exceptions import MethodNotAllowed
 from rest_framework.permissions import BasePermission
 from rest_framework.request import Request
 
-from scalable import trace
 from scalable.api.doors import Door
 from scalable.api.errors import AUTHENTICATE_HEADER
 from scalable.api.observing import ACTOR
@@ -16,6 +15,7 @@ from scalable.api.rates import counted_address, rates
 from scalable.domain.access import Scope, Subject, role_of_user
 from scalable.domain.errors import Unauthenticated
 from scalable.services import access
+from scalable.utils import log_context
 
 if TYPE_CHECKING:
     from django.contrib.auth.models import AbstractBaseUser, AnonymousUser
@@ -83,7 +83,7 @@ class HasRight(BasePermission):
         door = doors.get("GET" if request.method == "HEAD" else str(request.method))
         if door is None:
             raise MethodNotAllowed(str(request.method))
-        trace.name_actor(subject.role)
+        log_context.name_actor(subject.role)
         getattr(request._request, "scope", {})[ACTOR] = subject.role
         access.require(subject=subject, right=door.right, scope=Scope.of_path(view.kwargs, door.level))
         return True

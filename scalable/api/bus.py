@@ -18,7 +18,7 @@ from django.conf import settings
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from scalable import announce
+from scalable import events
 from scalable.api.hub import (
     access_key,
     activity_key,
@@ -31,7 +31,7 @@ from scalable.api.hub import (
     subscription_key,
     topic_key,
 )
-from scalable.sender import Sender
+from scalable.utils.background_sender import Sender
 
 logger = logging.getLogger(__name__)
 
@@ -47,33 +47,33 @@ def channel() -> str:
     return f"{settings.SCALABLE_REDIS_PREFIX}notices"
 
 
-def keys_of(notice: announce.Notice) -> tuple[str, ...]:
+def keys_of(notice: events.Notice) -> tuple[str, ...]:
     """The hub keys that a notice fires."""
     match notice:
-        case announce.TopicChanged(incarnation=incarnation) | announce.TopicDeleted(incarnation=incarnation):
+        case events.TopicChanged(incarnation=incarnation) | events.TopicDeleted(incarnation=incarnation):
             return (topic_key(incarnation),)
-        case announce.NamespaceChanged(tenant=tenant, namespace=namespace):
+        case events.NamespaceChanged(tenant=tenant, namespace=namespace):
             return (namespace_key(tenant, namespace),)
-        case announce.NamespacePolicyChanged(tenant=tenant, namespace=namespace):
+        case events.NamespacePolicyChanged(tenant=tenant, namespace=namespace):
             return (policy_key(tenant, namespace),)
-        case announce.OperationChanged(operation_id=operation_id, incarnation=incarnation):
+        case events.OperationChanged(operation_id=operation_id, incarnation=incarnation):
             return (operation_key(operation_id), activity_key(incarnation))
         case (
-            announce.SegmentAppended(incarnation=incarnation, segment_id=segment_id)
-            | announce.SegmentTerminated(incarnation=incarnation, segment_id=segment_id)
+            events.SegmentAppended(incarnation=incarnation, segment_id=segment_id)
+            | events.SegmentTerminated(incarnation=incarnation, segment_id=segment_id)
         ):
             return (segment_key(incarnation, segment_id),)
-        case announce.AssignmentChanged(subscription_id=subscription_id):
+        case events.AssignmentChanged(subscription_id=subscription_id):
             return (subscription_key(subscription_id),)
-        case announce.QueueChanged(subscription_id=subscription_id, segment_id=segment_id):
+        case events.QueueChanged(subscription_id=subscription_id, segment_id=segment_id):
             return (queue_key(subscription_id, segment_id),)
-        case announce.AccessChanged():
+        case events.AccessChanged():
             return (access_key(),)
         case _:  # a request for a worker wakes no waiter
             return ()
 
 
-def publish(notice: announce.Notice) -> None:
+def publish(notice: events.Notice) -> None:
     """Wake the waiters of this process at once and those of the others soon; joined at start-up."""
     fired = keys_of(notice)
     if fired:

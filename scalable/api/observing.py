@@ -14,8 +14,8 @@ import uuid
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from scalable import trace
 from scalable.api import metrics
+from scalable.utils import log_context
 
 Scope = MutableMapping[str, Any]
 Message = dict[str, Any]
@@ -43,7 +43,7 @@ class Observed:
         self._application = application
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        with trace.about(request_id=request_id_of(scope)):
+        with log_context.about(request_id=request_id_of(scope)):
             observe = _Request if scope["type"] == "http" else _Socket
             observer = observe(scope, receive, send)
             try:
@@ -69,7 +69,10 @@ class _Request:
         """Pass a message on; the answer's head gets the request's id."""
         if message["type"] == "http.response.start":
             self._status = int(message["status"])
-            headers = [*message.get("headers", ()), (REQUEST_ID_HEADER, trace.current().request_id.encode())]
+            headers = [
+                *message.get("headers", ()),
+                (REQUEST_ID_HEADER, log_context.current().request_id.encode()),
+            ]
             message = {**message, "headers": headers}
         await self._send(message)
 
@@ -81,7 +84,7 @@ class _Request:
         metrics.REQUEST_SECONDS.labels(method, door).observe(seconds)
         quiet = method in {"GET", "HEAD"} and self._status < 400
         text = "%s %s %s in %.1f ms"
-        with trace.about(actor=str(self._scope.get(ACTOR, ""))):
+        with log_context.about(actor=str(self._scope.get(ACTOR, ""))):
             logger.log(
                 logging.DEBUG if quiet else logging.INFO,
                 text,

@@ -23,7 +23,7 @@ CONTENT_SECURITY_POLICY = (
 )
 PAGES = "webui"
 MANAGE = "admin"
-"""Pages of Django itself, which hand the query to the database as it is; `scalable.admin` says to whom."""
+"""Pages of Django itself, which hand the query to the database as it is; `scalable.admin.access` says to whom."""
 
 OPEN = frozenset({"login", "logout", "favicon"})
 RIGHTS: Mapping[str, Right] = {

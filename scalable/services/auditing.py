@@ -10,11 +10,11 @@ from typing import Any
 from django.conf import settings
 from django.db import Error, transaction
 
-from scalable import trace
 from scalable.services import idempotency
 from scalable.store import audit as store
 from scalable.store.audit import AuditFilter, AuditView
 from scalable.store.clock import database_now
+from scalable.utils import log_context
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def record(
     request, if there is one, is marked as done; raises IdempotencyKeyBusy when another one has it now.
     """
     idempotency.mark_done()
-    about = trace.current()
+    about = log_context.current()
     store.insert(
         actor=about.actor or actor or NOBODY,
         action=action,
@@ -58,7 +58,7 @@ def record_refusal(*, action: str, target: str, outcome: str, actor: str = "") -
 
     Whoever asked counts as for `record`.
     """
-    about = trace.current()
+    about = log_context.current()
     try:
         with transaction.atomic():
             store.insert(

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.autoscale.decision import Action, GuardCode
 from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Split, decide
 from scalable.domain.autoscale.flapping import recent, undoes
@@ -251,7 +251,7 @@ def _keep(judged: Collection[Judged]) -> None:
     revisions = topics.raise_revisions([each.topic.incarnation for each in judged])
     for each in judged:
         key = each.topic.incarnation
-        announce.publish(announce.TopicChanged(key, str(each.topic.name), revisions[key]))
+        events.publish(events.TopicChanged(key, str(each.topic.name), revisions[key]))
 
 
 def _entry(judged: Judged) -> store.Entry:

@@ -10,7 +10,7 @@ from functools import partial
 
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     CheckpointSuperseded,
     GenerationSuperseded,
@@ -114,7 +114,7 @@ def restore(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint) -> 
             store.clear_positions(subscription_id)
             sought(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
             generation = store.note_restore(subscription_id)
-        announce.publish(announce.AssignmentChanged(subscription_id, locked.incarnation))
+        events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
         held = Checkpoint(locked.incarnation, resumption.positions, generation)
         return Held(held, resumption.skipped, generation)
 

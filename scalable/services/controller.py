@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import KeySharingMismatch, NoLeader
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -100,7 +100,7 @@ def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseView:
             leases.take(incarnation, node_id=node_id, term=lease.term + 1)
             lease = leases.read(incarnation, timeout_seconds=timeout_seconds)
             revision = topics.raise_revision(incarnation)
-            announce.publish(announce.TopicChanged(incarnation, str(name), revision))
+            events.publish(events.TopicChanged(incarnation, str(name), revision))
         return lease
 
 
@@ -193,7 +193,7 @@ def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collect
 def _have_evaluated(incarnation: int) -> None:
     """Have the consumer rule look at a topic at once: by a nudge, and by the next tick where that is lost."""
     evaluations.mark(incarnation)
-    announce.publish(announce.ConsumersChanged(incarnation))
+    events.publish(events.ConsumersChanged(incarnation))
 
 
 def require(leader: Leader) -> None:

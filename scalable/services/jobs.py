@@ -16,10 +16,10 @@ from typing import Any
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
-from scalable.announce import JobRequested
+from scalable import events
 from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound
 from scalable.domain.jobs import Counts, JobKind, JobState, check_options
+from scalable.events import JobRequested
 from scalable.services import auditing
 from scalable.store import jobs as store
 from scalable.store.clock import database_now
@@ -53,7 +53,7 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobVi
         busy = store.unfinished(kind)
         raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
     auditing.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
-    announce.publish(JobRequested(job.job_id))
+    events.publish(JobRequested(job.job_id))
     return job
 
 
@@ -177,4 +177,4 @@ def _sayable(value: Any) -> Any:
 def _nudge() -> None:
     waiting = store.next_in_line()
     if waiting is not None:
-        announce.publish(JobRequested(waiting))
+        events.publish(JobRequested(waiting))

@@ -8,7 +8,7 @@ from typing import Any
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, TopicNotFound
 from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material, stale_after_seconds
 from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, layers, lived_ms
@@ -250,7 +250,7 @@ def _announce(incarnations: set[int]) -> None:
     names, rates = store.topic_names(incarnations), store.messages_in(incarnations)
     for incarnation in sorted(incarnations):
         revision = topics.raise_revision(incarnation, msg_rate_in=rates.get(incarnation, 0.0))
-        announce.publish(announce.TopicChanged(incarnation, names[incarnation], revision))
+        events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
 
 
 def _tile(tile: ReportedTile) -> Tile:

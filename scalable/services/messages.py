@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from django.conf import settings
 from msgspec import to_builtins
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     GenerationSuperseded,
     ScalableError,
@@ -86,7 +86,7 @@ def append(
     except SegmentStoreMissing as error:
         raise _missing(name, incarnation, segment_id) from error
     if not all(result.duplicate for result in results):
-        announce.publish(announce.SegmentAppended(incarnation, segment_id))
+        events.publish(events.SegmentAppended(incarnation, segment_id))
     return results
 
 

@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from django.db import IntegrityError, transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import SegmentStoreMissing, Unavailable
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
@@ -152,7 +152,7 @@ def follow_cursors(subscription: SubscriptionView, segment_ids: Collection[int],
     if subscription.type is SubscriptionType.STREAM:
         sought(subscription, segment_ids=segment_ids, fences=fences)
     else:
-        announce.publish(announce.AssignmentChanged(subscription.subscription_id, subscription.incarnation))
+        events.publish(events.AssignmentChanged(subscription.subscription_id, subscription.incarnation))
 
 
 def _clear(note: Note, note_id: int) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.services import auditing
 from scalable.services.lifetimes import Lifetimes
@@ -66,4 +66,4 @@ def remove_auto_scale_policy(*, tenant: str, namespace: str, actor: str) -> None
 
 def _write(namespace: store.NamespaceView, override: dict[str, Any] | None) -> None:
     store.write_auto_scale_policy(namespace.namespace_id, override)
-    announce.publish(announce.NamespacePolicyChanged(namespace.tenant, namespace.name))
+    events.publish(events.NamespacePolicyChanged(namespace.tenant, namespace.name))

@@ -7,7 +7,7 @@ from time import monotonic
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.errors import (
     NamespaceDeleting,
@@ -112,5 +112,5 @@ def _delete_row(namespace: NamespaceView) -> bool:
         if found.namespace_id == namespace.namespace_id:
             store.delete(found.namespace_id)
             grants.forget(scope=Scope(namespace.tenant, namespace.name))
-            announce.publish(announce.NamespaceChanged(namespace.tenant, namespace.name))
+            events.publish(events.NamespaceChanged(namespace.tenant, namespace.name))
         return True

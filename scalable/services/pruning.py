@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     SegmentClaimed,
     SegmentNotPrunable,
@@ -216,9 +216,9 @@ def _forget(topic: TopicView, pruning: Pruning) -> None:
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
     for subscription_id in store.forget_segments(incarnation, pruned):
         subscriptions.raise_generations([subscription_id])
-        announce.publish(announce.AssignmentChanged(subscription_id, incarnation))
+        events.publish(events.AssignmentChanged(subscription_id, incarnation))
     revision = topics.write_layout(topic, pruning.layout, end_offsets=ends)
-    announce.publish(announce.TopicChanged(incarnation, str(topic.name), revision))
+    events.publish(events.TopicChanged(incarnation, str(topic.name), revision))
 
 
 def _end_offset(key: SegmentKey) -> int:

@@ -7,7 +7,7 @@ this for any consumer: the cursor's lock is what they share.
 from collections.abc import Sequence
 from contextlib import suppress
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     ScalableError,
     SegmentNotFound,
@@ -140,7 +140,7 @@ def reopened(*, topic: TopicName, subscription: SubscriptionView, segment_ids: S
 
 
 def _announce(subscription: SubscriptionView, segment_id: int) -> None:
-    announce.publish(announce.QueueChanged(subscription.subscription_id, segment_id))
+    events.publish(events.QueueChanged(subscription.subscription_id, segment_id))
 
 
 def _exists(subscription: SubscriptionView) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable import announce
+from scalable import events
 from scalable.domain.topics.operations import Phase, next_phase
 from scalable.domain.topics.segment import PlannedSegment
 from scalable.segments.port import Fence, SegmentKey, SegmentPort
@@ -132,7 +132,7 @@ def _terminate_parents(drive: Drive) -> None:
     ends: dict[str, int] = {}
     for key in drive.parent_keys:
         ends[str(key.segment_id)] = drive.port.terminate(key, fence=drive.fence)
-        announce.publish(announce.SegmentTerminated(key.incarnation, key.segment_id))
+        events.publish(events.SegmentTerminated(key.incarnation, key.segment_id))
         drive.keep_alive()
     for child in drive.operation.plan.children:
         drive.port.inherit_producer_marks(drive.parent_keys, drive.key(child.segment_id), fence=drive.fence)

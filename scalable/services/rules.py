@@ -11,7 +11,7 @@ from copy import copy
 from django.conf import settings
 from django.db import Error
 
-from scalable import announce
+from scalable import events
 from scalable.store import access as store
 from scalable.store.access import Rules
 
@@ -89,10 +89,10 @@ rules = RuleCache()
 def changed() -> None:
     """Tell this process now, and all of them after commit, that access changes in this transaction."""
     rules.outdate()
-    announce.publish(announce.AccessChanged())
+    events.publish(events.AccessChanged())
 
 
-def hear(notice: announce.Notice) -> None:
+def hear(notice: events.Notice) -> None:
     """Outdate the rules of this process when a change of access was committed; joined at start-up."""
-    if isinstance(notice, announce.AccessChanged):
+    if isinstance(notice, events.AccessChanged):
         rules.outdate()

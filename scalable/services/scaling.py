@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotRetriable,
@@ -137,7 +137,7 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     if operation.outcome is None:
         with transaction.atomic():
             store.make_due(operation_id)
-            announce.publish(announce.OperationRequested(operation_id))
+            events.publish(events.OperationRequested(operation_id))
         return operation
     return _request(
         name=name,
@@ -197,7 +197,7 @@ def _begin(topic: TopicView, plan: ReshapePlan, *, actor: str, reason: str) -> O
         actor=actor,
         after={"operationId": operation.operation_id, "reason": reason, **plan.to_json()},
     )
-    announce.publish(announce.OperationRequested(operation.operation_id))
+    events.publish(events.OperationRequested(operation.operation_id))
     announce_step(operation, revision)
     return operation
 
@@ -210,9 +210,9 @@ def _under_way(topic: TopicView) -> list[ReshapePlan]:
 
 def announce_step(operation: OperationView, revision: int) -> None:
     """Tell those who watch the topic and those who wait for the operation that it moved."""
-    announce.publish(announce.OperationChanged(operation.operation_id, operation.incarnation))
+    events.publish(events.OperationChanged(operation.operation_id, operation.incarnation))
     if operation.phase is Phase.COMMITTED:  # the one step that those who watch the layout alone can see
-        announce.publish(announce.TopicChanged(operation.incarnation, str(operation.topic), revision))
+        events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
 
 
 def get_operation(*, name: TopicName, operation_id: str) -> OperationView:

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import SegmentNotOwned, SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
 from scalable.domain.subscriptions.assignment import (
@@ -303,7 +303,7 @@ def write_all(outcomes: Sequence[Outcome]) -> bool:
     keys = [outcome.subscription.subscription_id for outcome, _ in changes]
     store.raise_generations(keys)
     for key in keys:
-        announce.publish(announce.AssignmentChanged(key, incarnation))
+        events.publish(events.AssignmentChanged(key, incarnation))
     return True
 
 

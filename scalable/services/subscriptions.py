@@ -7,7 +7,7 @@ from typing import Literal
 
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     GenerationSuperseded,
     InvalidParameter,
@@ -164,7 +164,7 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
         )
         if transactional:
             delete_cursors(found, topic.layout)
-        announce.publish(announce.AssignmentChanged(found.subscription_id, topic.incarnation))
+        events.publish(events.AssignmentChanged(found.subscription_id, topic.incarnation))
     if not transactional:
         _delete_orphans(found)
 

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from django.conf import settings
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import TopicNotFound
 from scalable.segments.port import SegmentKey
 from scalable.segments.registry import segment_port
@@ -31,7 +31,7 @@ def sweep_operations() -> list[str]:
         idle_seconds=settings.SCALABLE_OPERATION_SWEEP_SECONDS, limit=MAX_REQUEUED
     )
     for operation_id in waiting:
-        announce.publish(announce.OperationRequested(operation_id))
+        events.publish(events.OperationRequested(operation_id))
     return waiting
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from django.conf import settings
 from django.db import transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import SegmentClaimed, SegmentsFixed, TopicDeleted, TopicExists
@@ -71,7 +71,7 @@ def create_topic(
             actor=actor,
             after={"segments": initial_segments, "properties": dict(properties or {})},
         )
-        announce.publish(announce.NamespaceChanged(name.tenant, name.namespace))
+        events.publish(events.NamespaceChanged(name.tenant, name.namespace))
     if not port.transactional:
         create_stores(topic, layout.active)
     return topic
@@ -174,8 +174,8 @@ def delete_topic(
             actor=actor,
             before={"epoch": topic.epoch, "properties": dict(topic.properties)},
         )
-        announce.publish(announce.TopicDeleted(topic.incarnation, str(name)))
-        announce.publish(announce.NamespaceChanged(name.tenant, name.namespace))
+        events.publish(events.TopicDeleted(topic.incarnation, str(name)))
+        events.publish(events.NamespaceChanged(name.tenant, name.namespace))
     keys = segment_port().keys(incarnation=topic.incarnation)
     delete_stores(topic.incarnation, [key.segment_id for key in keys])
 
@@ -191,8 +191,8 @@ def set_properties(
         auditing.record(
             "topic.properties", name, actor=actor, before=topic.properties, after=dict(properties)
         )
-        announce.publish(announce.TopicChanged(topic.incarnation, str(name), revision))
-        announce.publish(announce.NamespaceChanged(name.tenant, name.namespace))
+        events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
+        events.publish(events.NamespaceChanged(name.tenant, name.namespace))
 
 
 def set_auto_scale_policy(
@@ -224,7 +224,7 @@ def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = No
 def _write_policy(topic: TopicView, override: dict[str, Any] | None) -> None:
     store.write_auto_scale_policy(topic.incarnation, override)
     revision = store.raise_revision(topic.incarnation)
-    announce.publish(announce.TopicChanged(topic.incarnation, str(topic.name), revision))
+    events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))
 
 
 def get_auto_scale_policy(*, name: TopicName) -> dict[str, Any] | None:

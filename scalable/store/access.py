@@ -7,8 +7,8 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from scalable.access_models import AccessStamp, Grant, ServiceToken, Tenant
 from scalable.domain.access import Grants, Right, Scope
+from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
 from scalable.store.clock import ClockTimestamp
 
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from django.db import connection
 
-from scalable.audit_models import AuditEvent
+from scalable.models.audit import AuditEvent
 from scalable.store.clock import ClockTimestamp, milliseconds, moment
 
 Json = Mapping[str, Any]

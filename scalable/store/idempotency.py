@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import connection
 
-from scalable.admin_models import IdempotentRequest
+from scalable.models.audit import IdempotentRequest
 
 # A row is free again when its time is over; one that is done and unanswered stays for so long after that.
 _FREE = """

@@ -13,7 +13,7 @@ from django.db.models.functions import Greatest
 
 from scalable.domain.errors import JobNotFound
 from scalable.domain.jobs import UNFINISHED, Counts, JobKind, JobState
-from scalable.job_models import SparkJob
+from scalable.models.jobs import SparkJob
 from scalable.store.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 
 

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 from django.db.models import Q
 
-from scalable.access_models import Grant, Tenant
 from scalable.domain.errors import TenantNotFound
 from scalable.models import Namespace
+from scalable.models.access import Grant, Tenant
 from scalable.store.clock import ClockTimestamp, milliseconds
 
 

@@ -4,8 +4,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
 
-from scalable.access_models import ServiceToken
 from scalable.domain.errors import TokenNotFound
+from scalable.models.access import ServiceToken
 from scalable.store.clock import ClockTimestamp, milliseconds, optional_milliseconds
 
 

@@ -8,11 +8,11 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 
-from scalable import trace
 from scalable.domain.access import Right
 from scalable.models import Namespace
 from scalable.services import auditing, namespaces
 from scalable.store.audit import AuditFilter
+from scalable.utils import log_context
 from tests.api.rest import NAMESPACE, Rest
 from tests.api.test_doors import KNOCKS
 
@@ -45,7 +45,7 @@ STEPS: list[tuple[str, str, object, str, str]] = [
 
 def test_each_change_leaves_an_event_with_who_what_and_which_request(db: None) -> None:
     for number, (method, path, body, action, target) in enumerate(STEPS):
-        with trace.about(request_id=f"r{number}"):
+        with log_context.about(request_id=f"r{number}"):
             answer = Rest().call(method, path, body)
         assert answer.status_code in {200, 204}, (method, path, answer.content)
         (event,) = [each for each in events() if each.request_id == f"r{number}"]
@@ -69,7 +69,7 @@ def test_what_is_done_again_changes_nothing_and_leaves_nothing(db: None) -> None
 
 
 def test_a_namespace_that_is_going_is_neither_made_nor_deleted_again(db: None) -> None:
-    with trace.about(actor="a"):
+    with log_context.about(actor="a"):
         namespaces.create_namespace(tenant="public", namespace="going", actor="a")
     Namespace.objects.filter(name="going").update(deleting=True)
     assert Rest().refused("PUT", f"{SPACES}/going") == (409, "namespace_deleting")
@@ -105,7 +105,7 @@ def test_what_is_done_to_single_segments_is_named(db: None) -> None:
     ]
     for number, (method, end, action, target) in enumerate(steps):
         path = segment.replace("ffff-0", "ffff-7") if action == "segment.delete" else segment
-        with trace.about(request_id=f"s{number}"):
+        with log_context.about(request_id=f"s{number}"):
             assert system.call(method, path + end).status_code == 204, (method, end)
         (event,) = [each for each in events() if each.request_id == f"s{number}"]
         name = f"{NAME}/segments/{path.rpartition('/')[2]}{target}"
@@ -167,7 +167,7 @@ def test_strangers_and_unreadable_requests_leave_nothing(db: None) -> None:
 
 def test_the_audit_is_listed_page_by_page(db: None) -> None:
     for number in range(5):
-        with trace.about(actor="a" if number % 2 else "b"):
+        with log_context.about(actor="a" if number % 2 else "b"):
             auditing.record("topic.create", f"topic://public/default/t{number}")
     first = Rest().json("/admin/v2/audit?limit=3")
     assert [each["target"][-2:] for each in first["events"]] == ["t4", "t3", "t2"]

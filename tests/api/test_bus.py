@@ -15,7 +15,7 @@ import pytest
 import redis
 from pytest_django.fixtures import Settings
 
-from scalable import announce
+from scalable import events
 from scalable.api import bus
 from scalable.api.bus import Publisher
 from scalable.api.hub import hub
@@ -117,6 +117,6 @@ def test_a_commit_wakes_this_process_without_any_server(settings: Settings) -> N
     )
     waiter.start()
     asked.wait(SOON_SECONDS)
-    bus.publish(announce.TopicChanged(9, "topic://a/b/c", 1))
+    bus.publish(events.TopicChanged(9, "topic://a/b/c", 1))
     waiter.join(SOON_SECONDS)
     assert woken == [True]

@@ -14,12 +14,12 @@ from django.urls import URLPattern, URLResolver
 from django.utils.html import escape
 from pytest_django.fixtures import Settings
 
-from scalable.access_models import Grant, ServiceToken, Tenant
-from scalable.admin import site
-from scalable.audit_models import AuditEvent
+from scalable.admin.access import site
 from scalable.cli import command as command_line
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import Unauthenticated
+from scalable.models.access import Grant, ServiceToken, Tenant
+from scalable.models.audit import AuditEvent
 from scalable.services import access, auditing, grants, tenants, tokens
 from scalable.services.rules import rules
 

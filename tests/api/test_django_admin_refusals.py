@@ -9,11 +9,11 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils.html import escape
 
-from scalable import admin
-from scalable.access_models import Grant, Tenant
-from scalable.audit_models import AuditEvent
+from scalable.admin import access
 from scalable.domain.access import Scope
 from scalable.models import Namespace
+from scalable.models.access import Grant, Tenant
+from scalable.models.audit import AuditEvent
 from scalable.services import grants
 from scalable.store.clock import ClockTimestamp
 
@@ -34,7 +34,7 @@ def ada(db: None) -> Client:
 @pytest.fixture
 def unwarned(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a form tries passes, as when the world changes before the form is saved."""
-    monkeypatch.setattr(admin, "_try", lambda call: None)
+    monkeypatch.setattr(access, "_try", lambda call: None)
 
 
 def refusals() -> list[tuple[str, str, str, str]]:

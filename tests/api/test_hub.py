@@ -5,12 +5,12 @@ import threading
 
 import pytest
 
-from scalable import announce
+from scalable import events
 from scalable.api.bus import keys_of
 from scalable.api.hub import RECHECK_SECONDS, Hub
 
 SOON_SECONDS = 5.0
-FOR_WORKERS = {announce.OperationRequested, announce.ConsumersChanged, announce.JobRequested}
+FOR_WORKERS = {events.OperationRequested, events.ConsumersChanged, events.JobRequested}
 
 
 async def test_keys_that_fire_between_two_waits_come_together() -> None:
@@ -119,27 +119,27 @@ def test_a_thread_gives_up_when_time_is_up() -> None:
     assert Hub().wait_blocking("a", timeout_seconds=0.05, predicate=lambda: None) is None
 
 
-NOTICES: list[announce.Notice] = [
-    announce.NamespacePolicyChanged("public", "default"),
-    announce.TopicChanged(1, "topic://a/b/c", 2),
-    announce.TopicDeleted(1, "topic://a/b/c"),
-    announce.NamespaceChanged("a", "b"),
-    announce.OperationChanged("o", 1),
-    announce.SegmentAppended(1, 2),
-    announce.SegmentTerminated(1, 2),
-    announce.AssignmentChanged(3, 1),
-    announce.QueueChanged(3, 2),
-    announce.AccessChanged(),
+NOTICES: list[events.Notice] = [
+    events.NamespacePolicyChanged("public", "default"),
+    events.TopicChanged(1, "topic://a/b/c", 2),
+    events.TopicDeleted(1, "topic://a/b/c"),
+    events.NamespaceChanged("a", "b"),
+    events.OperationChanged("o", 1),
+    events.SegmentAppended(1, 2),
+    events.SegmentTerminated(1, 2),
+    events.AssignmentChanged(3, 1),
+    events.QueueChanged(3, 2),
+    events.AccessChanged(),
 ]
 
 
 @pytest.mark.parametrize("notice", NOTICES, ids=lambda notice: type(notice).__name__)
-def test_a_notice_fires_keys(notice: announce.Notice) -> None:
+def test_a_notice_fires_keys(notice: events.Notice) -> None:
     assert keys_of(notice)
 
 
 def test_every_notice_is_thought_of() -> None:
     known = {type(notice) for notice in NOTICES} | FOR_WORKERS
     # By name: a class with slots is made twice, and both makes count as subclasses.
-    names = {subclass.__name__ for subclass in announce.Notice.__subclasses__()}
+    names = {subclass.__name__ for subclass in events.Notice.__subclasses__()}
     assert {notice.__name__ for notice in known} == names

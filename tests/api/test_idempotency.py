@@ -7,8 +7,8 @@ import httpx
 import pytest
 from django.db import connection
 
-from scalable.admin_models import IdempotentRequest
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeyReused
+from scalable.models.audit import IdempotentRequest
 from scalable.services import idempotency
 from tests.api.rest import NAMESPACE, Orders, Rest, rows
 from tests.processes import LiveNode

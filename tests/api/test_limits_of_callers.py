@@ -19,9 +19,9 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.api import deployment
 from scalable.api.pages import OPEN, RIGHTS
 from scalable.api.rates import CALLERS_MAX, Rates, counted_address, rates
-from scalable.audit_models import AuditEvent
 from scalable.domain.access import Scope
 from scalable.domain.errors import TooManyRequests
+from scalable.models.audit import AuditEvent
 from scalable.services import grants
 from tests.api.peers import raw_socket
 from tests.api.rest import NAMESPACE, Rest

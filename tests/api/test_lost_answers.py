@@ -9,9 +9,8 @@ import psutil
 import pytest
 from django.db import connection, transaction
 
-from scalable.admin_models import IdempotentRequest
-from scalable.audit_models import AuditEvent
 from scalable.domain.errors import IdempotencyAnswerLost, IdempotencyKeyBusy
+from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.services import auditing, idempotency
 from scalable.store import idempotency as store
 from tests.api.rest import NAMESPACE, Rest

@@ -16,12 +16,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from pythonjsonlogger.json import JsonFormatter
 
 from launch.process import ManagedProcess
-from scalable import trace
 from scalable.api.executor import ServiceExecutor
 from scalable.api.observing import SOCKETS, Observed, request_id_of, shown
 from scalable.api.sockets.routing import doors
 from scalable.client import Admin, Endpoint, Producer, TopologyWatch
 from scalable.domain.names import TopicName
+from scalable.utils import log_context
 from tests.faults.waiting import until
 from tests.processes import LiveNode, ProcessFactory
 
@@ -125,17 +125,17 @@ async def test_a_request_of_unknown_kind_makes_no_label_of_its_own(caplog: pytes
 async def test_what_a_thread_logs_is_about_the_request_that_called_it(db: None) -> None:
     executor = ServiceExecutor(threads=1)
     try:
-        with trace.about(request_id="r2"):
-            assert (await executor.call(trace.current)).request_id == "r2"
-        assert (await executor.call(trace.current)).request_id == ""
+        with log_context.about(request_id="r2"):
+            assert (await executor.call(log_context.current)).request_id == "r2"
+        assert (await executor.call(log_context.current)).request_id == ""
     finally:
         await asyncio.to_thread(executor.close)
 
 
 def test_log_lines_as_json_carry_what_they_are_about() -> None:
     record = logging.LogRecord("scalable", logging.INFO, __file__, 1, "sealed %s", (7,), None)
-    with trace.about(request_id="r3", operation_id="o1"), trace.about(actor="admin"):
-        trace.TraceFilter().filter(record)
+    with log_context.about(request_id="r3", operation_id="o1"), log_context.about(actor="admin"):
+        log_context.TraceFilter().filter(record)
     assert record.__dict__["about"] == " [request=r3 operation=o1 by=admin]"
     line = JsonFormatter("%(message)s %(request_id)s %(operation_id)s %(actor)s").format(record)
     body = json.loads(line)

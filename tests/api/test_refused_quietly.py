@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from scalable.trace import CalmRefusals
+from scalable.utils.log_context import CalmRefusals
 from tests.api.unfinished import Begun, all_told, end_of, head
 from tests.processes import LiveNode
 

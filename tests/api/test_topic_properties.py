@@ -1,6 +1,6 @@
 """A topic's properties, by which lists and watches choose."""
 
-from scalable import announce
+from scalable import events
 from tests.api.rest import NAMESPACE, Rest
 
 PATH = f"{NAMESPACE}/tagged/properties"
@@ -20,18 +20,18 @@ def test_a_change_of_properties_is_told_and_raises_the_revision(
 ) -> None:
     rest.call("PUT", f"{NAMESPACE}/tagged")
     before = rest.json(f"{NAMESPACE}/tagged")
-    heard: list[announce.Notice] = []
-    announce.listen(heard.append)
+    heard: list[events.Notice] = []
+    events.listen(heard.append)
     try:
         with django_capture_on_commit_callbacks(execute=True):  # type: ignore[operator]
             rest.call("PUT", PATH, {"owner": "ada"})
     finally:
-        announce.silence(heard.append)
+        events.silence(heard.append)
     after = rest.json(f"{NAMESPACE}/tagged")
     assert after["revision"] == before["revision"] + 1
     name, incarnation = before["name"], before["incarnation"]
-    assert announce.TopicChanged(incarnation, name, after["revision"]) in heard
-    assert announce.NamespaceChanged("public", "default") in heard
+    assert events.TopicChanged(incarnation, name, after["revision"]) in heard
+    assert events.NamespaceChanged("public", "default") in heard
 
 
 def test_what_is_refused_changes_nothing(rest: Rest) -> None:

@@ -14,12 +14,12 @@ from pytest_django.fixtures import DjangoAssertNumQueries
 from websockets.asyncio.client import connect
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.access_models import Grant
 from scalable.api.doorkeeper import Doorkeeper, Pass
 from scalable.client import Producer, StreamConsumer
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
 from scalable.domain.names import TopicName
+from scalable.models.access import Grant
 from scalable.services import access, grants, tenants, tokens
 from scalable.services.rules import rules
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from scalable.domain.jobs import Counts, JobState
-from scalable.job_models import SparkJob
+from scalable.models.jobs import SparkJob
 from scalable.services import jobs
 from tests.api.peers import ask
 from tests.browser.conftest import Console

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from django.utils import timezone
 
-from scalable.audit_models import AuditEvent
+from scalable.models.audit import AuditEvent
 from scalable.services import access
 from tests.cli.conftest import Command
 

@@ -6,8 +6,8 @@ import pytest
 from pytest_django.fixtures import Settings
 
 from launch.prepare import write_tokens
-from scalable.access_models import ServiceToken
 from scalable.domain.errors import AccessFull
+from scalable.models.access import ServiceToken
 from scalable.services import access, tokens
 
 pytestmark = pytest.mark.django_db

@@ -6,7 +6,6 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from pytest_django.fixtures import Settings
 
-from scalable.access_models import Grant, ServiceToken, Tenant
 from scalable.domain.access import GRANTABLE, Right, Scope, Subject, implied
 from scalable.domain.errors import (
     AccessFull,
@@ -22,6 +21,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.models import Namespace
+from scalable.models.access import Grant, ServiceToken, Tenant
 from scalable.services import access, grants, namespaces, tenants, tokens, topics
 from scalable.store.clock import ClockTimestamp
 

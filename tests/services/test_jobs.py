@@ -8,8 +8,7 @@ from django.db import IntegrityError, transaction
 from django.db.models import F
 
 from replay.run import RULES
-from scalable import announce
-from scalable.announce import JobRequested, Notice
+from scalable import events
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import (
     InvalidName,
@@ -23,7 +22,8 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.jobs import PUBLISHED_RULES, Counts, JobKind, JobState
-from scalable.job_models import SparkJob
+from scalable.events import JobRequested, Notice
+from scalable.models.jobs import SparkJob
 from scalable.services import auditing, jobs
 from scalable.services.jobs import Go
 from scalable.store.audit import AuditFilter
@@ -93,11 +93,11 @@ def test_one_of_a_kind_is_unfinished_and_one_of_all_runs() -> None:
     assert claim(first) is not None
     assert claim(other, "b") is None
     heard: list[Notice] = []
-    announce.listen(heard.append)
+    events.listen(heard.append)
     try:
         jobs.end_job(job_id=first.job_id, runner="a", state=JobState.FAILED, error="no")
     finally:
-        announce.silence(heard.append)
+        events.silence(heard.append)
     assert heard == [JobRequested(other.job_id)]
     assert claim(other, "b") is not None
     assert start(COMPACT).state is JobState.QUEUED

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, connections, transaction
 
-from scalable import announce
+from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.errors import (
     NamespaceDeleting,
@@ -371,13 +371,13 @@ def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
 
 
 def test_a_deletion_is_announced() -> None:
-    heard: list[announce.Notice] = []
-    announce.listen(heard.append)
+    heard: list[events.Notice] = []
+    events.listen(heard.append)
     try:
         create(count=1)
         topic = topics.get_topic(name=TopicName("public", "doomed", "topic-0"))
         delete(force=True)
     finally:
-        announce.silence(heard.append)
-    assert announce.TopicDeleted(topic.incarnation, str(topic.name)) in heard
-    assert heard[-1] == announce.NamespaceChanged("public", "doomed")
+        events.silence(heard.append)
+    assert events.TopicDeleted(topic.incarnation, str(topic.name)) in heard
+    assert heard[-1] == events.NamespaceChanged("public", "doomed")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from scalable import announce
+from scalable import events
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, TopicNotFound
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
@@ -74,12 +74,12 @@ def rate_of(topic: TopicView, segment_id: int = 0) -> float | None:
 
 
 @pytest.fixture
-def heard() -> Iterator[list[announce.Notice]]:
+def heard() -> Iterator[list[events.Notice]]:
     """The notices that left during the test."""
-    notices: list[announce.Notice] = []
-    announce.listen(notices.append)
+    notices: list[events.Notice] = []
+    events.listen(notices.append)
     yield notices
-    announce.silence(notices.append)
+    events.silence(notices.append)
 
 
 class TestMaterialChange:
@@ -101,13 +101,13 @@ class TestMaterialChange:
         assert loads.topic_loads(name=topic.name).loads[0].modified_at_ms > first
 
     def test_watchers_hear_of_written_loads_only(
-        self, heard: list[announce.Notice], django_capture_on_commit_callbacks: Any
+        self, heard: list[events.Notice], django_capture_on_commit_callbacks: Any
     ) -> None:
         topic = make_topic()
         with django_capture_on_commit_callbacks(execute=True):
             report(load(topic, 0), load(topic, 1))
         revision = topics.get_topic(name=topic.name).revision
-        assert heard == [announce.TopicChanged(topic.incarnation, str(topic.name), revision)]
+        assert heard == [events.TopicChanged(topic.incarnation, str(topic.name), revision)]
         assert revision == topic.revision + 1
         with django_capture_on_commit_callbacks(execute=True):
             report(load(topic, 0), load(topic, 1))

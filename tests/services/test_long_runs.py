@@ -7,8 +7,8 @@ from random import Random
 import pytest
 from django.apps import apps
 
-from scalable.audit_models import AuditEvent
 from scalable.models import Decision, Operation, PrunedSegment
+from scalable.models.audit import AuditEvent
 from scalable.services import pruning
 from scalable.services.autoscaling import evaluate_due_topics
 from tests.services.ageing import keep

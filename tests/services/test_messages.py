@@ -5,8 +5,7 @@ from functools import partial
 
 import pytest
 
-from scalable import announce
-from scalable.announce import Notice, SegmentAppended
+from scalable import events
 from scalable.domain.errors import (
     BatchInvalid,
     PositionInvalid,
@@ -17,6 +16,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.topics.operations import OperationKind
+from scalable.events import Notice, SegmentAppended
 from scalable.segments.memory import MemorySegments
 from scalable.segments.port import AppendResult
 from scalable.segments.registry import use_port
@@ -50,9 +50,9 @@ def append(topic: TopicView, segment_id: int, *batches: bytes, producer: str = "
 def notices() -> Iterator[list[Notice]]:
     """What is announced during the test."""
     heard: list[Notice] = []
-    announce.listen(heard.append)
+    events.listen(heard.append)
     yield heard
-    announce.silence(heard.append)
+    events.silence(heard.append)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from scalable import announce
+from scalable import events
 from scalable.domain.errors import (
     CursorSought,
     PositionInvalid,
@@ -110,14 +110,14 @@ def values(result: ClaimResult) -> set[str]:
 
 
 @contextmanager
-def noticing() -> Iterator[list[announce.Notice]]:
+def noticing() -> Iterator[list[events.Notice]]:
     """Hear what is announced."""
-    heard: list[announce.Notice] = []
-    announce.listen(heard.append)
+    heard: list[events.Notice] = []
+    events.listen(heard.append)
     try:
         yield heard
     finally:
-        announce.silence(heard.append)
+        events.silence(heard.append)
 
 
 def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentPort) -> None:
@@ -289,7 +289,7 @@ def test_what_is_given_back_wakes_the_others(port: SegmentPort) -> None:
     with noticing() as heard:
         worker.give_back(0, delay_seconds=0.0)
         queues.announce_drained(subscription=subscription, segment_id=0)
-    assert heard == [announce.QueueChanged(subscription.subscription_id, 0)] * 2
+    assert heard == [events.QueueChanged(subscription.subscription_id, 0)] * 2
 
 
 @pytest.mark.django_db(transaction=True)

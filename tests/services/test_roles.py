@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from django.db import connection, connections
 
-from scalable.audit_models import AuditEvent
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import InvalidName, Unauthenticated
+from scalable.models.audit import AuditEvent
 from scalable.services import access, grants, idempotency, namespaces, roles, tenants, tokens
 from scalable.services.rules import rules
 from scalable.store import idempotency as store

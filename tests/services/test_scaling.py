@@ -7,8 +7,7 @@ import pytest
 from django.db import connection
 from pytest_django import DjangoCaptureOnCommitCallbacks
 
-from scalable import announce
-from scalable.announce import Notice, OperationRequested
+from scalable import events
 from scalable.domain.errors import (
     EpochMoved,
     InvalidBoundaries,
@@ -25,6 +24,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
+from scalable.events import Notice, OperationRequested
 from scalable.services import autoscaling, scaling, topics
 from scalable.services.topics import TopicView
 from tests.topology import ACTOR, drive, layout_of, make_topic, request, store_ids, topic_name
@@ -218,13 +218,13 @@ def test_a_request_is_announced_once_it_is_committed(
 ) -> None:
     heard: list[Notice] = []
     topic = make_topic()
-    announce.listen(heard.append)
+    events.listen(heard.append)
     try:
         with django_capture_on_commit_callbacks(execute=True):
             operation = request(OperationKind.SPLIT, topic)
             assert heard == []
     finally:
-        announce.silence(heard.append)
+        events.silence(heard.append)
     assert OperationRequested(operation.operation_id) in heard
 
 

@@ -19,7 +19,7 @@ from django.db.models import F
 from launch.process import ManagedProcess
 from scalable.client import Admin
 from scalable.domain.errors import JobBusy
-from scalable.job_models import SparkJob
+from scalable.models.jobs import SparkJob
 from scalable.services import jobs
 from tests.cli.conftest import Command, offline_command
 from tests.processes import ProcessFactory

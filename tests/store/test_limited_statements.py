@@ -8,8 +8,8 @@ import pytest
 from django.db import connection
 from django.db.models import Model
 
-from scalable.admin_models import IdempotentRequest
 from scalable.models import LoadTile, Topic
+from scalable.models.audit import IdempotentRequest
 from scalable.store import idempotency, retention, rings
 from scalable.store.clock import moment
 from tests.topology import make_topic

@@ -13,9 +13,9 @@ from django.db import transaction
 from launch.embedded import embedded_valkey
 from launch.process import ManagedProcess
 from launch.services import beat_spec
-from scalable import announce
-from scalable.announce import ConsumersChanged
+from scalable import events
 from scalable.domain.topics.operations import OperationKind, Outcome
+from scalable.events import ConsumersChanged
 from scalable.models import Namespace
 from scalable.services import autoscaling, namespaces, scaling, topics
 from scalable.services.topics import TopicView
@@ -86,7 +86,7 @@ def test_a_changed_group_of_consumers_is_evaluated_by_a_worker(
 ) -> None:
     topic = make_topic("joined")
     evaluations.mark(topic.incarnation)
-    announce.publish(ConsumersChanged(topic.incarnation))
+    events.publish(ConsumersChanged(topic.incarnation))
     until(partial(_decided, topic), what="a decision")
 
 

@@ -15,7 +15,6 @@ from channels.consumer import AsyncConsumer
 from channels.exceptions import StopConsumer
 from django.conf import settings
 
-from scalable import trace
 from scalable.api.doorkeeper import doorkeeper
 from scalable.api.errors import close_code_of, internal_error
 from scalable.api.node import node
@@ -38,6 +37,7 @@ from scalable.domain.errors import (
     Unauthenticated,
 )
 from scalable.domain.names import TopicName
+from scalable.utils import log_context
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Close,
@@ -224,7 +224,7 @@ class Socket(AsyncConsumer):
             self.subject = shown.subject
             if settings.SCALABLE_READ_ONLY and self.right is not Right.LOOKUP:
                 raise ReadOnly
-            trace.name_actor(self.subject.role)
+            log_context.name_actor(self.subject.role)
             check_scope(self.scope)
             self.read_path()
         except Exception as error:

@@ -12,7 +12,6 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from scalable import trace
 from scalable.api.authentication import BearerAuthentication, HasRight
 from scalable.api.doors import Door
 from scalable.api.observing import DOOR
@@ -24,6 +23,7 @@ from scalable.api.views import idempotent
 from scalable.domain.errors import InvalidParameter, ReadOnly, UnreadableBody
 from scalable.domain.names import TopicName, validate_part
 from scalable.services import auditing
+from scalable.utils import log_context
 
 _Shape = TypeVar("_Shape")
 UNNOTED = frozenset({400, 401, 405, 413, 415, 429})
@@ -91,7 +91,7 @@ class DoorView(APIView):
 
     def _note_refusal(self, method: str, response: Any) -> None:
         door = self.doors.get(method)
-        if door is None or not door.changes(method, self._query) or not trace.current().actor:
+        if door is None or not door.changes(method, self._query) or not log_context.current().actor:
             return
         match = self.request._request.resolver_match
         auditing.record_refusal(

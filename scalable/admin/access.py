@@ -21,11 +21,11 @@ from django.db.models import Model, QuerySet
 from django.http import HttpRequest
 from django.utils.functional import cached_property
 
-from scalable.access_models import ACTIONS, Grant, ServiceToken, Tenant
-from scalable.admin_site import SuperuserSite, actor_of
-from scalable.audit_models import AuditEvent
+from scalable.admin.site import SuperuserSite, actor_of
 from scalable.domain.access import Scope, role_of_user
 from scalable.domain.errors import ScalableError
+from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
+from scalable.models.audit import AuditEvent
 from scalable.services import auditing, grants, roles, tenants, tokens
 from scalable.store.audit import Sorted, values_of
 

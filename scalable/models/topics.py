@@ -1,0 +1,142 @@
+"""Models for topics."""
+
+from django.contrib.postgres.constraints import ExclusionConstraint
+from django.contrib.postgres.fields import ArrayField, RangeOperators
+from django.contrib.postgres.indexes import GinIndex, OpClass
+from django.db import models
+from django.db.models import F, Func, Q, Value
+from django.db.models.functions import Upper
+
+
+def _hash_range() -> Func:
+    return Func(F("hash_start"), F("hash_end"), Value("[]"), function="int4range")
+
+
+class Namespace(models.Model):
+    """A tenant's namespace with its settings; `retention_seconds` of -1 is for ever, NULL is inherited.
+
+    While it is `deleting`, no topic is made in it.
+    """
+
+    tenant = models.CharField(max_length=255)
+    name = models.CharField(max_length=255)
+    auto_scale_policy = models.JSONField(null=True)
+    session_grace_seconds = models.FloatField(null=True)
+    retention_seconds = models.BigIntegerField(null=True)
+    deleting = models.BooleanField(default=False)
+    created_at = models.DateTimeField()
+
+    class Meta:
+        constraints = [
+            models.UniqueConstraint(fields=["tenant", "name"], name="namespace_unique"),
+            models.CheckConstraint(
+                condition=Q(session_grace_seconds=None) | Q(session_grace_seconds__gte=0),
+                name="namespace_session_grace",
+            ),
+            models.CheckConstraint(
+                condition=Q(retention_seconds=None) | Q(retention_seconds__gte=-1), name="namespace_retention"
+            ),
+        ]
+
+
+class Topic(models.Model):
+    """One scalable topic; its primary key is the topic's incarnation and is never used again.
+
+    What lists are sorted by is kept here with its source: the segments as of the layout, and the rate of
+    messages in as of the last load that was written.
+    """
+
+    namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
+    name = models.CharField(max_length=255)
+    epoch = models.BigIntegerField()
+    revision = models.BigIntegerField(default=1)
+    next_segment_id = models.BigIntegerField()
+    properties = models.JSONField(default=dict)
+    auto_scale_policy = models.JSONField(null=True)
+    session_grace_seconds = models.FloatField(null=True)
+    retention_seconds = models.BigIntegerField(null=True)
+    created_at = models.DateTimeField()
+    last_split_at = models.DateTimeField(null=True)
+    last_merge_at = models.DateTimeField(null=True)
+    last_rebucket_at = models.DateTimeField(null=True)
+    next_sweep_at = models.DateTimeField(null=True, db_index=True)
+    quiet_sweeps = models.PositiveSmallIntegerField(db_default=0)
+    active_segments = models.IntegerField(db_default=0)
+    sealed_segments = models.IntegerField(db_default=0)
+    msg_rate_in = models.FloatField(db_default=0)
+
+    class Meta:
+        constraints = [
+            models.UniqueConstraint(fields=["namespace", "name"], name="topic_unique"),
+            models.CheckConstraint(condition=Q(epoch__gte=0, next_segment_id__gte=1), name="topic_counters"),
+            models.CheckConstraint(
+                condition=Q(session_grace_seconds=None) | Q(session_grace_seconds__gte=0),
+                name="topic_session_grace",
+            ),
+            models.CheckConstraint(
+                condition=Q(retention_seconds=None) | Q(retention_seconds__gte=-1), name="topic_retention"
+            ),
+        ]
+        indexes = [
+            GinIndex(fields=["properties"], name="topic_properties", opclasses=["jsonb_path_ops"]),
+            GinIndex(OpClass(Upper("name"), name="gin_trgm_ops"), name="topic_name_parts"),
+            models.Index(fields=["namespace", "created_at", "name"], name="topic_by_creation"),
+            models.Index(fields=["namespace", "active_segments", "name"], name="topic_by_segments"),
+            models.Index(fields=["namespace", "msg_rate_in", "name"], name="topic_by_rate"),
+        ]
+
+
+class Segment(models.Model):
+    """A node of a topic's DAG."""
+
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="segments")
+    segment_id = models.BigIntegerField()
+    hash_start = models.IntegerField()
+    hash_end = models.IntegerField()
+    state = models.CharField(max_length=6, choices=[("ACTIVE", "ACTIVE"), ("SEALED", "SEALED")])
+    parent_ids = ArrayField(models.BigIntegerField(), default=list)
+    child_ids = ArrayField(models.BigIntegerField(), default=list)
+    entry_bucket_splits = ArrayField(models.IntegerField(), default=list)
+    created_epoch = models.BigIntegerField()
+    sealed_epoch = models.BigIntegerField(default=0)
+    created_at = models.DateTimeField()
+    sealed_at = models.DateTimeField(null=True)
+
+    class Meta:
+        constraints = [
+            models.UniqueConstraint(fields=["topic", "segment_id"], name="segment_unique"),
+            models.CheckConstraint(
+                condition=Q(hash_start__gte=0, hash_end__lte=65535, hash_start__lte=F("hash_end")),
+                name="segment_range",
+            ),
+            models.CheckConstraint(
+                condition=Q(state="ACTIVE", sealed_epoch=0, sealed_at__isnull=True)
+                | Q(state="SEALED", sealed_epoch__gt=0, sealed_at__isnull=False),
+                name="segment_state",
+            ),
+            ExclusionConstraint(
+                name="segment_active_ranges_disjoint",
+                expressions=[("topic", RangeOperators.EQUAL), (_hash_range(), RangeOperators.OVERLAPS)],
+                condition=Q(state="ACTIVE"),
+            ),
+        ]
+
+
+class PrunedSegment(models.Model):
+    """What is remembered of a segment that was pruned, for "where was this key then" (`Segment`)."""
+
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="pruned_segments")
+    segment_id = models.BigIntegerField()
+    hash_start = models.IntegerField()
+    hash_end = models.IntegerField()
+    parent_ids = ArrayField(models.BigIntegerField(), default=list)
+    child_ids = ArrayField(models.BigIntegerField(), default=list)
+    created_epoch = models.BigIntegerField()
+    sealed_epoch = models.BigIntegerField()
+    created_at = models.DateTimeField()
+    sealed_at = models.DateTimeField()
+    pruned_at = models.DateTimeField()
+    end_offset = models.BigIntegerField()
+
+    class Meta:
+        constraints = [models.UniqueConstraint(fields=["topic", "segment_id"], name="pruned_segment_unique")]
