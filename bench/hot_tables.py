@@ -23,8 +23,8 @@ from django.core.management import call_command
 from bench.report import machine
 from launch.sandbox import Sandbox
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, encode_batch
 
 KEY = SegmentKey(10**9, 0)

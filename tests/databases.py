@@ -12,9 +12,9 @@ from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 from pytest_django import DjangoDbBlocker
 
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.registry import EXTERNAL_ALIAS
-from scalable.segments.schema import install_schema
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.schema import install_schema
+from scalable.storage.registry import EXTERNAL_ALIAS
 from tests.segments.samples import remove_samples
 
 

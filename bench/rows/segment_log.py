@@ -14,9 +14,9 @@ from launch.demo.flights import read_flights
 from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port
 from scalable.services import topics
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 
 MESSAGES = 100_000

@@ -2,7 +2,7 @@ from django.apps.registry import Apps
 from django.db import migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from scalable.segments.schema import install_schema
+from scalable.storage.postgres.schema import install_schema
 
 # One look into the index for each row that changed: its range and the hashes next to it are covered when the parts of the
 # active segments there, which are disjoint, add up. Whether the topic is still there is asked only where that matters. By

@@ -2,7 +2,7 @@ from django.apps.registry import Apps
 from django.db import migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from scalable.segments.schema import install_schema
+from scalable.storage.postgres.schema import install_schema
 
 
 def install(_apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:

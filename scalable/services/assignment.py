@@ -20,11 +20,11 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import SegmentState
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services.controller import Leader, require
 from scalable.services.positions import require_reached
 from scalable.services.settling import Outcome, write_all
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import assigned, checkpoints
 from scalable.store import subscriptions as store
 from scalable.store.assigned import Assigned, AssignedUnit

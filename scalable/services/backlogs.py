@@ -15,8 +15,8 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import Wait, drained_segments, waits
 from scalable.domain.subscriptions.cursors import cursor_names
 from scalable.domain.topics.layout import Layout, Segment
-from scalable.segments.port import CursorBacklog, SegmentKey, StoredBatch
-from scalable.segments.registry import segment_port
+from scalable.storage.base import CursorBacklog, SegmentKey, StoredBatch
+from scalable.storage.registry import segment_port
 from scalable.store import checkpoints
 from scalable.store.subscriptions import SubscriptionView
 from scalable.store.topics import TopicView

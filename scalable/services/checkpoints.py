@@ -23,12 +23,12 @@ from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services.controller import Leader, find_or_create, register_consumer, require
 from scalable.services.cursors import Cursor, Move, moving_cursors
 from scalable.services.positions import require_reached
 from scalable.services.settling import settle_locked, sought
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import checkpoints as store
 from scalable.store import subscriptions, topics
 from scalable.store.subscriptions import SubscriptionView

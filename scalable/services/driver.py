@@ -25,9 +25,9 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.topics.operations import Phase, may_abort
-from scalable.segments.registry import segment_port
 from scalable.services.reshaping import Drive, Step, SubscriptionsMoved, step_to
 from scalable.services.scaling import announce_step, delete_children
+from scalable.storage.registry import segment_port
 from scalable.store import operations as store
 from scalable.store import topics
 from scalable.store.operations import OperationView

@@ -22,12 +22,12 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.topics.segment import Segment
-from scalable.segments.port import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
-from scalable.segments.registry import segment_port
 from scalable.services.moves import settle_refused
 from scalable.services.settling import find_cursor_of, settle_drained
 from scalable.services.topics import heal_topic
 from scalable.services.watching import segment_frame
+from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
+from scalable.storage.registry import segment_port
 from scalable.store import subscriptions as store
 from scalable.store import topics, watching
 from scalable.store.subscriptions import SubscriptionView

@@ -18,10 +18,10 @@ from scalable import events
 from scalable.domain.errors import SegmentStoreMissing, Unavailable
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services.cursors import cursors_in
 from scalable.services.settling import sought, unowned
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import moves
 from scalable.store import subscriptions as store
 from scalable.store.subscriptions import SubscriptionView

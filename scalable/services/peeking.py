@@ -8,9 +8,9 @@ from typing import NamedTuple
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.backlog import next_messages
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services.backlogs import Look, SegmentBacklog, Standing, backlog_of, pending_in
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import subscriptions as store
 from scalable.store import topics
 from scalable.store.subscriptions import SubscriptionView

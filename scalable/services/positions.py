@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from scalable.domain.errors import InvalidParameter, PositionInvalid, SegmentNotFound, SegmentStoreMissing
-from scalable.segments.port import SegmentKey, SegmentStats
-from scalable.segments.registry import segment_port
+from scalable.storage.base import SegmentKey, SegmentStats
+from scalable.storage.registry import segment_port
 from scalable.store.topics import TopicView
 
 Edge = Literal["earliest", "latest"]

@@ -24,13 +24,13 @@ from scalable.domain.names import SegmentName
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.pruning import LONGEST_PAUSE, Pruning, pause_seconds, prune_oldest
 from scalable.domain.topics.retention import is_past_retention
-from scalable.segments.port import CursorBacklog, SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import auditing
 from scalable.services.cursors import cursors_in
 from scalable.services.lifetimes import retention_of
 from scalable.services.settling import settle_topic
 from scalable.services.stores import delete_stores
+from scalable.storage.base import CursorBacklog, SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import operations, subscriptions, topics
 from scalable.store import retention as store
 from scalable.store.clock import database_now, milliseconds

@@ -16,8 +16,8 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
-from scalable.segments.port import ClaimResult, SegmentKey
-from scalable.segments.registry import segment_port
+from scalable.storage.base import ClaimResult, SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import subscriptions as store
 from scalable.store import topics
 from scalable.store.subscriptions import SubscriptionView

@@ -14,8 +14,8 @@ from django.conf import settings
 from scalable import events
 from scalable.domain.topics.operations import Phase, next_phase
 from scalable.domain.topics.segment import PlannedSegment
-from scalable.segments.port import Fence, SegmentKey, SegmentPort
 from scalable.services.settling import settle_topic
+from scalable.storage.base import Fence, SegmentKey, SegmentPort
 from scalable.store import operations, topics
 from scalable.store.clock import database_now, milliseconds
 from scalable.store.operations import OperationLease, OperationView

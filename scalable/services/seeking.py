@@ -13,13 +13,13 @@ from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, Su
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_behind
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import auditing
 from scalable.services.backlogs import Backlog, Look, SegmentBacklog, backlog_of, pending_in
 from scalable.services.cursors import Cursor, Move, cursors_in, moving_cursors
 from scalable.services.moves import fence_off, follow_cursors, noted
 from scalable.services.positions import AtTime, Extent, Start, positions_of_start
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import subscriptions as store
 from scalable.store import topics
 from scalable.store.clock import database_now, milliseconds

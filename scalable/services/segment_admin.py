@@ -20,13 +20,13 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SAMPLES_TOPIC, SegmentName
 from scalable.domain.topics.layout import Segment
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import auditing, pruning, seeking
 from scalable.services.backlogs import backlog_of
 from scalable.services.cursors import cursors_in
 from scalable.services.positions import AtTime, Start
 from scalable.services.stores import create_stores
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import operations, subscriptions, topics
 from scalable.store.subscriptions import SubscriptionView
 from scalable.store.topics import TopicView

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Segment
-from scalable.segments.port import SegmentKey, SegmentStats
-from scalable.segments.registry import segment_port
 from scalable.services.backlogs import SegmentBacklog, backlogs_of
 from scalable.services.loads import topic_loads
+from scalable.storage.base import SegmentKey, SegmentStats
+from scalable.storage.registry import segment_port
 from scalable.store import attendance, subscriptions, topics
 from scalable.store.subscriptions import SubscriptionView
 

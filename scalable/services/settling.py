@@ -27,8 +27,8 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name, cu
 from scalable.domain.subscriptions.ownership import Ownership, rebalance
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import moves
 from scalable.store import subscriptions as store
 from scalable.store.clock import database_now, milliseconds

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
 from scalable.domain.topics.layout import Segment
-from scalable.segments.port import STORES_AT_ONCE, NewStore
-from scalable.segments.registry import segment_port
+from scalable.storage.base import STORES_AT_ONCE, NewStore
+from scalable.storage.registry import segment_port
 from scalable.store import topics as store
 from scalable.store.topics import TopicView
 

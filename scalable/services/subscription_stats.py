@@ -7,11 +7,11 @@ from django.conf import settings
 
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
-from scalable.segments.registry import segment_port
 from scalable.services.backlogs import Backlog, backlog_of, backlogs_of
 from scalable.services.loads import topic_loads
 from scalable.services.membership import Membership, membership
 from scalable.services.usage import SegmentUsage, by_cursor, usage_of
+from scalable.storage.registry import segment_port
 from scalable.store import attendance, leases, topics
 from scalable.store import subscriptions as store
 from scalable.store.attendance import Attendant

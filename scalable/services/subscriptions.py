@@ -19,12 +19,12 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.ownership import Ownership
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import auditing
 from scalable.services.cursors import create_cursors, delete_cursors
 from scalable.services.positions import Start, extents_of, positions_of_start, require_reached
 from scalable.services.settling import find_bucket, find_cursor_of
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import checkpoints, topics
 from scalable.store import subscriptions as store
 from scalable.store.subscriptions import SubscriptionView

@@ -12,11 +12,11 @@ from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, va
 from scalable.domain.errors import SegmentClaimed, SegmentsFixed, TopicDeleted, TopicExists
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.topics.layout import Layout
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import auditing, grants
 from scalable.services.policies import resolve
 from scalable.services.stores import create_stores, delete_stores
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import operations, overview, subscriptions
 from scalable.store import topics as store
 from scalable.store.clock import database_now, milliseconds

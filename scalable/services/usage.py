@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.segments.port import CursorUsage
 from scalable.services.backlogs import Backlog, SegmentBacklog
+from scalable.storage.base import CursorUsage
 from scalable.store.subscriptions import SubscriptionView
 
 

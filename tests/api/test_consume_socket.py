@@ -8,10 +8,10 @@ import pytest
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.operations import Outcome
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import messages, scaling
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
     Ack,
     Acked,

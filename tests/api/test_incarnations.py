@@ -13,10 +13,10 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import Assignment as AssignmentRow
 from scalable.models import ConsumerRegistration
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import subscriptions, topics
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Ack,

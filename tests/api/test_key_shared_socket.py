@@ -11,10 +11,10 @@ from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.buckets import equal_splits
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import scaling
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
     Ack,
     Acked,

@@ -13,10 +13,10 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
     Ack,
     Acked,

@@ -9,10 +9,10 @@ from django.db import connection, transaction
 from launch.sandbox import LiveNode
 from scalable.api.sockets.queue import MAX_WAITING_RANGES
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import subscriptions, topics
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import MAX_RANGES, ErrorFrame, QueueAck
 from tests.api.peers import any_keys, ask, batch
 from tests.api.queues import make_queue, publish, queue_peer

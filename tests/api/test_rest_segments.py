@@ -3,9 +3,9 @@
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import messages, topics
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, encode_batch
 from tests.api.rest import NAMESPACE, Orders, Rest
 

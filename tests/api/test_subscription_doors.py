@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import topics
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from tests.api.rest import NAMESPACE, Rest, settle
 from tests.segments.samples import LOW, batch
 from tests.topology import append

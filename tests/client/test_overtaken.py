@@ -20,9 +20,9 @@ from scalable.client import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from tests.processes import LiveNode
 from tests.services.ageing import acknowledge, subscribe
 

@@ -9,8 +9,8 @@ import redis
 
 from launch.process import ManagedProcess, ProcessSpec
 from launch.services import worker_spec
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.registry import use_port
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import use_port
 from tests.processes import ProcessFactory
 
 

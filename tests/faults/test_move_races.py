@@ -4,9 +4,9 @@ import pytest
 
 from scalable.domain.errors import GenerationSuperseded, PositionInvalid, SegmentNotOwned
 from scalable.domain.topics.operations import Outcome
-from scalable.segments.registry import segment_port
 from scalable.services import seeking, subscription_stats, sweeping
 from scalable.services.topics import TopicView
+from scalable.storage.registry import segment_port
 from tests.faults.conftest import Plane
 from tests.faults.test_races import ROUNDS, publish, reshape, side_by_side
 from tests.services.group import Group

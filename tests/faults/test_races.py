@@ -11,12 +11,12 @@ from django.db import connections
 from scalable.domain.errors import ScalableError, SegmentTerminated, SubscriptionNotFound, TopicNotFound
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import Outcome
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import loads, scaling, subscriptions, sweeping, topics
 from scalable.services.driver import drive_operation
 from scalable.services.settling import settle_topic
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from tests.faults.conftest import Plane
 from tests.services.group import Group
 from tests.topology import ACTOR, append, drive, layout_of, make_topic, read_all, store_ids

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from hypothesis import strategies as st
 
 from scalable.domain.errors import CursorSought
-from scalable.segments.port import SegmentKey, SegmentPort
+from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.wire.records.batch import decode_header
 from tests.segments.samples import batch, delayed, incarnation_of, new_store
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
 from tests.segments.samples import remove_samples
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchPartlyDuplicate, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE, HashRange, segment_hash
-from scalable.segments.port import SegmentKey, SegmentPort
+from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.deduplication import cut
 from tests.segments.samples import fresh_key, stored

@@ -15,7 +15,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments.port import ClaimResult, SegmentKey, SegmentPort
+from scalable.storage.base import ClaimResult, SegmentKey, SegmentPort
 from scalable.wire.records.batch import decode_batch
 from tests.segments.claim_model import HOUR, check_claims
 from tests.segments.samples import batch, delayed, fresh_key, in_threads, incarnation_of, new_store

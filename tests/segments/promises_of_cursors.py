@@ -11,7 +11,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments.port import CursorState, NewStore, SegmentKey, SegmentPort
+from scalable.storage.base import CursorState, NewStore, SegmentKey, SegmentPort
 from tests.segments.samples import (
     batch,
     in_threads,

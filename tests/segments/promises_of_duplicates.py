@@ -6,7 +6,7 @@ from scalable.domain.errors import (
     BatchPartlyDuplicate,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments.port import AppendResult, SegmentKey, SegmentPort
+from scalable.storage.base import AppendResult, SegmentKey, SegmentPort
 from scalable.wire.records.batch import Record, encode_batch
 from tests.segments.samples import (
     HIGH,

@@ -9,7 +9,7 @@ from scalable.domain.errors import (
     BatchInvalid,
     SegmentTerminated,
 )
-from scalable.segments.port import AppendResult, Fence, SegmentPort
+from scalable.storage.base import AppendResult, Fence, SegmentPort
 from scalable.wire.records.batch import Record, encode_batch
 from tests.segments.samples import (
     HIGH,

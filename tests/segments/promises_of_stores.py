@@ -8,7 +8,7 @@ from scalable.domain.errors import (
     SegmentTerminated,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments.port import STORES_AT_ONCE, Fence, NewStore, SegmentKey, SegmentPort
+from scalable.storage.base import STORES_AT_ONCE, Fence, NewStore, SegmentKey, SegmentPort
 from tests.segments.samples import (
     batch,
     fresh_key,

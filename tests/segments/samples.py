@@ -9,7 +9,7 @@ from typing import TypeVar
 from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
-from scalable.segments.port import SegmentKey, SegmentPort
+from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 Result = TypeVar("Result")

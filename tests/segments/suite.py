@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.segments.port import SegmentPort
+from scalable.storage.base import SegmentPort
 from tests.segments.lineage import check_history
 from tests.segments.promises_of_claims import ClaimSuite
 from tests.segments.promises_of_cursors import CursorSuite

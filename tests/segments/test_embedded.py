@@ -9,10 +9,10 @@ from django.db import connections, transaction
 
 from scalable.domain.errors import GenerationSuperseded, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.port import NewStore, ReadResult, SegmentKey, SegmentPort
-from scalable.segments.registry import EXTERNAL_ALIAS
-from scalable.segments.schema import SQL, install_schema, remove_schema
+from scalable.storage.base import NewStore, ReadResult, SegmentKey, SegmentPort
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.schema import SQL, install_schema, remove_schema
+from scalable.storage.registry import EXTERNAL_ALIAS
 from tests.locks import until_somebody_waits_for_a_lock
 from tests.segments.samples import batch, fresh_key, in_threads, new_store, sequences
 from tests.segments.suite import SegmentSuite

@@ -14,10 +14,10 @@ import pytest
 from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.segments import statements
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.port import SegmentKey
-from scalable.segments.schema import SQL
+from scalable.storage.base import SegmentKey
+from scalable.storage.postgres import queries
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.schema import SQL
 from tests.segments.samples import batch, fresh_key
 
 SECONDS = 30
@@ -118,16 +118,16 @@ class Load:
             "max_ahead": 1_000,
         }
         return {
-            "claim": _pages(statements.CLAIM, {**names, **claim}),
+            "claim": _pages(queries.CLAIM, {**names, **claim}),
             "acknowledge ranges": _pages(
-                statements.ACKNOWLEDGE_RANGES,
+                queries.ACKNOWLEDGE_RANGES,
                 {**names, **ranges, **acknowledge, "subscription": "shared", "generation": None},
             ),
             # A table that grows, or a page of an index that splits, costs a single append more.
-            "append": min(_pages(statements.APPEND, {**names, **self._next()}) for _ in range(3)),
-            "acknowledge": _pages(statements.ACKNOWLEDGE, {**names, **acknowledge}),
-            "cursor": _pages(statements.CURSORS, {**names, "subscription": "s", "max_ranges": 9}),
-            "read": _pages(statements.READ, {**names, **read}),
+            "append": min(_pages(queries.APPEND, {**names, **self._next()}) for _ in range(3)),
+            "acknowledge": _pages(queries.ACKNOWLEDGE, {**names, **acknowledge}),
+            "cursor": _pages(queries.CURSORS, {**names, "subscription": "s", "max_ranges": 9}),
+            "read": _pages(queries.READ, {**names, **read}),
         }
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import SegmentPort
+from scalable.storage.base import SegmentPort
+from scalable.storage.memory import MemorySegments
 from tests.segments.suite import SegmentSuite
 
 

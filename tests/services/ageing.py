@@ -7,11 +7,11 @@ from django.db.models import F
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.models import PrunedSegment, Segment
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import lifetimes, scaling, subscriptions
 from scalable.services.lifetimes import Lifetimes
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from tests.topology import ACTOR, append, drive, layout_of, make_topic, request
 
 FOR_EVER = -1

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 import pytest
 from django.db import connection
 
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import SegmentPort
-from scalable.segments.registry import use_port
+from scalable.storage.base import SegmentPort
+from scalable.storage.memory import MemorySegments
+from scalable.storage.registry import use_port
 from tests.services.mortal import MortalSegments
 from tests.services.ports import PORTS
 

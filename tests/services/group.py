@@ -5,13 +5,13 @@ import uuid
 from django.db import transaction
 
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import assignment, controller, messages, settling
 from scalable.services.assignment import AssignmentView
 from scalable.services.controller import Leader
 from scalable.services.subscriptions import InitialPosition
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.store import subscriptions as store
 from scalable.store import topics
 from scalable.store.subscriptions import SubscriptionView

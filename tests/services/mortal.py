@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from scalable.segments.memory import MemorySegments
+from scalable.storage.memory import MemorySegments
 
 WRITES = ("seek", "skip", "skip_to", "own_all")
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import SegmentPort
+from scalable.storage.base import SegmentPort
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
 
 PORTS: dict[str, Callable[[], SegmentPort]] = {"embedded": EmbeddedSegments, "external": MemorySegments}

@@ -10,11 +10,11 @@ from scalable.domain.errors import GenerationSuperseded, KeySharingMismatch, Seg
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.models import Topic
-from scalable.segments.registry import segment_port
 from scalable.services import assignment, controller, settling, subscriptions
 from scalable.services.assignment import AssignmentView, Release
 from scalable.services.membership import membership
 from scalable.services.topics import TopicView
+from scalable.storage.registry import segment_port
 from scalable.store import subscriptions as store
 from tests.services.group import Group
 from tests.topology import append, append_everywhere, drive, make_topic, request

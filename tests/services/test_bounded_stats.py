@@ -10,10 +10,10 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.registry import use_port
 from scalable.services import scaling, seeking, settling, subscription_stats
 from scalable.services.positions import AtTime
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import use_port
 from tests.services.group import Group
 from tests.services.test_subscriptions import create
 from tests.topology import ACTOR, append_everywhere, drive, make_topic

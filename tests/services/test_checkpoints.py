@@ -16,7 +16,6 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.registry import segment_port
 from scalable.services import (
     checkpoints,
     controller,
@@ -26,6 +25,7 @@ from scalable.services import (
     subscriptions,
 )
 from scalable.services.topics import TopicView, delete_topic
+from scalable.storage.registry import segment_port
 from scalable.store import checkpoints as checkpoint_rows
 from scalable.store import subscriptions as store
 from scalable.store.subscriptions import SubscriptionView

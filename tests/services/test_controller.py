@@ -13,9 +13,9 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.models import ConsumerRegistration
-from scalable.segments.registry import segment_port
 from scalable.services import scaling, settling, subscriptions
 from scalable.services.topics import TopicView
+from scalable.storage.registry import segment_port
 from tests.services.group import Group
 from tests.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
 

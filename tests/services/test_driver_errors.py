@@ -7,13 +7,13 @@ from pytest_django import Settings
 
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.models import Operation, Segment
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import Fence, SegmentKey
-from scalable.segments.registry import use_port
 from scalable.services import driver, scaling, sweeping, topics
 from scalable.services.driver import Moment
 from scalable.services.scaling import OperationView
+from scalable.storage.base import Fence, SegmentKey
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import use_port
 from scalable.store.operations import read
 from tests.services.interruptions import assert_sound, crash, expire_lease, interrupted
 from tests.services.mortal import Crash

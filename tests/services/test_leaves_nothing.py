@@ -21,10 +21,6 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import Namespace, Topic
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port, use_port
 from scalable.services import (
     autoscaling,
     controller,
@@ -39,6 +35,10 @@ from scalable.services import (
     topics,
 )
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import segment_port, use_port
 from scalable.store import retention
 from scalable.wire.records.batch import Record, encode_batch
 from tests.services.ageing import acknowledge, subscribe

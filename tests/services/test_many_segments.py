@@ -9,13 +9,13 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.errors import TopicNotFound
-from scalable.segments import statements
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.embedded_tables import Row
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import STORES_AT_ONCE, NewStore
-from scalable.segments.registry import use_port
 from scalable.services import sweeping, topics
+from scalable.storage.base import STORES_AT_ONCE, NewStore
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres import queries
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.tables import Row
+from scalable.storage.registry import use_port
 from tests.topology import ACTOR, make_topic, store_ids, topic_name
 
 pytestmark = pytest.mark.django_db
@@ -73,12 +73,12 @@ def lines_of(topic: topics.TopicView, caplog: pytest.LogCaptureFixture) -> list[
 def test_stores_are_made_and_deleted_in_few_statements(counting: CountingSegments) -> None:
     with CaptureQueriesContext(connection) as made:
         topic = make_topic("many", segments=MANY)
-    assert counting.asked == [statements.CREATE_ALL] * 3
+    assert counting.asked == [queries.CREATE_ALL] * 3
     assert store_ids(topic) == set(range(MANY))
     counting.asked.clear()
     with CaptureQueriesContext(connection) as deleted:
         topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert counting.asked == [statements.KEYS, *[statements.DELETE_ALL] * 3]
+    assert counting.asked == [queries.KEYS, *[queries.DELETE_ALL] * 3]
     assert store_ids(topic) == set()
     assert max(len(made), len(deleted)) <= 40
 

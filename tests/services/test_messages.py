@@ -17,11 +17,11 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.topics.operations import OperationKind
 from scalable.events import Notice, SegmentAppended
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import AppendResult
-from scalable.segments.registry import use_port
 from scalable.services import messages, scaling, topics
 from scalable.services.topics import TopicView
+from scalable.storage.base import AppendResult
+from scalable.storage.memory import MemorySegments
+from scalable.storage.registry import use_port
 from scalable.wire.records.batch import Record, encode_batch
 from tests.services.group import Group
 from tests.topology import ACTOR, drive, make_topic, request, topic_name

@@ -17,11 +17,11 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.port import ClaimedBatch, ClaimResult, SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port
 from scalable.services import pruning, queues, scaling, seeking, subscriptions, topics
 from scalable.services.positions import AtTime
 from scalable.services.topics import TopicView
+from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey, SegmentPort
+from scalable.storage.registry import segment_port
 from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.segments.samples import incarnation_of

@@ -18,14 +18,14 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.models import Segment
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import CursorState, SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port, use_port
 from scalable.services import pruning, seeking, subscriptions
 from scalable.services.positions import AtPositions, AtTime, Start
 from scalable.services.seeking import Moved
 from scalable.services.topics import TopicView
+from scalable.storage.base import CursorState, SegmentKey, SegmentPort
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import segment_port, use_port
 from scalable.store import clock
 from scalable.store.clock import database_now, milliseconds
 from tests.services.group import Group

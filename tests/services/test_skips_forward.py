@@ -6,12 +6,12 @@ import pytest
 
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port
 from scalable.services import seeking, segment_admin
 from scalable.services.backlogs import Backlog, backlog_of
 from scalable.services.positions import AtTime
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.registry import segment_port
 from tests.services.test_seeking import positions
 from tests.services.test_subscriptions import backlog, create
 from tests.topology import append, layout_of, make_topic

@@ -14,14 +14,14 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.models import Subscription
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port, use_port
 from scalable.services import peeking, subscription_stats, subscriptions
 from scalable.services.membership import membership
 from scalable.services.positions import AtPositions, Start
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import segment_port, use_port
 from scalable.store.subscriptions import SubscriptionView
 from tests.services.group import Group
 from tests.topology import append, append_everywhere, drive, layout_of, make_topic, request

@@ -6,9 +6,9 @@ from django.test.utils import CaptureQueriesContext
 from pytest_django import Settings
 
 from scalable.models import Topic
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.registry import segment_port
 from scalable.store import retention
 from scalable.store.clock import database_now, milliseconds, moment
 from tests.services.ageing import acknowledge, keep, split, subscribe

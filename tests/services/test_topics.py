@@ -23,11 +23,11 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import Fence, NewStore, SegmentKey
-from scalable.segments.registry import segment_port, use_port
 from scalable.services import messages, sweeping, topics, watching
+from scalable.storage.base import Fence, NewStore, SegmentKey
+from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.registry import segment_port, use_port
 from scalable.wire.records.batch import Record, encode_batch
 from tests.topology import (
     ACTOR,

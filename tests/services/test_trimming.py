@@ -8,12 +8,12 @@ from django.db import connection
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.retention import Resolved, SettingSource
-from scalable.segments.memory import MemorySegments
-from scalable.segments.port import SegmentKey, SegmentPort
-from scalable.segments.registry import segment_port, use_port
 from scalable.services import lifetimes, messages, pruning, topics
 from scalable.services.sampling import SAMPLES_TOPIC
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.memory import MemorySegments
+from scalable.storage.registry import segment_port, use_port
 from tests.services.ageing import FOR_EVER, acknowledge, keep, kept, split_topic, subscribe
 from tests.services.group import Group
 from tests.topology import append, make_topic

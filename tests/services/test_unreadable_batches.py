@@ -8,9 +8,9 @@ from crc32c import crc32c
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.port import SegmentKey, SegmentPort
 from scalable.services import peeking, seeking
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.services.test_subscriptions import backlog, create
 from tests.topology import append, drive, layout_of, make_topic, request

@@ -18,10 +18,10 @@ from launch.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.load.rates import METRICS, SegmentRates
 from scalable.domain.names import TopicName
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import topics
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, encode_batch
 from spark.load_report import ReportOptions, start_query
 from tests.processes import LiveNode, ProcessFactory

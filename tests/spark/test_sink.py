@@ -21,8 +21,8 @@ from pyspark.sql.types import StructType, _parse_datatype_string
 
 from scalable.client import ConnectionLost
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.registry import segment_port
 from scalable.services.topics import TopicView
+from scalable.storage.registry import segment_port
 from spark.options import sink_options
 from spark.sink import PART, Place, _send, by_key
 from spark.source import ScalableTopicSource

@@ -16,10 +16,10 @@ from pyspark.sql.types import StructType
 from scalable.domain.errors import InvalidParameter, ScalableError
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
-from scalable.segments.port import SegmentKey
-from scalable.segments.registry import segment_port
 from scalable.services import pruning, topics
 from scalable.services.topics import TopicView
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Codec, Record, encode_batch
 from spark.rest import NodeClient, NodeRefused, NodeUnavailable
 from spark.source import ARROW_SCHEMA, ScalableTopicSource, TopicChanged, TopicStreamReader

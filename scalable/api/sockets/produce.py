@@ -26,8 +26,8 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
-from scalable.segments.port import AppendResult
 from scalable.services import messages
+from scalable.storage.base import AppendResult
 from scalable.wire.frames.control import (
     Hello,
     Publish,

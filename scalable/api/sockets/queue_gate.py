@@ -11,7 +11,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from django.conf import settings
 
 from scalable.api.hub import hub, queue_key, segment_key, subscription_key
-from scalable.segments.port import ClaimResult
+from scalable.storage.base import ClaimResult
 from scalable.store.subscriptions import SubscriptionView
 
 ACKNOWLEDGED = "acknowledged"

@@ -16,8 +16,8 @@ from scalable.api.sockets.pages import Pages
 from scalable.api.sockets.queue_gate import SegmentGate, Turn, gates
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import TopicName
-from scalable.segments.port import ClaimedBatch, ClaimedRange, ClaimResult
 from scalable.services import queues
+from scalable.storage.base import ClaimedBatch, ClaimedRange, ClaimResult
 from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import DeliveredRange, QueueDelivery, encode_queue_delivery
 

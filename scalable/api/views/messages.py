@@ -21,8 +21,8 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
-from scalable.segments.port import StoredBatch
 from scalable.services import messages
+from scalable.storage.base import StoredBatch
 
 MAX_BATCHES = 1_000
 NEXT_OFFSET_HEADER = "X-Scalable-Next-Offset"

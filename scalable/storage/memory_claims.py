@@ -3,10 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from scalable.segments.checks import MAX_BATCHES_AHEAD, fence_refusal, range_refusal, too_far_ahead
-from scalable.segments.memory_store import MemoryStores, Store
-from scalable.segments.pending import MAX_RANGES, Pending, Row
-from scalable.segments.port import (
+from scalable.storage.base import (
     ClaimedBatch,
     ClaimedRange,
     ClaimResult,
@@ -15,6 +12,9 @@ from scalable.segments.port import (
     CursorUsage,
     SegmentKey,
 )
+from scalable.storage.memory_store import MemoryStores, Store
+from scalable.storage.pending import MAX_RANGES, Pending, Row
+from scalable.storage.validation import MAX_BATCHES_AHEAD, fence_refusal, range_refusal, too_far_ahead
 
 
 class MemoryClaims(MemoryStores):

@@ -8,9 +8,9 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from scalable.segments.embedded import EmbeddedSegments
-from scalable.segments.port import SegmentPort
-from scalable.segments.schema import install_schema
+from scalable.storage.base import SegmentPort
+from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.schema import install_schema
 
 EXTERNAL_ALIAS = "segments"
 _overrides: list[SegmentPort] = []

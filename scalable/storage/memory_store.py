@@ -8,8 +8,8 @@ from threading import RLock
 
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound
 from scalable.domain.keyspace import HashRange
-from scalable.segments.pending import Pending
-from scalable.segments.port import CursorState, SegmentKey, StoredBatch
+from scalable.storage.base import CursorState, SegmentKey, StoredBatch
+from scalable.storage.pending import Pending
 from scalable.wire.records.batch import NO_SEQUENCE
 from scalable.wire.records.deduplication import Mark, flatten
 

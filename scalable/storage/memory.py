@@ -13,17 +13,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
 )
 from scalable.domain.keyspace import HashRange
-from scalable.segments.checks import (
-    ack_refusal,
-    checked_headers,
-    outside_range,
-    partly_duplicate,
-    position_refusal,
-)
-from scalable.segments.memory_claims import MemoryClaims
-from scalable.segments.memory_store import Store, Times
-from scalable.segments.pending import Pending
-from scalable.segments.port import (
+from scalable.storage.base import (
     MAX_ACKNOWLEDGED,
     AppendResult,
     CursorState,
@@ -34,6 +24,16 @@ from scalable.segments.port import (
     SegmentKey,
     SegmentStats,
     StoredBatch,
+)
+from scalable.storage.memory_claims import MemoryClaims
+from scalable.storage.memory_store import Store, Times
+from scalable.storage.pending import Pending
+from scalable.storage.validation import (
+    ack_refusal,
+    checked_headers,
+    outside_range,
+    partly_duplicate,
+    position_refusal,
 )
 from scalable.wire.records.batch import NO_SEQUENCE, BatchHeader, decode_header
 from scalable.wire.records.deduplication import Mark, Verdict, clip, flatten, judge

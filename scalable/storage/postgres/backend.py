@@ -15,17 +15,7 @@ from scalable.domain.errors import (
     SegmentTerminated,
 )
 from scalable.domain.keyspace import HashRange
-from scalable.segments import statements
-from scalable.segments.checks import (
-    ack_refusal,
-    checked_headers,
-    outside_range,
-    partly_duplicate,
-    position_refusal,
-)
-from scalable.segments.embedded_claims import EmbeddedClaims
-from scalable.segments.embedded_tables import changed_meanwhile, names_of
-from scalable.segments.port import (
+from scalable.storage.base import (
     AppendResult,
     CursorState,
     Fence,
@@ -35,6 +25,16 @@ from scalable.segments.port import (
     SegmentKey,
     SegmentStats,
     StoredBatch,
+)
+from scalable.storage.postgres import queries
+from scalable.storage.postgres.queue import EmbeddedClaims
+from scalable.storage.postgres.tables import changed_meanwhile, names_of
+from scalable.storage.validation import (
+    ack_refusal,
+    checked_headers,
+    outside_range,
+    partly_duplicate,
+    position_refusal,
 )
 from scalable.wire.records.batch import BatchHeader
 from scalable.wire.records.deduplication import Mark, clip, flatten
@@ -50,7 +50,7 @@ class EmbeddedSegments(EmbeddedClaims):
     ) -> None:
         """Make a store; see SegmentPort."""
         (refusal,) = self._one(
-            statements.CREATE,
+            queries.CREATE,
             key,
             fence,
             hash_start=hash_range.start,
@@ -70,11 +70,11 @@ class EmbeddedSegments(EmbeddedClaims):
             "cursor_segment_ids": [segment_id for segment_id, _ in cursors],
             "cursors": [cursor for _, cursor in cursors],
         }
-        self._execute(statements.CREATE_ALL, names)
+        self._execute(queries.CREATE_ALL, names)
 
     def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
         """Seal a store and return its end; see SegmentPort."""
-        refusal, end_offset = self._one(statements.TERMINATE, key, fence)
+        refusal, end_offset = self._one(queries.TERMINATE, key, fence)
         _raise_refusal(refusal, key, fence)
         return int(end_offset)
 
@@ -87,13 +87,13 @@ class EmbeddedSegments(EmbeddedClaims):
             "incarnations": [key.incarnation for key in keys],
             "segment_ids": [key.segment_id for key in keys],
         }
-        rows = self._execute(statements.INHERITABLE, names).fetchall()
+        rows = self._execute(queries.INHERITABLE, names).fetchall()
         logs = {SegmentKey(*row[:2]): (HashRange(*row[2:4]), row[4]) for row in rows}
         _require_sealed(logs, parents, child)
         hash_range, _ = logs[child]
         marks = _inherited(((row[5], Mark(*row[6:])) for row in rows if row[5] is not None), hash_range)
         (refusal,) = self._one(
-            statements.INHERIT,
+            queries.INHERIT,
             child,
             fence,
             producers=[producer for producer, _ in marks],
@@ -110,18 +110,17 @@ class EmbeddedSegments(EmbeddedClaims):
     def delete_all(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Remove many stores; see SegmentPort."""
         names = {"incarnation": incarnation, "segment_ids": list(segment_ids)}
-        self._execute(statements.DELETE_ALL, names)
+        self._execute(queries.DELETE_ALL, names)
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
         """All stores; see SegmentPort."""
         return [
-            SegmentKey(*row)
-            for row in self._execute(statements.KEYS, {"incarnation": incarnation}).fetchall()
+            SegmentKey(*row) for row in self._execute(queries.KEYS, {"incarnation": incarnation}).fetchall()
         ]
 
     def stats(self, key: SegmentKey) -> SegmentStats:
         """Offsets and size; see SegmentPort."""
-        row = self._execute(statements.STATS, names_of(key)).fetchone()
+        row = self._execute(queries.STATS, names_of(key)).fetchone()
         if row is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         return SegmentStats(*row)
@@ -134,7 +133,7 @@ class EmbeddedSegments(EmbeddedClaims):
         """Store batches; see SegmentPort."""
         headers = checked_headers(batches)
         refusal, refused_index, base_offsets, duplicates = self._one(
-            statements.APPEND,
+            queries.APPEND,
             key,
             None,
             producer=producer,
@@ -150,7 +149,7 @@ class EmbeddedSegments(EmbeddedClaims):
     def _refused_batch(
         self, refusal: str, key: SegmentKey, header: BatchHeader, producer: str | None
     ) -> ScalableError:
-        log_id, hash_range, _ = self._log(statements.LOG, key)
+        log_id, hash_range, _ = self._log(queries.LOG, key)
         if refusal == "outside_range":
             return outside_range(header, hash_range)
         return partly_duplicate(key, header, self._marks_of(log_id, producer))
@@ -158,7 +157,7 @@ class EmbeddedSegments(EmbeddedClaims):
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
         """A page of batches; see SegmentPort."""
         limits = {"offset": offset, "max_bytes": max_bytes, "max_batches": max(1, max_batches)}
-        rows = self._execute(statements.READ, {**names_of(key), **limits}).fetchall()
+        rows = self._execute(queries.READ, {**names_of(key), **limits}).fetchall()
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         start_offset, end_offset, terminated = rows[0][:3]
@@ -168,7 +167,7 @@ class EmbeddedSegments(EmbeddedClaims):
 
     def producer_marks(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerMark]:
         """The marks of one producer; see SegmentPort."""
-        marks = flatten(self._marks_of(self._log(statements.LOG, key)[0], producer))
+        marks = flatten(self._marks_of(self._log(queries.LOG, key)[0], producer))
         return [
             ProducerMark(producer, HashRange(mark.hash_start, mark.hash_end), mark.last_sequence)
             for mark in marks
@@ -176,7 +175,7 @@ class EmbeddedSegments(EmbeddedClaims):
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Delete old batches; see SegmentPort."""
-        refusal, start_offset = self._one(statements.TRIM, key, before=before_offset, max_batches=max_batches)
+        refusal, start_offset = self._one(queries.TRIM, key, before=before_offset, max_batches=max_batches)
         _raise_refusal(refusal, key, None)
         return int(start_offset)
 
@@ -185,12 +184,12 @@ class EmbeddedSegments(EmbeddedClaims):
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
         """Add a cursor; see SegmentPort."""
         names = {**names_of(key), "subscription": subscription, "position": position}
-        if self._execute(statements.CREATE_CURSOR, names).fetchone() is None:
+        if self._execute(queries.CREATE_CURSOR, names).fetchone() is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
         """Remove a cursor; see SegmentPort."""
-        self._execute(statements.DELETE_CURSOR, {**names_of(key), "subscription": subscription})
+        self._execute(queries.DELETE_CURSOR, {**names_of(key), "subscription": subscription})
 
     def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
         """One cursor; see SegmentPort."""
@@ -203,14 +202,14 @@ class EmbeddedSegments(EmbeddedClaims):
     def own(self, key: SegmentKey, *, subscription: str, generation: int) -> None:
         """Raise the ownership generation; see SegmentPort."""
         names = {**names_of(key), "subscription": subscription, "generation": generation}
-        if self._execute(statements.OWN, names).rowcount == 0:
+        if self._execute(queries.OWN, names).rowcount == 0:
             self._require_cursor(key, subscription)
 
     def own_all(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
         """Raise many generations; see SegmentPort."""
         segment_ids, cursors, wanted = zip(*generations, strict=True) if generations else ((), (), ())
         names = {"segment_ids": list(segment_ids), "cursors": list(cursors), "generations": list(wanted)}
-        self._execute(statements.OWN_ALL, {"incarnation": incarnation, **names})
+        self._execute(queries.OWN_ALL, {"incarnation": incarnation, **names})
 
     def acknowledge(
         self,
@@ -223,7 +222,7 @@ class EmbeddedSegments(EmbeddedClaims):
     ) -> CursorState:
         """Move the cursor up; see SegmentPort."""
         refused, at_position, at_incarnation = self._one(
-            statements.ACKNOWLEDGE,
+            queries.ACKNOWLEDGE,
             key,
             None,
             subscription=subscription,
@@ -246,7 +245,7 @@ class EmbeddedSegments(EmbeddedClaims):
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
         """Move the cursor anywhere; see SegmentPort."""
         refused, at_incarnation, at_generation = self._one(
-            statements.SEEK, key, None, subscription=subscription, position=position
+            queries.SEEK, key, None, subscription=subscription, position=position
         )
         if refused:
             _, low, high = self._require_cursor(key, subscription)

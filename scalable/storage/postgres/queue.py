@@ -3,11 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound
-from scalable.segments import statements
-from scalable.segments.checks import MAX_BATCHES_AHEAD, fence_refusal, range_refusal, too_far_ahead
-from scalable.segments.embedded_tables import EmbeddedTables, changed_meanwhile
-from scalable.segments.pending import MAX_RANGES
-from scalable.segments.port import (
+from scalable.storage.base import (
     ClaimedBatch,
     ClaimedRange,
     ClaimResult,
@@ -16,6 +12,10 @@ from scalable.segments.port import (
     CursorUsage,
     SegmentKey,
 )
+from scalable.storage.pending import MAX_RANGES
+from scalable.storage.postgres import queries
+from scalable.storage.postgres.tables import EmbeddedTables, changed_meanwhile
+from scalable.storage.validation import MAX_BATCHES_AHEAD, fence_refusal, range_refusal, too_far_ahead
 
 Ranges = Sequence[tuple[int, int]]
 
@@ -36,7 +36,7 @@ class EmbeddedClaims(EmbeddedTables):
 
     def _offsets_at(self, incarnation: int, time_ms: int, segment_id: int | None) -> dict[int, int]:
         names = {"incarnation": incarnation, "segment_id": segment_id, "time_ms": time_ms}
-        return dict(self._execute(statements.OFFSETS_AT, names).fetchall())
+        return dict(self._execute(queries.OFFSETS_AT, names).fetchall())
 
     def backlog(self, key: SegmentKey, *, subscription: str) -> int:
         """What is left; see SegmentPort."""
@@ -64,31 +64,31 @@ class EmbeddedClaims(EmbeddedTables):
             "subscription": subscription,
             "cursor": cursor,
         }
-        return [CursorBacklog(*row) for row in self._execute(statements.BACKLOGS, names).fetchall()]
+        return [CursorBacklog(*row) for row in self._execute(queries.BACKLOGS, names).fetchall()]
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Bytes and claims of all cursors; see SegmentPort."""
         names = {"incarnation": incarnation, "subscription": subscription}
-        return [CursorUsage(*row) for row in self._execute(statements.USAGE, names).fetchall()]
+        return [CursorUsage(*row) for row in self._execute(queries.USAGE, names).fetchall()]
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         """Bytes by segment; see SegmentPort."""
-        return dict(self._execute(statements.SIZES, {"incarnation": incarnation}).fetchall())
+        return dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
 
     def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
         """The producers of a topic; see SegmentPort."""
         names = {"incarnation": incarnation, "limit": limit}
-        return dict(self._execute(statements.LAST_SEQUENCES, names).fetchall())
+        return dict(self._execute(queries.LAST_SEQUENCES, names).fetchall())
 
     def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
         """Skip messages; see SegmentPort."""
         if count < 0:
             raise ValueError(f"cannot skip {count} messages")
-        return self._skip(statements.SKIP, key, subscription, count=count)
+        return self._skip(queries.SKIP, key, subscription, count=count)
 
     def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
         """Skip up to a place; see SegmentPort."""
-        return self._skip(statements.SKIP_TO, key, subscription, position=position)
+        return self._skip(queries.SKIP_TO, key, subscription, position=position)
 
     def _skip(self, statement: str, key: SegmentKey, subscription: str, **how_far: int) -> CursorState:
         refused, *state = self._one(statement, key, None, subscription=subscription, **how_far)
@@ -107,7 +107,7 @@ class EmbeddedClaims(EmbeddedTables):
     ) -> CursorState:
         """Acknowledge ranges; see SegmentPort."""
         refused, too_far, *state = self._one(
-            statements.ACKNOWLEDGE_RANGES,
+            queries.ACKNOWLEDGE_RANGES,
             key,
             None,
             subscription=subscription,
@@ -138,7 +138,7 @@ class EmbeddedClaims(EmbeddedTables):
     ) -> ClaimResult:
         """Give messages to a session; see SegmentPort."""
         refused, log_id, batch_offsets, firsts, ends, deliveries, *state = self._one(
-            statements.CLAIM,
+            queries.CLAIM,
             key,
             None,
             subscription=subscription,
@@ -160,7 +160,7 @@ class EmbeddedClaims(EmbeddedTables):
     def _claimed(self, log_id: int, ranges: Mapping[int, list[ClaimedRange]]) -> tuple[ClaimedBatch, ...]:
         if not ranges:
             return ()
-        rows = self._execute(statements.BATCHES, {"log_id": log_id, "offsets": list(ranges)}).fetchall()
+        rows = self._execute(queries.BATCHES, {"log_id": log_id, "offsets": list(ranges)}).fetchall()
         return tuple(
             ClaimedBatch(offset, count, payload, tuple(sorted(ranges[offset])))
             for offset, count, payload in rows
@@ -206,7 +206,7 @@ class EmbeddedClaims(EmbeddedTables):
         uncounted: int = 0,
     ) -> int:
         refused, messages = self._one(
-            statements.CHANGE_CLAIMS,
+            queries.CHANGE_CLAIMS,
             key,
             None,
             subscription=subscription,

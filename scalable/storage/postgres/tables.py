@@ -8,8 +8,8 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound
 from scalable.domain.keyspace import HashRange
-from scalable.segments import statements
-from scalable.segments.port import MAX_ACKNOWLEDGED, CursorState, Fence, SegmentKey
+from scalable.storage.base import MAX_ACKNOWLEDGED, CursorState, Fence, SegmentKey
+from scalable.storage.postgres import queries
 from scalable.wire.records.deduplication import Mark
 
 Row = tuple[Any, ...]
@@ -34,7 +34,7 @@ class EmbeddedTables:
 
     def _cursors(self, key: SegmentKey, subscription: str | None) -> tuple[list[CursorState], int, int]:
         names = {**names_of(key), "subscription": subscription, "max_ranges": MAX_ACKNOWLEDGED}
-        rows = self._execute(statements.CURSORS, names).fetchall()
+        rows = self._execute(queries.CURSORS, names).fetchall()
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         end_offset, start_offset = rows[0][5:]
@@ -50,7 +50,7 @@ class EmbeddedTables:
         return log_id, HashRange(start, end), terminated
 
     def _marks_of(self, log_id: int, producer: str | None) -> list[Mark]:
-        rows = self._execute(statements.MARKS_OF, {"log_id": log_id, "producer": producer}).fetchall()
+        rows = self._execute(queries.MARKS_OF, {"log_id": log_id, "producer": producer}).fetchall()
         return [Mark(*row[1:]) for row in rows]
 
     def _one(self, statement: str, key: SegmentKey, fence: Fence | None = None, **values: object) -> Row:

@@ -11,7 +11,7 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.keyspace import HashRange
-from scalable.segments.port import CursorState, SegmentKey
+from scalable.storage.base import CursorState, SegmentKey
 from scalable.wire.records.batch import BatchHeader, check_batch
 from scalable.wire.records.deduplication import Mark, flatten
 
