@@ -42,8 +42,8 @@ def main(argv: Sequence[str]) -> None:
     django.setup()
 
     from scalable.domain.topics.operations import Phase
+    from scalable.metadata.topics.operations import read
     from scalable.services import scaling, topics
-    from scalable.store.operations import read
 
     name = TopicName.parse(argv[0])
     for line in sys.stdin:

@@ -51,7 +51,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     if pool_size:
         options["pool"] = {"min_size": 1, "max_size": pool_size, "max_idle": 60}
     return {
-        "ENGINE": "scalable.store.engine",  # PostgreSQL
+        "ENGINE": "scalable.metadata.engine",  # PostgreSQL
         "NAME": unquote(parts.path.lstrip("/")) or "scalable",
         "USER": unquote(parts.username or ""),
         "PASSWORD": unquote(parts.password or ""),

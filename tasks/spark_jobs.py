@@ -24,9 +24,9 @@ from django.db import Error, InterfaceError, InternalError, OperationalError
 
 from scalable.domain.errors import JobBusy, JobNotFound
 from scalable.domain.jobs import Counts, JobKind, JobState
+from scalable.metadata.jobs import JobView
 from scalable.services import jobs
 from scalable.services.jobs import Go
-from scalable.store.jobs import JobView
 from spark.withheld import WITHHELD
 from tasks.runner import runner_name
 

@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.topics.operations import read
 from scalable.services import driver, scaling, topics
 from scalable.services.scaling import OperationView
 from scalable.services.topics import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
-from scalable.store.operations import read
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 ACTOR = "test"

@@ -16,9 +16,9 @@ from launch.services import worker_spec
 from scalable import events
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Phase
+from scalable.metadata.topics.operations import read
 from scalable.services import driver, scaling, topics
 from scalable.services.driver import Moment
-from scalable.store.operations import read
 from tasks.apps import enqueue
 
 SPLITS_PER_ROUND = 20

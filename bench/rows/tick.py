@@ -7,9 +7,9 @@ from django.db import connection, transaction
 
 from bench.harness import ROUNDS, Bench, Comparison, bench_row
 from scalable.domain.names import TopicName
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.services import autoscaling, loads, topics
-from scalable.store import evaluations
-from scalable.store.clock import database_now, milliseconds
 
 TOPICS = 20_000
 SEGMENTS = 64

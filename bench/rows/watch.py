@@ -23,9 +23,9 @@ from launch.sandbox import LiveNode
 from launch.services import server_argv, serves
 from scalable import events
 from scalable.domain.names import TopicName
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.topics import topics as metadata
 from scalable.services import topics
-from scalable.store import topics as store
-from scalable.store.clock import database_now, milliseconds
 from scalable.wire.frames.control import PROTOCOL_VERSION, Hello, encode
 
 T = TypeVar("T")
@@ -62,11 +62,11 @@ class Loop:
 def commit_split(name: TopicName) -> None:
     """Commit the layout of a split of the widest segment, and nothing else that a split does."""
     with transaction.atomic():
-        topic = store.lock(name)
+        topic = metadata.lock(name)
         widest = max(topic.layout.active, key=lambda segment: segment.hash_range.size)
         plan = topic.layout.plan_split(widest.segment_id)
         layout = topic.layout.reserve(plan).apply(plan, now_ms=milliseconds(database_now()))
-        revision = store.write_layout(topic, layout)
+        revision = metadata.write_layout(topic, layout)
         events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
 
 

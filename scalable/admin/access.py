@@ -24,10 +24,10 @@ from django.utils.functional import cached_property
 from scalable.admin.site import SuperuserSite, actor_of
 from scalable.domain.access import Scope, role_of_user
 from scalable.domain.errors import ScalableError
+from scalable.metadata.audit.log import Sorted, values_of
 from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
 from scalable.services import auditing, grants, roles, tenants, tokens
-from scalable.store.audit import Sorted, values_of
 
 if TYPE_CHECKING:  # Django's own classes take no type arguments
     ModelForm = forms.ModelForm[Model]

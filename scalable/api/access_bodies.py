@@ -5,8 +5,8 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from scalable.api.serializers import Body
+from scalable.metadata.access.tokens import TokenView
 from scalable.services.tokens import IssuedToken
-from scalable.store.tokens import TokenView
 
 SHORTEST_TTL_SECONDS = 0.001
 LONGEST_TTL_SECONDS = 100 * 366 * 24 * 3600

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from scalable.api.serializers import Body, Identifier, PageSize, Query, TimeMs
-from scalable.store.audit import AuditFilter, AuditView
+from scalable.metadata.audit.log import AuditFilter, AuditView
 
 Sought = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 """What a column is compared with: as long as the longest, and without the character that none can hold."""

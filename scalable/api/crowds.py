@@ -5,11 +5,11 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
 from scalable.api.executor import Call
+from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionView
 from scalable.services import assignment, controller, messages, subscriptions
 from scalable.services.assignment import Assignments, Refusal, Release
 from scalable.services.controller import Leader
 from scalable.services.subscriptions import Owned
-from scalable.store.subscriptions import AssignmentVersion, SubscriptionView
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")

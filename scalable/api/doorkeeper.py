@@ -16,10 +16,10 @@ from scalable.api.executor import Call
 from scalable.api.hub import access_key, hub
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
+from scalable.metadata.access.grants import Rules
+from scalable.metadata.access.sessions import SessionState, living_sessions
 from scalable.services import access
 from scalable.services.rules import rules
-from scalable.store.access import Rules
-from scalable.store.sessions import SessionState, living_sessions
 
 logger = logging.getLogger(__name__)
 

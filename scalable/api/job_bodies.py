@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.serializers import Body, Identifier, PageSize, Query
 from scalable.domain.jobs import MAX_POLICIES, JobKind, JobState
-from scalable.store.jobs import JobView
+from scalable.metadata.jobs import JobView
 
 Kind = Literal["daily_report", "compact", "policy_replay"]
 State = Literal["QUEUED", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"]

@@ -3,9 +3,9 @@
 from typing import Any
 
 from scalable.api.serializers import Body, Identifier, PageSize, Query
+from scalable.metadata.controller.leases import LedTopic
+from scalable.metadata.controller.nodes import NodeView
 from scalable.services.nodes import NodePage
-from scalable.store.leases import LedTopic
-from scalable.store.nodes import NodeView
 
 
 class PageQuery(Query):

@@ -10,12 +10,12 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
+from scalable.metadata.subscriptions.assignments import Attendant
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services.membership import Unit
 from scalable.services.peeking import Peeked, PeekedMessage
 from scalable.services.seeking import Moved
 from scalable.services.subscription_stats import Assignments, SubscriptionStats, TopicStats
-from scalable.store.attendance import Attendant
-from scalable.store.subscriptions import SubscriptionView
 
 Sessions = Callable[[str], SessionState]
 """What is known of the session of a subscription's consumer, by its name."""

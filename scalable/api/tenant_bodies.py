@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from scalable.api.serializers import MAX_NAMES_PAGE, Body, Identifier, Query
 from scalable.domain.errors import ClusterNotFound
-from scalable.store.tenants import TenantView
+from scalable.metadata.access.tenants import TenantView
 
 CLUSTER = "standalone"
 """The one cluster there is, by the name that Pulsar gives to a single one."""

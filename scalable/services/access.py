@@ -9,8 +9,8 @@ from django.conf import settings
 from scalable.domain.access import GRANTABLE, Right, Scope, Subject, allowed, validate_role
 from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
 from scalable.domain.names import validate_part
+from scalable.metadata.access.grants import Rules
 from scalable.services.rules import rules
-from scalable.store.access import Rules
 
 OWN_ALGORITHM = "HS256"
 FOREIGN_ALGORITHM = "RS256"

@@ -20,15 +20,16 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import SegmentState
+from scalable.metadata.subscriptions import assignments as assigned
+from scalable.metadata.subscriptions import checkpoints
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.assignments import Assigned, AssignedUnit
+from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionView
 from scalable.services.controller import Leader, require
 from scalable.services.positions import require_reached
 from scalable.services.settling import Outcome, write_all
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import assigned, checkpoints
-from scalable.store import subscriptions as store
-from scalable.store.assigned import Assigned, AssignedUnit
-from scalable.store.subscriptions import AssignmentVersion, SubscriptionView
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,9 +169,9 @@ def release_segments(
     """
     with transaction.atomic():
         require(leader)
-        subscription = store.lock(subscription_id)
-        known = store.ownerships(subscription_id)
-        layout = store.read_layout(subscription.incarnation)
+        subscription = metadata.lock(subscription_id)
+        known = metadata.ownerships(subscription_id)
+        layout = metadata.read_layout(subscription.incarnation)
         after = dict(known.owned)
         refusals = [_release(subscription, after, layout, release) for release in releases]
         write_all([Outcome(subscription, layout, known, after, known.drained)])
@@ -208,7 +209,7 @@ def _note_stop(subscription: SubscriptionView, release: Release) -> None:
 
 def assignment_version(*, leader: Leader, subscription_id: int) -> AssignmentVersion:
     """What the assignment's order is made of; raises TermSuperseded, SubscriptionNotFound."""
-    version = store.assignment_version(subscription_id)
+    version = metadata.assignment_version(subscription_id)
     _require_term(leader, version)
     return version
 

@@ -10,10 +10,10 @@ from typing import Any
 from django.conf import settings
 from django.db import Error, transaction
 
+from scalable.metadata.audit import log as metadata
+from scalable.metadata.audit.log import AuditFilter, AuditView
+from scalable.metadata.clock import database_now
 from scalable.services import idempotency
-from scalable.store import audit as store
-from scalable.store.audit import AuditFilter, AuditView
-from scalable.store.clock import database_now
 from scalable.utils import log_context
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ def record(
     """
     idempotency.mark_done()
     about = log_context.current()
-    store.insert(
+    metadata.insert(
         actor=about.actor or actor or NOBODY,
         action=action,
         target=str(target),
@@ -61,7 +61,7 @@ def record_refusal(*, action: str, target: str, outcome: str, actor: str = "") -
     about = log_context.current()
     try:
         with transaction.atomic():
-            store.insert(
+            metadata.insert(
                 actor=about.actor or actor or NOBODY,
                 action=action,
                 target=target,
@@ -76,11 +76,11 @@ def record_refusal(*, action: str, target: str, outcome: str, actor: str = "") -
 
 def list_events(*, wanted: AuditFilter, limit: int) -> list[AuditView]:
     """Give events, the newest first; read on with `below_id`."""
-    return store.page(wanted, limit=limit)
+    return metadata.page(wanted, limit=limit)
 
 
 def forget_old() -> int:
     """Drop what is older than the setting allows, never what is younger than thirty days; give how many."""
     kept = max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), LEAST_RETENTION)
     with transaction.atomic():
-        return store.forget(before=database_now() - kept, limit=FORGET_AT_ONCE)
+        return metadata.forget(before=database_now() - kept, limit=FORGET_AT_ONCE)

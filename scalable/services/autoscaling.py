@@ -25,19 +25,21 @@ from scalable.domain.autoscale.policy import (
 )
 from scalable.domain.errors import ScalableError, SegmentsFixed, TopicNotFound
 from scalable.domain.names import TopicName
+from scalable.metadata.autoscale import decisions as metadata
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.autoscale.decisions import DecisionView
+from scalable.metadata.autoscale.evaluations import Begun, Settled
+from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.load import reports as load_reports
+from scalable.metadata.topics import pruned_segments, topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services.evaluation_inputs import Inputs, inputs_under, read_inputs
 from scalable.services.policies import resolve, settings_key
 from scalable.services.scaling import OperationView, request_merge, request_rebucket, request_split
-from scalable.store import decisions as store
-from scalable.store import evaluations, history, loads, topics
-from scalable.store.clock import database_now, milliseconds, moment
-from scalable.store.decisions import DecisionView
-from scalable.store.evaluations import Begun, Settled
-from scalable.store.topics import TopicView
 
 logger = logging.getLogger(__name__)
 
-ACTOR = store.AUTOSCALER
+ACTOR = metadata.AUTOSCALER
 TOPICS_PER_BATCH = 50
 BATCHES_PER_TICK = 20
 TURNED_PER_TICK = 1_000
@@ -118,7 +120,7 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)
-    if name.tenant == store.SYSTEM_TENANT:
+    if name.tenant == metadata.SYSTEM_TENANT:
         raise SegmentsFixed(topic=str(name))
     own = topic.auto_scale_policy if parsed is None else parsed
     effective = resolve(topic=own, namespace=topic.namespace_policy)
@@ -133,14 +135,14 @@ def list_decisions(*, name: TopicName, limit: int, before: int | None = None) ->
 
     Raises TopicNotFound.
     """
-    found = store.newest(name, limit=limit, before=before)
+    found = metadata.newest(name, limit=limit, before=before)
     if not found:
         topics.read(name)
     return found
 
 
 def _wake_where_load_turned() -> None:
-    watermark_ms = loads.newest_watermark_ms()
+    watermark_ms = load_reports.newest_watermark_ms()
     age_seconds = (
         float("inf") if watermark_ms is None else (milliseconds(database_now()) - watermark_ms) / 1000
     )
@@ -216,7 +218,7 @@ def _is_flap(judged: Judged, action: Action) -> bool:
     young = recent(layout, action, now_ms=now_ms, window_ms=window_ms)
     if not young:  # the most usual case by far, and it asks nothing of the database
         return False
-    parents = history.all_parents(judged.topic.incarnation, young)
+    parents = pruned_segments.all_parents(judged.topic.incarnation, young)
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=window_ms)
 
 
@@ -247,15 +249,15 @@ def _keep(judged: Collection[Judged]) -> None:
     """Write decisions into the journal and tell those who watch the topics."""
     if not judged:
         return
-    store.insert_many([_entry(each) for each in judged])
+    metadata.insert_many([_entry(each) for each in judged])
     revisions = topics.raise_revisions([each.topic.incarnation for each in judged])
     for each in judged:
         key = each.topic.incarnation
         events.publish(events.TopicChanged(key, str(each.topic.name), revisions[key]))
 
 
-def _entry(judged: Judged) -> store.Entry:
-    return store.Entry(
+def _entry(judged: Judged) -> metadata.Entry:
+    return metadata.Entry(
         incarnation=judged.topic.incarnation,
         decision=judged.decision,
         operation_ids=tuple(operation.operation_id for operation in judged.operations),

@@ -15,11 +15,11 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import Wait, drained_segments, waits
 from scalable.domain.subscriptions.cursors import cursor_names
 from scalable.domain.topics.layout import Layout, Segment
+from scalable.metadata.subscriptions import checkpoints
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics.topics import TopicView
 from scalable.storage.base import CursorBacklog, SegmentKey, StoredBatch
 from scalable.storage.registry import segment_port
-from scalable.store import checkpoints
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.bucket_batch import places
 

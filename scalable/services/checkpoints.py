@@ -23,15 +23,16 @@ from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.subscriptions import checkpoints as metadata
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
 from scalable.services.controller import Leader, find_or_create, register_consumer, require
 from scalable.services.cursors import Cursor, Move, moving_cursors
 from scalable.services.positions import require_reached
 from scalable.services.settling import settle_locked, sought
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import checkpoints as store
-from scalable.store import subscriptions, topics
-from scalable.store.subscriptions import SubscriptionView
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ def report_end(
         if not stats.terminated or position < stats.end_offset:
             problem = f"the segment is not read to its end, {stats.end_offset}, or not sealed"
             raise PositionInvalid(segment_id=segment_id, position=position, problem=problem)
-        store.write_position(subscription_id, segment_id, stats.end_offset)
+        metadata.write_position(subscription_id, segment_id, stats.end_offset)
         settle_locked(locked, ended={segment_id})
 
 
@@ -111,9 +112,9 @@ def restore(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint) -> 
     with transaction.atomic():
         locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint)
         with moving_cursors(_moves(locked, resumption.positions), check=partial(require, leader)):
-            store.clear_positions(subscription_id)
+            metadata.clear_positions(subscription_id)
             sought(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
-            generation = store.note_restore(subscription_id)
+            generation = metadata.note_restore(subscription_id)
         events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
         held = Checkpoint(locked.incarnation, resumption.positions, generation)
         return Held(held, resumption.skipped, generation)
@@ -160,7 +161,7 @@ def _lock_and_resume(
     require(leader)
     locked = _checked(subscriptions.lock(subscription_id))
     extents = _extents(locked.incarnation, topic.layout)
-    pruned = store.pruned_extents(locked.incarnation)
+    pruned = metadata.pruned_extents(locked.incarnation)
     return locked, resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)
 
 

@@ -16,13 +16,15 @@ from scalable.domain.errors import KeySharingMismatch, NoLeader
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.retention import resolve
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.controller import leases, nodes
+from scalable.metadata.controller.leases import ControllerLeaseView
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
 from scalable.services.positions import Start
 from scalable.services.settling import settle_locked
 from scalable.services.subscriptions import create_subscription, find_subscription
-from scalable.store import evaluations, leases, nodes, topics
-from scalable.store import subscriptions as store
-from scalable.store.leases import ControllerLeaseView
-from scalable.store.subscriptions import SubscriptionView
 
 DEAD_NODE_HEARTBEATS = 10
 """How many time-outs a dead node's row stays, so that its URL can still be shown."""
@@ -74,7 +76,7 @@ def remove_node(*, node_id: uuid.UUID) -> None:
 
 def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
     """Give the topic's leader, the asking node if no living one leads; raises TopicNotFound, NoLeader."""
-    incarnation = store.incarnation_of(name)
+    incarnation = metadata.incarnation_of(name)
     lease = leases.read(incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     if not lease.alive:
         lease = _take_over(name, node_id)
@@ -109,7 +111,7 @@ def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseView:
 
 def registrations(*, incarnation: int) -> list[tuple[int, str]]:
     """All registered consumers of a topic as (subscription id, name)."""
-    return store.registrations(incarnation)
+    return metadata.registrations(incarnation)
 
 
 def session_graces(*, incarnations: Collection[int]) -> dict[int, float]:
@@ -120,7 +122,7 @@ def session_graces(*, incarnations: Collection[int]) -> dict[int, float]:
     default_seconds = float(settings.SCALABLE_SESSION_GRACE_SECONDS)
     return {
         incarnation: resolve(topic_seconds, namespace_seconds, default_seconds).value
-        for incarnation, topic_seconds, namespace_seconds in store.session_graces(incarnations)
+        for incarnation, topic_seconds, namespace_seconds in metadata.session_graces(incarnations)
     }
 
 
@@ -171,8 +173,8 @@ def register_consumers(*, leader: Leader, subscription_id: int, consumers: Colle
     """Register consumers and settle once for all of them; raises TermSuperseded, SubscriptionNotFound."""
     with transaction.atomic():
         require(leader)
-        locked = store.lock(subscription_id)
-        if store.add_consumers(subscription_id, consumers):
+        locked = metadata.lock(subscription_id)
+        if metadata.add_consumers(subscription_id, consumers):
             settle_locked(locked)
             _have_evaluated(locked.incarnation)
 
@@ -184,8 +186,8 @@ def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collect
     """
     with transaction.atomic():
         require(leader)
-        locked = store.lock(subscription_id)
-        if store.remove_consumers(subscription_id, consumers):
+        locked = metadata.lock(subscription_id)
+        if metadata.remove_consumers(subscription_id, consumers):
             settle_locked(locked)
             _have_evaluated(locked.incarnation)
 

@@ -14,9 +14,9 @@ from django.db import DatabaseError
 from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.cursors import cursor_names
 from scalable.domain.topics.layout import Layout, Segment
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store.subscriptions import SubscriptionView
 
 
 class Cursor(NamedTuple):

@@ -25,12 +25,12 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.topics.operations import Phase, may_abort
+from scalable.metadata.topics import operations as metadata
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.operations import OperationView
 from scalable.services.reshaping import Drive, Step, SubscriptionsMoved, step_to
 from scalable.services.scaling import announce_step, delete_children
 from scalable.storage.registry import segment_port
-from scalable.store import operations as store
-from scalable.store import topics
-from scalable.store.operations import OperationView
 
 logger = logging.getLogger(__name__)
 
@@ -68,11 +68,13 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
     `runner` names the holder of the lease; `probe` is called around each phase. An error stays in the
     operation's row and the sweep tries again; whoever was superseded ends quietly.
     """
-    lease = store.take_lease(operation_id, runner=runner, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+    lease = metadata.take_lease(
+        operation_id, runner=runner, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS
+    )
     if lease is None:
         return
     try:
-        drive = Drive(store.read(operation_id), lease, segment_port())
+        drive = Drive(metadata.read(operation_id), lease, segment_port())
         _walk(drive, probe)
         if drive.next_phase is None:
             done = drive.operation
@@ -132,9 +134,9 @@ def _record(drive: Drive, phase: Phase, started_at: float) -> OperationView:
         epoch=drive.epoch,
     )
     if phase is Phase.NOTIFIED:
-        store.succeed(drive.lease, operation)
+        metadata.succeed(drive.lease, operation)
     else:
-        store.advance(drive.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+        metadata.advance(drive.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
     announce_step(operation, revision)
     return operation
 
@@ -152,13 +154,13 @@ def _stop(drive: Drive, error: Exception) -> None:
     if hopeless and may_abort(drive.operation.phase):
         _fail(drive, _described(error))
         return
-    store.postpone(drive.lease, error=_described(error), seconds=min(2**attempts, MAX_RETRY_SECONDS))
+    metadata.postpone(drive.lease, error=_described(error), seconds=min(2**attempts, MAX_RETRY_SECONDS))
 
 
 def _fail(drive: Drive, error: dict[str, Any]) -> None:
     with transaction.atomic():
         revision = topics.raise_revision(drive.operation.incarnation)
-        store.fail(drive.lease, error)
+        metadata.fail(drive.lease, error)
         announce_step(drive.operation, revision)
     delete_children(drive.operation)
 

@@ -11,14 +11,15 @@ from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.load.history import Recent
 from scalable.domain.load.rates import stale_after_seconds
+from scalable.metadata.autoscale import decisions as metadata
+from scalable.metadata.autoscale.decisions import Consumers
+from scalable.metadata.load import reports as load_reports
+from scalable.metadata.topics import operations
+from scalable.metadata.topics.topics import TopicView
 from scalable.services.loads import load_known
 from scalable.services.past_merges import lives_of_merges
 from scalable.services.policies import UNREADABLE, resolve
 from scalable.services.recent_loads import recent_loads, wants_recent
-from scalable.store import decisions as store
-from scalable.store import loads, operations
-from scalable.store.decisions import Consumers
-from scalable.store.topics import TopicView
 
 Complaint = Callable[[TopicView, Exception], None]
 
@@ -71,15 +72,15 @@ def _policies(topics: Collection[TopicView], complain: Complaint) -> dict[int, A
 def _read_facts(topics: Sequence[TopicView], policies: Mapping[int, AutoScalePolicy], now_ms: int) -> _Facts:
     keys = [topic.incarnation for topic in topics]
     by_topic: dict[int, dict[int, Any]] = {key: {} for key in keys}
-    for (incarnation, segment_id), record in loads.load_records(keys).items():
+    for (incarnation, segment_id), record in load_reports.load_records(keys).items():
         by_topic[incarnation][segment_id] = record
     return _Facts(
-        watermark_ms=loads.newest_watermark_ms(),
+        watermark_ms=load_reports.newest_watermark_ms(),
         loads=by_topic,
-        consumers=store.consumers(keys),
-        in_flight=store.operations_in_flight(keys),
+        consumers=metadata.consumers(keys),
+        in_flight=metadata.operations_in_flight(keys),
         recent=recent_loads(topics, policies, by_topic, now_ms=now_ms),
-        setbacks=operations.setbacks(keys, actor=store.AUTOSCALER),
+        setbacks=operations.setbacks(keys, actor=metadata.AUTOSCALER),
         merged_for_ms=lives_of_merges(topics, policies, now_ms=now_ms),
     )
 

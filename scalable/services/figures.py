@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from django.conf import settings
 
 from scalable.domain.subscriptions.assignment import SubscriptionType, assignable
+from scalable.metadata import metrics as metadata
+from scalable.metadata.metrics import Counted, Totals
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services.backlogs import backlogs_of
-from scalable.store import figures as store
-from scalable.store import subscriptions, topics
-from scalable.store.figures import Counted, Totals
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 __all__ = ["Counted", "Figures", "SubscriptionFigures", "TopicFigures", "Totals", "figures"]
 
@@ -56,17 +57,17 @@ class Figures:
 
 def figures() -> Figures:
     """Read the figures; those of single topics are of the busiest ones, as many as the settings allow."""
-    chosen = store.topics(limit=settings.SCALABLE_METRICS_TOPICS)
+    chosen = metadata.topics(limit=settings.SCALABLE_METRICS_TOPICS)
     rates: dict[int, dict[int, tuple[float, ...]]] = {each.incarnation: {} for each in chosen}
-    for incarnation, segment_id, of_segment in store.segment_rates(
+    for incarnation, segment_id, of_segment in metadata.segment_rates(
         list(rates), limit=settings.SCALABLE_METRICS_SEGMENTS
     ):
         rates[incarnation][segment_id] = of_segment
     views = {view.incarnation: view for view in topics.read_many(list(rates))}
     return Figures(
-        totals=store.totals(),
-        counted=store.counted(),
-        running_operations=store.running_operations(),
+        totals=metadata.totals(),
+        counted=metadata.counted(),
+        running_operations=metadata.running_operations(),
         topics=[
             TopicFigures(
                 each.name,

@@ -8,9 +8,10 @@ from django.db import transaction
 from scalable.domain.access import GRANTABLE, Right, Scope, validate_role
 from scalable.domain.errors import AccessFull, InvalidParameter, NamespaceDeleting, TenantFixed
 from scalable.domain.names import validate_part
+from scalable.metadata.access import grants as metadata
+from scalable.metadata.access import tenants
+from scalable.metadata.topics import namespaces
 from scalable.services import auditing, rules
-from scalable.store import access as store
-from scalable.store import namespaces, tenants
 
 ROLES_PER_SCOPE = 1_000
 
@@ -18,7 +19,7 @@ ROLES_PER_SCOPE = 1_000
 def list_grants(*, scope: Scope) -> dict[str, frozenset[Right]]:
     """What each role was granted in exactly this scope; raises TenantNotFound, NamespaceNotFound."""
     _check_exists(scope)
-    return store.grants_at(scope)
+    return metadata.grants_at(scope)
 
 
 def effective_grants(*, scope: Scope) -> dict[str, frozenset[Right]]:
@@ -26,7 +27,7 @@ def effective_grants(*, scope: Scope) -> dict[str, frozenset[Right]]:
     _check_exists(scope)
     united: dict[str, frozenset[Right]] = {}
     for each in scope.around:
-        for role, actions in store.grants_at(each).items():
+        for role, actions in metadata.grants_at(each).items():
             united[role] = united.get(role, frozenset()) | actions
     return dict(sorted(united.items()))
 
@@ -43,9 +44,9 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> N
         raise TenantFixed(tenant=scope.tenant)
     with transaction.atomic():
         _hold(scope)
-        if not store.has_grant(scope, role):
+        if not metadata.has_grant(scope, role):
             _check_room(scope)
-        before = store.grants_at(scope).get(role)
+        before = metadata.grants_at(scope).get(role)
         _put(scope, role, rights, before, actor)
         rules.changed()
 
@@ -57,8 +58,8 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
     """
     _check_exists(scope)
     with transaction.atomic():
-        before = store.grants_at(scope).get(role)
-        if store.delete_grant(scope, role):
+        before = metadata.grants_at(scope).get(role)
+        if metadata.delete_grant(scope, role):
             auditing.record("grant.remove", _named(scope, role), actor=actor, before=_actions(before))
             rules.changed()
 
@@ -67,7 +68,7 @@ def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
     """Take away what these roles were granted in exactly these scopes, as far as it is still there."""
     with transaction.atomic():
         # Locked in everybody's order before one changes: else the stamp of the first waits for the next.
-        for scope, role in store.lock_grants_of({role for _, role in chosen}):
+        for scope, role in metadata.lock_grants_of({role for _, role in chosen}):
             if (scope, role) in chosen:
                 revoke(scope=scope, role=role, actor=actor)
 
@@ -79,7 +80,7 @@ def move(
     with transaction.atomic():
         # Locked in everybody's order before one changes: else the stamp of the first waits for the next.
         _hold(scope, to_scope)
-        store.lock_grants_of({role, to_role})
+        metadata.lock_grants_of({role, to_role})
         revoke(scope=scope, role=role, actor=actor)
         grant(scope=to_scope, role=to_role, actions=actions, actor=actor)
 
@@ -87,11 +88,11 @@ def move(
 def hand_on(*, scope: Scope, role: str, heir: str | None, actor: str) -> None:
     """Take away what a role was granted in exactly this scope; its heir, if any, has it from now on, too."""
     with transaction.atomic():
-        before = store.grants_at(scope)
+        before = metadata.grants_at(scope)
         if heir is None or heir in before:
-            store.delete_grant(scope, role)
+            metadata.delete_grant(scope, role)
         else:
-            store.rename_grant(scope, role, heir)
+            metadata.rename_grant(scope, role, heir)
         auditing.record("grant.remove", _named(scope, role), actor=actor, before=_actions(before[role]))
         if heir is not None:
             _put(scope, heir, before[role] | before.get(heir, frozenset()), before.get(heir), actor)
@@ -100,14 +101,14 @@ def hand_on(*, scope: Scope, role: str, heir: str | None, actor: str) -> None:
 
 def forget(*, scope: Scope) -> None:
     """Take away all grants in a scope that is deleted: who makes the name anew grants anew."""
-    if store.delete_grants_within(scope):
+    if metadata.delete_grants_within(scope):
         rules.changed()
 
 
 def _put(
     scope: Scope, role: str, rights: frozenset[Right], before: frozenset[Right] | None, actor: str
 ) -> None:
-    store.put_grant(scope, role, rights)
+    metadata.put_grant(scope, role, rights)
     auditing.record(
         "grant.set", _named(scope, role), actor=actor, before=_actions(before), after=_actions(rights)
     )
@@ -145,9 +146,9 @@ def _hold(*scopes: Scope) -> None:
 
 
 def _check_room(scope: Scope) -> None:
-    if store.count_grants_at(scope) >= ROLES_PER_SCOPE:
+    if metadata.count_grants_at(scope) >= ROLES_PER_SCOPE:
         raise AccessFull(kind="grants here", limit=ROLES_PER_SCOPE)
-    if store.count_grants() >= settings.SCALABLE_MAX_GRANTS:
+    if metadata.count_grants() >= settings.SCALABLE_MAX_GRANTS:
         raise AccessFull(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
 
 

@@ -18,8 +18,8 @@ from scalable.domain.errors import (
     IdempotencyKeysFull,
     InvalidParameter,
 )
-from scalable.store import idempotency as store
-from scalable.store.idempotency import KeptRequest
+from scalable.metadata.audit import idempotency as metadata
+from scalable.metadata.audit.idempotency import KeptRequest
 
 MAX_KEY_CHARACTERS = 255
 MAX_KEYS = 10_000
@@ -55,16 +55,16 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | KeptRequest:
     if not (1 <= len(key) <= MAX_KEY_CHARACTERS and key.isascii() and key.isprintable()):
         problem = f"it has 1 to {MAX_KEY_CHARACTERS} printable ASCII characters"
         raise InvalidParameter(parameter="Idempotency-Key", value=key[:MAX_KEY_CHARACTERS], problem=problem)
-    known = store.read(role, key, kept_seconds=KEPT_SECONDS)
+    known = metadata.read(role, key, kept_seconds=KEPT_SECONDS)
     if known is None or known.is_free:
         if known is None:
             _make_room(role)
-        row_id = store.begin(
+        row_id = metadata.begin(
             role=role, key=key, fingerprint=fingerprint, seconds=WORKING_SECONDS, kept_seconds=KEPT_SECONDS
         )
         if row_id is not None:
             return row_id
-        known = store.read(role, key, kept_seconds=KEPT_SECONDS)
+        known = metadata.read(role, key, kept_seconds=KEPT_SECONDS)
     return _answer_of(known, key=key, fingerprint=fingerprint)
 
 
@@ -81,7 +81,7 @@ def mark_done() -> None:
     request = _in_work.get()
     if request is None or request.is_answered:
         return
-    if not store.mark_done(request.row_id):
+    if not metadata.mark_done(request.row_id):
         raise IdempotencyKeyBusy(key=request.key)
 
 
@@ -95,25 +95,25 @@ def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -
         request.is_answered = True
         _in_work.set(None)
     if status >= SERVER_FAULT or len(body) > MAX_BODY_CHARACTERS:
-        store.release(row_id)
+        metadata.release(row_id)
         return
-    store.finish(row_id, status=status, body=body, headers=json.dumps(dict(headers)), seconds=KEPT_SECONDS)
+    metadata.finish(row_id, status=status, body=body, headers=json.dumps(dict(headers)), seconds=KEPT_SECONDS)
 
 
 def forget_old_keys() -> int:
     """Forget keys whose time is over, a bounded number, and count them."""
-    return store.trim(limit=TRIMMED_AT_ONCE, kept_seconds=KEPT_SECONDS)
+    return metadata.trim(limit=TRIMMED_AT_ONCE, kept_seconds=KEPT_SECONDS)
 
 
 def _make_room(role: str) -> None:
     """Drop what is over, and the oldest answers of a role that has too many; raises IdempotencyKeysFull."""
-    if store.count(role) < MAX_KEYS:
+    if metadata.count(role) < MAX_KEYS:
         return
     forget_old_keys()
-    if store.count(role) < MAX_KEYS:
+    if metadata.count(role) < MAX_KEYS:
         return
     left_seconds = KEPT_SECONDS - LEAST_KEPT_SECONDS
-    if not store.drop_answered(role, left_seconds=left_seconds, limit=DROPPED_AT_ONCE):
+    if not metadata.drop_answered(role, left_seconds=left_seconds, limit=DROPPED_AT_ONCE):
         raise IdempotencyKeysFull(limit=MAX_KEYS)
 
 

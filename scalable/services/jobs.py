@@ -20,10 +20,10 @@ from scalable import events
 from scalable.domain.errors import JobBusy, JobEnded, JobFileNotFound
 from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
+from scalable.metadata import jobs as metadata
+from scalable.metadata.clock import database_now
+from scalable.metadata.jobs import JobView
 from scalable.services import auditing
-from scalable.store import jobs as store
-from scalable.store.clock import database_now
-from scalable.store.jobs import JobView
 
 LEASE_SECONDS = 60.0
 MAX_ATTEMPTS = 3
@@ -48,9 +48,9 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobVi
     Raises JobBusy while one of its kind is not over, and what `check_options` does.
     """
     checked = check_options(kind, options, today=database_now().astimezone(UTC).date())
-    job = store.insert(kind, checked, actor=actor)
+    job = metadata.insert(kind, checked, actor=actor)
     if job is None:
-        busy = store.unfinished(kind)
+        busy = metadata.unfinished(kind)
         raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
     auditing.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
     events.publish(JobRequested(job.job_id))
@@ -59,39 +59,39 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobVi
 
 def list_jobs(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobView]:
     """Give jobs, the newest first."""
-    return store.page(kind=kind, state=state, limit=limit, offset=offset)
+    return metadata.page(kind=kind, state=state, limit=limit, offset=offset)
 
 
 def get_job(*, job_id: str) -> JobView:
     """Give a job; raises JobNotFound."""
-    return store.read(job_id)
+    return metadata.read(job_id)
 
 
 @transaction.atomic
 def cancel_job(*, job_id: str, actor: str) -> JobView:
     """End a job that waits, or ask for the end of one that runs; raises JobNotFound, JobEnded."""
-    job = store.read(job_id, lock=True)
+    job = metadata.read(job_id, lock=True)
     if job.state.is_over:
         raise JobEnded(job_id=job.job_id, state=job.state.value)
     if job.state is JobState.QUEUED:
-        store.end(job_id, JobState.CANCELLED)
-    store.request_cancel(job_id)
+        metadata.end(job_id, JobState.CANCELLED)
+    metadata.request_cancel(job_id)
     auditing.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
-    return store.read(job_id)
+    return metadata.read(job_id)
 
 
 @transaction.atomic
 def claim_job(*, job_id: str, runner: str) -> JobView | None:
     """Let a runner have a job; None when it is not to be had, or another job runs. Raises JobNotFound."""
-    return store.read(job_id) if store.claim(job_id, runner=runner) else None
+    return metadata.read(job_id) if metadata.claim(job_id, runner=runner) else None
 
 
 @transaction.atomic
 def report_job(*, job_id: str, runner: str, counts: Counts) -> Go:
     """Tell how far a job is, and hear whether to go on; raises JobNotFound."""
-    if not store.mark(job_id, runner=runner, counts=counts):
+    if not metadata.mark(job_id, runner=runner, counts=counts):
         return Go.AWAY
-    return Go.CANCEL if store.read(job_id).cancel_requested else Go.ON
+    return Go.CANCEL if metadata.read(job_id).cancel_requested else Go.ON
 
 
 @transaction.atomic
@@ -103,8 +103,8 @@ def end_job(
     What no JSON can say of a result, as a mean of nothing, becomes null.
     """
     said = error[:MAX_ERROR_CHARACTERS].replace("\0", "")
-    ended = store.end(job_id, state, runner=runner, result=_sayable(result), error=said)
-    store.forget(kept=KEPT_JOBS)
+    ended = metadata.end(job_id, state, runner=runner, result=_sayable(result), error=said)
+    metadata.forget(kept=KEPT_JOBS)
     _nudge()
     return ended
 
@@ -112,21 +112,21 @@ def end_job(
 @transaction.atomic
 def release_job(*, job_id: str, runner: str) -> None:
     """Give a job back, to be done from its beginning by somebody else."""
-    store.put_back(job_id, runner=runner)
+    metadata.put_back(job_id, runner=runner)
     _nudge()
 
 
 @transaction.atomic
 def sweep_jobs() -> None:
     """Take jobs from runners that are lost, and ask again for the one that waits."""
-    for job in store.lost(lease_seconds=LEASE_SECONDS):
+    for job in metadata.lost(lease_seconds=LEASE_SECONDS):
         if job.cancel_requested:
-            store.end(job.job_id, JobState.CANCELLED)
+            metadata.end(job.job_id, JobState.CANCELLED)
         elif job.attempts >= MAX_ATTEMPTS:
             error = f"{job.attempts} workers were lost while they did it"
-            store.end(job.job_id, JobState.FAILED, error=error)
+            metadata.end(job.job_id, JobState.FAILED, error=error)
         else:
-            store.requeue(job.job_id)
+            metadata.requeue(job.job_id)
     _nudge()
 
 
@@ -143,12 +143,12 @@ def results_root() -> Path:
 
 def known_jobs() -> set[str]:
     """Give the ids of the jobs that are kept."""
-    return store.ids()
+    return metadata.ids()
 
 
 def read_file(*, job_id: str, file: str) -> bytes:
     """Read a file of a job's result, a table of several parts as one; raises JobNotFound, JobFileNotFound."""
-    job = store.read(job_id)
+    job = metadata.read(job_id)
     if file not in (job.result or {}).get("files", ()):
         raise JobFileNotFound(job_id=job.job_id, file=file[:100])
     path = result_directory(job.job_id) / file
@@ -175,6 +175,6 @@ def _sayable(value: Any) -> Any:
 
 
 def _nudge() -> None:
-    waiting = store.next_in_line()
+    waiting = metadata.next_in_line()
     if waiting is not None:
         events.publish(JobRequested(waiting))

@@ -9,10 +9,10 @@ from django.db import transaction
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.topics.retention import FOR_EVER_SECONDS, Resolved, resolve
+from scalable.metadata.subscriptions.subscriptions import incarnation_of
+from scalable.metadata.topics import retention as metadata
+from scalable.metadata.topics import topics
 from scalable.services import auditing
-from scalable.store import retention as store
-from scalable.store import topics
-from scalable.store.subscriptions import incarnation_of
 
 LONGEST_SECONDS = 100 * 366 * 24 * 3600
 
@@ -40,13 +40,13 @@ class EffectiveLifetimes:
 
 def effective_lifetimes(*, name: TopicName) -> EffectiveLifetimes:
     """Give what holds for a topic; raises TopicNotFound."""
-    own, inherited = (Lifetimes(*row) for row in store.read_lifetimes(incarnation_of(name)))
+    own, inherited = (Lifetimes(*row) for row in metadata.read_lifetimes(incarnation_of(name)))
     return _effective(own, topic=own, namespace=inherited)
 
 
 def effective_namespace_lifetimes(*, tenant: str, namespace: str) -> EffectiveLifetimes:
     """Give what holds for a namespace's topics that set nothing; raises NamespaceNotFound."""
-    own = Lifetimes(*store.read_namespace_lifetimes(topics.namespace_id(tenant, namespace)))
+    own = Lifetimes(*metadata.read_namespace_lifetimes(topics.namespace_id(tenant, namespace)))
     return _effective(own, topic=Lifetimes(), namespace=own)
 
 
@@ -64,7 +64,7 @@ def _effective(own: Lifetimes, *, topic: Lifetimes, namespace: Lifetimes) -> Eff
 
 def retention_of(*, incarnation: int) -> Resolved[int]:
     """Give the retention that holds for a topic; raises TopicNotFound."""
-    (own, _), (inherited, _) = store.read_lifetimes(incarnation)
+    (own, _), (inherited, _) = metadata.read_lifetimes(incarnation)
     return resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS)
 
 
@@ -73,9 +73,9 @@ def set_topic_lifetimes(*, name: TopicName, lifetimes: Lifetimes, actor: str) ->
     _check(lifetimes)
     with transaction.atomic():
         topic = topics.lock(name)
-        before = _described(Lifetimes(*store.read_lifetimes(topic.incarnation)[0]))
+        before = _described(Lifetimes(*metadata.read_lifetimes(topic.incarnation)[0]))
         auditing.record("topic.lifetimes", name, actor=actor, before=before, after=_described(lifetimes))
-        store.write_topic_lifetimes(
+        metadata.write_topic_lifetimes(
             topic.incarnation, lifetimes.retention_seconds, lifetimes.session_grace_seconds
         )
 
@@ -85,7 +85,7 @@ def set_namespace_lifetimes(*, tenant: str, namespace: str, lifetimes: Lifetimes
     _check(lifetimes)
     with transaction.atomic():
         namespace_id = topics.namespace_id(tenant, namespace)
-        before = _described(Lifetimes(*store.read_namespace_lifetimes(namespace_id)))
+        before = _described(Lifetimes(*metadata.read_namespace_lifetimes(namespace_id)))
         auditing.record(
             "namespace.lifetimes",
             f"{tenant}/{namespace}",
@@ -93,7 +93,7 @@ def set_namespace_lifetimes(*, tenant: str, namespace: str, lifetimes: Lifetimes
             before=before,
             after=_described(lifetimes),
         )
-        store.write_namespace_lifetimes(
+        metadata.write_namespace_lifetimes(
             namespace_id, lifetimes.retention_seconds, lifetimes.session_grace_seconds
         )
 

@@ -13,11 +13,13 @@ from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, Topic
 from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material, stale_after_seconds
 from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, layers, lived_ms
 from scalable.domain.names import TopicName
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.load import reports as metadata
+from scalable.metadata.load import rollups
+from scalable.metadata.load.reports import SegmentRef, Tile, TopicPolicies
+from scalable.metadata.topics import topics
 from scalable.services.policies import resolve
-from scalable.store import evaluations, rings, topics
-from scalable.store import loads as store
-from scalable.store.clock import database_now, milliseconds, moment
-from scalable.store.loads import SegmentRef, Tile, TopicPolicies
 from scalable.wire.loads import MAX_TIME_MS, ReportedLoad, ReportedTile, parse_loads, parse_tiles
 
 MAX_REPORTER_LENGTH = 255
@@ -77,10 +79,10 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
     _check_report(reporter, watermark_ms)
     now = database_now()
     watermark = min(moment(watermark_ms), now)
-    previous = store.lock_watermark(reporter, at=now)
+    previous = metadata.lock_watermark(reporter, at=now)
     if previous is not None and watermark < previous:
         return ReportOutcome(written=0, unchanged=len(reported), unknown=0)
-    store.move_watermark(reporter, watermark=watermark, at=now)
+    metadata.move_watermark(reporter, watermark=watermark, at=now)
     known = _known_loads(reported)
     written = _write_changes({ref: SegmentRates(*load.rates) for ref, load in known.items()})
     unknown = len(reported) - len(known)
@@ -97,8 +99,8 @@ def report_tiles(*, tiles: Sequence[Mapping[str, Any]]) -> ReportOutcome:
     seal. Raises LoadReportUnreadable.
     """
     latest = {((tile.incarnation, tile.segment_id), tile.minute_ms): tile for tile in parse_tiles(tiles)}
-    names = store.topic_names(store.lock_topics({tile.incarnation for tile in latest.values()}))
-    existing = store.existing_segments({ref for ref, _ in latest})
+    names = metadata.topic_names(metadata.lock_topics({tile.incarnation for tile in latest.values()}))
+    existing = metadata.existing_segments({ref for ref, _ in latest})
     now_ms = milliseconds(database_now())
     known = {
         key: tile
@@ -106,11 +108,11 @@ def report_tiles(*, tiles: Sequence[Mapping[str, Any]]) -> ReportOutcome:
         if key[0] in existing and names.get(tile.incarnation) == tile.topic
     }
     kept = {key: tile for key, tile in known.items() if tile.minute_ms >= MINUTES.start_ms(now_ms)}
-    observed = store.observed_minutes(kept)
+    observed = metadata.observed_minutes(kept)
     kept = {key: tile for key, tile in kept.items() if tile.observed_ms >= observed.get(key, 0)}
-    store.write_tiles((tile.incarnation, _tile(tile)) for tile in kept.values())
+    metadata.write_tiles((tile.incarnation, _tile(tile)) for tile in kept.values())
     _roll_up({key: tile.observed_ms for key, tile in kept.items()}, now_ms)
-    rings.trim(now_ms=now_ms, limit=_DELETED_TILES_PER_REPORT)
+    rollups.trim(now_ms=now_ms, limit=_DELETED_TILES_PER_REPORT)
     evaluations.mark_tiles({tile.incarnation for tile in kept.values()})
     return ReportOutcome(
         written=len(kept), unchanged=len(known) - len(kept), unknown=len(latest) - len(known)
@@ -132,14 +134,14 @@ def _roll_up(minutes: Mapping[tuple[SegmentRef, int], int], now_ms: int) -> None
         if each_ms >= first_ms
     }
     for ring, finer in COARSER:
-        rings.roll_up({(ref, ring.block_ms(minute_ms)) for ref, minute_ms in over}, ring=ring, finer=finer)
+        rollups.roll_up({(ref, ring.block_ms(minute_ms)) for ref, minute_ms in over}, ring=ring, finer=finer)
 
 
 def loads_for_decision(*, incarnation: int, rate_window_seconds: float, now_ms: int) -> TopicLoads:
     """The loads of a topic as the autoscaler judges them at `now_ms`."""
-    active = store.active_segments([incarnation])
-    records = store.load_records([incarnation])
-    watermark_ms = store.newest_watermark_ms()
+    active = metadata.active_segments([incarnation])
+    records = metadata.load_records([incarnation])
+    watermark_ms = metadata.newest_watermark_ms()
     return TopicLoads(
         loads={ref[1]: record for ref, record in records.items() if ref in active},
         watermark_ms=watermark_ms,
@@ -171,8 +173,8 @@ def tiles(*, name: TopicName, from_ms: int, to_ms: int) -> Sequence[Tile]:
             )
     incarnation = _find(name).incarnation
     told = layers(milliseconds(database_now()))
-    found = rings.read_layers(incarnation, told, from_ms=from_ms, to_ms=to_ms, limit=MAX_TILES_READ)
-    lives = store.lives_of_sealed(incarnation, {tile.segment_id for tile in found})
+    found = rollups.read_layers(incarnation, told, from_ms=from_ms, to_ms=to_ms, limit=MAX_TILES_READ)
+    lives = metadata.lives_of_sealed(incarnation, {tile.segment_id for tile in found})
     return [
         _until_sealed(tile, *lives[tile.segment_id]) if tile.segment_id in lives else tile for tile in found
     ]
@@ -200,7 +202,7 @@ def _until_sealed(tile: Tile, created_ms: int, sealed_ms: int) -> Tile:
 
 
 def _find(name: TopicName) -> TopicPolicies:
-    found = store.find_topic(name)
+    found = metadata.find_topic(name)
     if found is None:
         raise TopicNotFound(topic=str(name))
     return found
@@ -221,7 +223,7 @@ def _check_report(reporter: object, watermark_ms: object) -> None:
 
 def _known_loads(reported: Mapping[SegmentRef, ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
     incarnations = {incarnation for incarnation, _ in reported}
-    names, active = store.topic_names(incarnations), store.active_segments(incarnations)
+    names, active = metadata.topic_names(incarnations), metadata.active_segments(incarnations)
     return {ref: load for ref, load in reported.items() if ref in active and names.get(ref[0]) == load.topic}
 
 
@@ -230,10 +232,10 @@ def _write_changes(rates: Mapping[SegmentRef, SegmentRates]) -> int:
     changed = _material(rates)
     if not changed:
         return 0
-    locked = store.lock_topics({incarnation for incarnation, _ in changed})
-    active = store.active_segments(locked)
+    locked = metadata.lock_topics({incarnation for incarnation, _ in changed})
+    active = metadata.active_segments(locked)
     changed = _material({ref: rates[ref] for ref in changed if ref in active})
-    store.write_loads(changed, modified_at=database_now())
+    metadata.write_loads(changed, modified_at=database_now())
     evaluations.mark_loads({incarnation for incarnation, _ in changed})
     _announce({incarnation for incarnation, _ in changed})
     return len(changed)
@@ -241,13 +243,13 @@ def _write_changes(rates: Mapping[SegmentRef, SegmentRates]) -> int:
 
 def _material(rates: Mapping[SegmentRef, SegmentRates]) -> dict[SegmentRef, SegmentRates]:
     threshold = settings.SCALABLE_LOAD_CHANGE_THRESHOLD
-    records = store.load_records({incarnation for incarnation, _ in rates})
+    records = metadata.load_records({incarnation for incarnation, _ in rates})
     written = {ref: record.rates for ref, record in records.items()}
     return {ref: rate for ref, rate in rates.items() if is_material(written.get(ref), rate, threshold)}
 
 
 def _announce(incarnations: set[int]) -> None:
-    names, rates = store.topic_names(incarnations), store.messages_in(incarnations)
+    names, rates = metadata.topic_names(incarnations), metadata.messages_in(incarnations)
     for incarnation in sorted(incarnations):
         revision = topics.raise_revision(incarnation, msg_rate_in=rates.get(incarnation, 0.0))
         events.publish(events.TopicChanged(incarnation, names[incarnation], revision))

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from scalable.domain.keyspace import bucket_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Segment
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import pruned_segments as history
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.pruned_segments import PastSegment
 from scalable.services.backlogs import Backlog, SegmentBacklog, backlogs_of
-from scalable.store import history, subscriptions, topics
-from scalable.store.history import PastSegment
-from scalable.store.subscriptions import SubscriptionView
 
 LINEAGE_LIMIT = 1_000
 """So many segments of a key's line are told, the newest."""

@@ -12,9 +12,9 @@ from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType, assignable, waits_for
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.layout import Layout
-from scalable.store import leases
-from scalable.store import subscriptions as store
-from scalable.store.subscriptions import ConsumerView, SubscriptionView
+from scalable.metadata.controller import leases
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import ConsumerView, SubscriptionView
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,16 +68,16 @@ class Membership:
 def membership(*, subscription_id: int) -> Membership:
     """Who is in a subscription and owns what, as of one moment; raises SubscriptionNotFound."""
     with transaction.atomic():
-        subscription = store.lock(subscription_id)
-        layout = store.read_layout(subscription.incarnation)
+        subscription = metadata.lock(subscription_id)
+        layout = metadata.read_layout(subscription.incarnation)
         lease = leases.read(subscription.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
-        known = store.ownerships(subscription_id)
+        known = metadata.ownerships(subscription_id)
         return Membership(
             term=lease.term,
             leader_url=lease.url if lease.alive else None,
             generation=subscription.generation,
             epoch=layout.epoch,
-            consumers=tuple(store.consumer_views(subscription_id)),
+            consumers=tuple(metadata.consumer_views(subscription_id)),
             units=_units(subscription, layout, known),
             waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, known.drained),
         )
@@ -88,7 +88,7 @@ def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ..
     return {key: waits_for(layout, drained, key) for key in sorted(shut)}
 
 
-def _units(subscription: SubscriptionView, layout: Layout, known: store.Ownerships) -> tuple[Unit, ...]:
+def _units(subscription: SubscriptionView, layout: Layout, known: metadata.Ownerships) -> tuple[Unit, ...]:
     ranges = _ranges_by_segment(layout) if subscription.key_shared else {}
     return tuple(
         Unit(

@@ -22,15 +22,15 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.topics.segment import Segment
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics, watch
 from scalable.services.moves import settle_refused
 from scalable.services.settling import find_cursor_of, settle_drained
 from scalable.services.topics import heal_topic
 from scalable.services.watching import segment_frame
 from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
 from scalable.storage.registry import segment_port
-from scalable.store import subscriptions as store
-from scalable.store import topics, watching
-from scalable.store.subscriptions import SubscriptionView
 
 NO_SEQUENCE = -1
 MAX_SUCCESSORS = 64
@@ -115,7 +115,7 @@ def read_by_name(
 
     Raises TopicNotFound, SegmentNotFound, and TopicDeleted when this is not the `incarnation` that is meant.
     """
-    current = store.incarnation_of(name)
+    current = metadata.incarnation_of(name)
     if incarnation not in (None, current):
         raise TopicDeleted(topic=str(name))
     return read(
@@ -164,7 +164,7 @@ def topic_exists(*, incarnation: int) -> bool:
 def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
     """What a producer must know before its first batch; raises TopicNotFound."""
     if producer is None:
-        return ProducerState(store.incarnation_of(name), NO_SEQUENCE)
+        return ProducerState(metadata.incarnation_of(name), NO_SEQUENCE)
     topic, port = topics.read(name), segment_port()
     marks = [
         mark.last_sequence
@@ -201,7 +201,7 @@ def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:
 
 def _terminated(incarnation: int, segment_id: int) -> SegmentTerminated:
     """Tell where to go on: to the descendants as they are now, so that nobody has to wait for the watch."""
-    epoch, line = watching.read_line(incarnation, segment_id, limit=MAX_SUCCESSORS + 2)
+    epoch, line = watch.read_line(incarnation, segment_id, limit=MAX_SUCCESSORS + 2)
     if line and line[0].is_active:
         # A store outside the metadata database is terminated before the layout that has its children commits.
         return SegmentTerminated(segment_id=segment_id, epoch=epoch + 1)
@@ -217,7 +217,7 @@ def _on_a_store(key: SegmentKey, act: Callable[[], Result]) -> Result:
     try:
         return act()
     except SegmentStoreMissing:
-        known = store.find_segment(key.incarnation, key.segment_id)
+        known = metadata.find_segment(key.incarnation, key.segment_id)
         if known is None or not known.segment.is_active:  # the messages of a sealed one are gone
             raise
         with suppress(TopicNotFound):
@@ -228,6 +228,6 @@ def _on_a_store(key: SegmentKey, act: Callable[[], Result]) -> Result:
 def _missing(name: TopicName, incarnation: int, segment_id: int) -> ScalableError:
     if topics.find_name(incarnation) is None:
         return TopicDeleted(topic=str(name))
-    if store.find_segment(incarnation, segment_id) is None:
+    if metadata.find_segment(incarnation, segment_id) is None:
         return SegmentNotFound(segment_id=segment_id)
     return SegmentStoreMissing(segment_id=segment_id)

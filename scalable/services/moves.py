@@ -18,13 +18,13 @@ from scalable import events
 from scalable.domain.errors import SegmentStoreMissing, Unavailable
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.metadata import moves
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services.cursors import cursors_in
 from scalable.services.settling import sought, unowned
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import moves
-from scalable.store import subscriptions as store
-from scalable.store.subscriptions import SubscriptionView
 
 LEFT_BEHIND_SECONDS = 15.0
 """Longer than a move waits for the locks of its topic and subscription, once it is noted."""
@@ -73,7 +73,7 @@ def noted(name: TopicName, subscription: str) -> Iterator[Note]:
 
     A data plane in the metadata database needs none of it. Raises TopicNotFound.
     """
-    note = Note() if segment_port().transactional else _noted(store.incarnation_of(name), subscription)
+    note = Note() if segment_port().transactional else _noted(metadata.incarnation_of(name), subscription)
     try:
         yield note
     except Exception:
@@ -83,7 +83,7 @@ def noted(name: TopicName, subscription: str) -> Iterator[Note]:
 
 
 def _noted(incarnation: int, subscription: str) -> Note:
-    found = store.find(incarnation, subscription)
+    found = metadata.find(incarnation, subscription)
     if found is None or found.type is SubscriptionType.CHECKPOINT:  # the move itself refuses them
         return Note()
     try:
@@ -116,8 +116,8 @@ def settle_refused(*, subscription: SubscriptionView, key: BucketKey, generation
     if segment_port().transactional or subscription.type is not SubscriptionType.STREAM:
         return
     with transaction.atomic():
-        for locked in store.lock_many([subscription.subscription_id]):
-            owned = store.ownership(locked.subscription_id, key)
+        for locked in metadata.lock_many([subscription.subscription_id]):
+            owned = metadata.ownership(locked.subscription_id, key)
             if owned is not None and owned.generation == generation:
                 follow_cursors(locked, {key.segment_id}, fence_off(locked, {key.segment_id}))
 
@@ -130,8 +130,8 @@ def fence_off(subscription: SubscriptionView, segment_ids: Collection[int]) -> F
     """
     if segment_port().transactional or subscription.type is not SubscriptionType.STREAM:
         return {}
-    layout = store.read_layout(subscription.incarnation)
-    owned = store.ownerships(subscription.subscription_id).owned
+    layout = metadata.read_layout(subscription.incarnation)
+    owned = metadata.ownerships(subscription.subscription_id).owned
     fences, wanted = {}, []
     for segment_id in sorted(segment_ids):
         fenced = _fenced(SegmentKey(subscription.incarnation, segment_id))
@@ -159,7 +159,7 @@ def _clear(note: Note, note_id: int) -> None:
     """Settle what a failed move has moved, also where others did before it moved the last."""
     try:
         with transaction.atomic():
-            for locked in store.lock_many([note.subscription_id]) if note.begun else ():
+            for locked in metadata.lock_many([note.subscription_id]) if note.begun else ():
                 _begin_anew(locked)
             moves.take_off(note_id)
     except Exception:
@@ -170,14 +170,14 @@ def _clear(note: Note, note_id: int) -> None:
 
 def _settle_old(subscription_id: int) -> None:
     with transaction.atomic():
-        for locked in store.lock_many([subscription_id]):
+        for locked in metadata.lock_many([subscription_id]):
             if moves.take_off_old(subscription_id, seconds=LEFT_BEHIND_SECONDS):
                 _begin_anew(locked)
 
 
 def _begin_anew(subscription: SubscriptionView) -> None:
     """Have all that is known of a locked subscription follow its cursors."""
-    segment_ids = store.read_layout(subscription.incarnation).segments
+    segment_ids = metadata.read_layout(subscription.incarnation).segments
     follow_cursors(subscription, segment_ids, fence_off(subscription, segment_ids))
 
 

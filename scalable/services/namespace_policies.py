@@ -7,10 +7,10 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
+from scalable.metadata.topics import namespaces as metadata
 from scalable.services import auditing
 from scalable.services.lifetimes import Lifetimes
 from scalable.services.policies import resolve
-from scalable.store import namespaces as store
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,14 +25,14 @@ class NamespaceSettings:
 
 def settings_of(*, tenant: str, namespace: str) -> NamespaceSettings:
     """Read what a namespace sets; raises NamespaceNotFound."""
-    row = store.settings_of(tenant, namespace)
+    row = metadata.settings_of(tenant, namespace)
     lifetimes = Lifetimes(row.retention_seconds, row.session_grace_seconds)
     return NamespaceSettings(row.auto_scale_policy, lifetimes, row.deleting, row.created_at_ms)
 
 
 def effective_policy(*, tenant: str, namespace: str) -> EffectivePolicy:
     """Resolve the policy of topics that set nothing themselves, with sources; raises NamespaceNotFound."""
-    return resolve(namespace=store.settings_of(tenant, namespace).auto_scale_policy)
+    return resolve(namespace=metadata.settings_of(tenant, namespace).auto_scale_policy)
 
 
 def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, actor: str) -> None:
@@ -43,13 +43,13 @@ def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, acto
     """
     parsed = parse_override(override)
     with transaction.atomic():
-        found = store.lock(tenant, namespace)
+        found = metadata.lock(tenant, namespace)
         validate(resolve(namespace=parsed).policy)
         auditing.record(
             "namespace.policy",
             found,
             actor=actor,
-            before=store.settings_of(tenant, namespace).auto_scale_policy,
+            before=metadata.settings_of(tenant, namespace).auto_scale_policy,
             after=parsed,
         )
         _write(found, parsed)
@@ -58,12 +58,12 @@ def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, acto
 def remove_auto_scale_policy(*, tenant: str, namespace: str, actor: str) -> None:
     """Let a namespace set nothing of the policy; raises NamespaceNotFound."""
     with transaction.atomic():
-        found = store.lock(tenant, namespace)
-        before = store.settings_of(tenant, namespace).auto_scale_policy
+        found = metadata.lock(tenant, namespace)
+        before = metadata.settings_of(tenant, namespace).auto_scale_policy
         auditing.record("namespace.policy", found, actor=actor, before=before)
         _write(found, None)
 
 
-def _write(namespace: store.NamespaceView, override: dict[str, Any] | None) -> None:
-    store.write_auto_scale_policy(namespace.namespace_id, override)
+def _write(namespace: metadata.NamespaceView, override: dict[str, Any] | None) -> None:
+    metadata.write_auto_scale_policy(namespace.namespace_id, override)
     events.publish(events.NamespacePolicyChanged(namespace.tenant, namespace.name))

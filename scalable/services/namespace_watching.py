@@ -3,15 +3,15 @@
 from collections.abc import Mapping
 
 from scalable.domain.errors import NamespaceNotFound
-from scalable.store import topic_lists as store
-from scalable.store.topic_lists import Change, Changes, Position, TopicList
+from scalable.metadata.topics import watch as metadata
+from scalable.metadata.topics.watch import Change, Changes, Position, TopicList
 
 __all__ = ["Change", "Changes", "Position", "TopicList", "changes_since", "topic_list", "trim_changes"]
 
 
 def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> TopicList:
     """The topics of a namespace that have all of these properties; raises NamespaceNotFound."""
-    found = store.read_list(tenant=tenant, namespace=namespace, filters=filters)
+    found = metadata.read_list(tenant=tenant, namespace=namespace, filters=filters)
     if found is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
     return found
@@ -19,9 +19,9 @@ def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> To
 
 def changes_since(*, position: Position) -> Changes | None:
     """What changed in a namespace since an earlier look; None when the list must be read again."""
-    return store.read_changes(position)
+    return metadata.read_changes(position)
 
 
 def trim_changes() -> int:
     """Forget changes that every watcher has seen long ago, a bounded number of them, and count them."""
-    return store.trim_changes()
+    return metadata.trim_changes()

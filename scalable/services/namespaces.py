@@ -19,12 +19,12 @@ from scalable.domain.errors import (
     TopicsSwitchedOff,
 )
 from scalable.domain.names import validate_part
+from scalable.metadata.access import tenants
+from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
+from scalable.metadata.topics import namespaces as metadata
+from scalable.metadata.topics.namespaces import NamespaceView
 from scalable.services import auditing, grants
 from scalable.services.topics import delete_topic
-from scalable.store import namespaces as store
-from scalable.store import tenants
-from scalable.store.decisions import SYSTEM_TENANT
-from scalable.store.namespaces import NamespaceView
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
         raise NamespaceFixed(namespace=f"{tenant}/{namespace}")
     with transaction.atomic():
         tenants.hold(tenant)
-        found, is_new = store.insert(tenant, namespace)
+        found, is_new = metadata.insert(tenant, namespace)
         if is_new:
             auditing.record("namespace.create", found, actor=actor)
     if found.deleting:
@@ -62,16 +62,16 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
     topics while they are.
     """
     with transaction.atomic():
-        found = store.lock(tenant, namespace)
+        found = metadata.lock(tenant, namespace)
         if found.tenant == SYSTEM_TENANT:
             raise NamespaceFixed(namespace=str(found))
-        topics = store.count_topics(found.namespace_id)
+        topics = metadata.count_topics(found.namespace_id)
         if topics and not settings.SCALABLE_TOPICS_ENABLED:
             raise TopicsSwitchedOff(namespace=str(found), topics=topics)
         if topics and not force and not found.deleting:
             raise NamespaceNotEmpty(namespace=str(found), topics=topics)
         if not found.deleting:
-            store.begin_deleting(found.namespace_id)
+            metadata.begin_deleting(found.namespace_id)
             auditing.record("namespace.delete", found, actor=actor, before={"topics": topics})
     return _delete_topics(found, actor)
 
@@ -79,7 +79,7 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
 def finish_deletions() -> list[str]:
     """Go on with the deletions of namespaces that somebody began, and name those that are finished."""
     finished = []
-    for namespace in store.deleting(limit=NAMESPACES_PER_SWEEP):
+    for namespace in metadata.deleting(limit=NAMESPACES_PER_SWEEP):
         try:
             if _delete_topics(namespace, SWEEPER):
                 finished.append(str(namespace))
@@ -92,7 +92,7 @@ def _delete_topics(namespace: NamespaceView, actor: str) -> bool:
     """Delete as many topics as there is time for, one at least; True when the namespace is gone, too."""
     ends_at = monotonic() + SECONDS_PER_CALL
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
-        found = store.some_topics(namespace, limit=TOPICS_PER_PAGE)
+        found = metadata.some_topics(namespace, limit=TOPICS_PER_PAGE)
         if not found:
             return _delete_row(namespace)
         for name, incarnation in found:
@@ -106,11 +106,11 @@ def _delete_topics(namespace: NamespaceView, actor: str) -> bool:
 def _delete_row(namespace: NamespaceView) -> bool:
     with transaction.atomic():
         try:
-            found = store.lock(namespace.tenant, namespace.name)
+            found = metadata.lock(namespace.tenant, namespace.name)
         except NamespaceNotFound:
             return True
         if found.namespace_id == namespace.namespace_id:
-            store.delete(found.namespace_id)
+            metadata.delete(found.namespace_id)
             grants.forget(scope=Scope(namespace.tenant, namespace.name))
             events.publish(events.NamespaceChanged(namespace.tenant, namespace.name))
         return True

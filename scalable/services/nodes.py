@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from django.conf import settings
 
 from scalable.domain.errors import NodeNotFound
-from scalable.store import leases, nodes
-from scalable.store.leases import LedTopic
-from scalable.store.nodes import NodeView
+from scalable.metadata.controller import leases, nodes
+from scalable.metadata.controller.leases import LedTopic
+from scalable.metadata.controller.nodes import NodeView
 
 
 @dataclass(frozen=True, slots=True)

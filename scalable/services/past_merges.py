@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from scalable.domain.autoscale.flapping import merged_for_ms
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.topics.segment import Segment
-from scalable.store import history
-from scalable.store.clock import moment
-from scalable.store.topics import TopicView
+from scalable.metadata.clock import moment
+from scalable.metadata.topics import pruned_segments
+from scalable.metadata.topics.topics import TopicView
 
 
 def lives_of_merges(
@@ -27,7 +27,7 @@ def lives_of_merges(
         return {}
     # Who is young came when its parent was sealed; what that was merged of was sealed one such life before.
     since_ms = max(0, now_ms - 2 * max(spans_ms[key] for key in wanting))
-    pruned = history.sealed_since(wanting, moment(since_ms))
+    pruned = pruned_segments.sealed_since(wanting, moment(since_ms))
     return {
         key: _short_lives(topic, young[key], pruned.get(key, ()), spans_ms[key])
         for key, topic in wanting.items()
@@ -40,7 +40,7 @@ def _young(topic: TopicView, since_ms: int) -> list[Segment]:
 
 
 def _short_lives(
-    topic: TopicView, young: Sequence[Segment], pruned: Sequence[history.PastSegment], span_ms: int
+    topic: TopicView, young: Sequence[Segment], pruned: Sequence[pruned_segments.PastSegment], span_ms: int
 ) -> dict[int, int]:
     sealed = [each for each in topic.layout.segments.values() if not each.is_active]
     lives = merged_for_ms(young, [*sealed, *pruned])

@@ -8,12 +8,12 @@ from typing import NamedTuple
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.backlog import next_messages
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
 from scalable.services.backlogs import Look, SegmentBacklog, Standing, backlog_of, pending_in
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import subscriptions as store
-from scalable.store import topics
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.records.batch import Record, decode_header
 
 LOOK_BYTES = 32 * 1024 * 1024
@@ -63,7 +63,7 @@ def peek(*, name: TopicName, subscription: str, count: int) -> Peeked:
     """
     validate_part(subscription, "subscription")
     topic = topics.read(name)
-    found = store.find(topic.incarnation, subscription)
+    found = metadata.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
     backlog = backlog_of(found, topic.layout)

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from scalable.domain.errors import InvalidParameter, PositionInvalid, SegmentNotFound, SegmentStoreMissing
+from scalable.metadata.topics.topics import TopicView
 from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import segment_port
-from scalable.store.topics import TopicView
 
 Edge = Literal["earliest", "latest"]
 

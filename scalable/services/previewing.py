@@ -9,13 +9,15 @@ from scalable.domain.load.rates import SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.layout import Layout, PlannedSegment, ReshapePlan, Segment
+from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
+from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.load import reports as load_reports
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services.loads import loads_for_decision
 from scalable.services.scaling import Planner, planner_of_merge, planner_of_rebucket, planner_of_split
-from scalable.store import loads, subscriptions, topics
-from scalable.store.clock import database_now, milliseconds, moment
-from scalable.store.decisions import SYSTEM_TENANT
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 SUBSCRIPTIONS_LIMIT = 100
 """Of so many subscriptions, the first by name, it is told whose work would move."""
@@ -114,7 +116,7 @@ def _measured(topic: TopicView, parents: Sequence[Segment], now_ms: int) -> dict
     """Give the newest tile of each parent with any traffic, of the last quarter of an hour."""
     first = moment(max(0, now_ms - TILES_MINUTES * 60_000))
     wanted = {parent.segment_id for parent in parents}
-    tiles = loads.read_tiles(topic.incarnation, first=first, last=moment(now_ms), limit=TILES_LIMIT)
+    tiles = load_reports.read_tiles(topic.incarnation, first=first, last=moment(now_ms), limit=TILES_LIMIT)
     return {tile.segment_id: tile.mean for tile in tiles if tile.segment_id in wanted and sum(tile.mean) > 0}
 
 

@@ -24,6 +24,12 @@ from scalable.domain.names import SegmentName
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.pruning import LONGEST_PAUSE, Pruning, pause_seconds, prune_oldest
 from scalable.domain.topics.retention import is_past_retention
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import operations, topics
+from scalable.metadata.topics import retention as metadata
+from scalable.metadata.topics.topics import TopicView
 from scalable.services import auditing
 from scalable.services.cursors import cursors_in
 from scalable.services.lifetimes import retention_of
@@ -31,11 +37,6 @@ from scalable.services.settling import settle_topic
 from scalable.services.stores import delete_stores
 from scalable.storage.base import CursorBacklog, SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import operations, subscriptions, topics
-from scalable.store import retention as store
-from scalable.store.clock import database_now, milliseconds
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 logger = logging.getLogger(__name__)
 
@@ -111,7 +112,7 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     """
     swept: list[int] = []
     until = time.monotonic() + seconds
-    while due := store.take_due(limit=TOPICS_AT_ONCE, interval_seconds=_interval_seconds()):
+    while due := metadata.take_due(limit=TOPICS_AT_ONCE, interval_seconds=_interval_seconds()):
         for incarnation, quiet_sweeps in due.items():
             _try_to_sweep(incarnation, quiet_sweeps)
         swept += due
@@ -128,9 +129,9 @@ def sweep_topic(*, incarnation: int, quiet_sweeps: int = 0) -> None:
     look = _look(incarnation)
     trimmed = trim_topic(incarnation=incarnation, look=look)
     pruned = prune_topic(incarnation=incarnation, look=look)
-    store.forget_operations(incarnation)
+    metadata.forget_operations(incarnation)
     if trimmed >= ROUNDS_PER_SWEEP or len(pruned) >= PRUNED_PER_SWEEP:
-        store.sweep_soon(incarnation)
+        metadata.sweep_soon(incarnation)
     else:
         has_sealed = len(look.layout.active) < len(look.layout.segments)
         _pause(look, 0 if trimmed or has_sealed else quiet_sweeps + 1, before=quiet_sweeps)
@@ -153,7 +154,7 @@ def _pause(look: Look, quiet_sweeps: int, *, before: int) -> None:
         interval_seconds=_interval_seconds(),
         retention_seconds=look.needs.retention_seconds,
     )
-    store.write_quiet_sweeps(look.incarnation, min(quiet_sweeps, LONGEST_PAUSE), pause_seconds=pause)
+    metadata.write_quiet_sweeps(look.incarnation, min(quiet_sweeps, LONGEST_PAUSE), pause_seconds=pause)
 
 
 def _interval_seconds() -> float:
@@ -214,7 +215,7 @@ def _forget(topic: TopicView, pruning: Pruning) -> None:
     incarnation = topic.incarnation
     pruned = [segment.segment_id for segment in pruning.segments]
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
-    for subscription_id in store.forget_segments(incarnation, pruned):
+    for subscription_id in metadata.forget_segments(incarnation, pruned):
         subscriptions.raise_generations([subscription_id])
         events.publish(events.AssignmentChanged(subscription_id, incarnation))
     revision = topics.write_layout(topic, pruning.layout, end_offsets=ends)

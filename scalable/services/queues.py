@@ -16,11 +16,11 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
 from scalable.storage.base import ClaimResult, SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import subscriptions as store
-from scalable.store import topics
-from scalable.store.subscriptions import SubscriptionView
 
 NO_SEGMENT = -1
 Ranges = Sequence[tuple[int, int]]
@@ -145,7 +145,7 @@ def _announce(subscription: SubscriptionView, segment_id: int) -> None:
 
 def _exists(subscription: SubscriptionView) -> bool:
     """Tell whether the subscription is still there: this one, not a later one of its name."""
-    found = store.find(subscription.incarnation, subscription.name)
+    found = metadata.find(subscription.incarnation, subscription.name)
     return found is not None and found.subscription_id == subscription.subscription_id
 
 

@@ -7,10 +7,10 @@ from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.history import HEAT_MINUTES, MINUTE_MS, TREND_MINUTES, Minute, Recent, recent
 from scalable.domain.load.rates import LoadRecord
-from scalable.store import history
-from scalable.store import loads as store
-from scalable.store.clock import moment
-from scalable.store.topics import TopicView
+from scalable.metadata.clock import moment
+from scalable.metadata.load import reports as metadata
+from scalable.metadata.topics import pruned_segments
+from scalable.metadata.topics.topics import TopicView
 
 
 def wants_recent(policy: AutoScalePolicy) -> bool:
@@ -57,7 +57,7 @@ def _read_minutes(
     topics: Mapping[int, TopicView], peak_seconds: Mapping[int, float], now_ms: int
 ) -> dict[int, list[Minute]]:
     spans_ms = {key: max(round(peak_seconds[key] * 1000), TREND_MINUTES * MINUTE_MS) for key in topics}
-    tiles = store.recent_tiles(
+    tiles = metadata.recent_tiles(
         {key: _moment(now_ms - span_ms - MINUTE_MS) for key, span_ms in spans_ms.items()},
         active=[(key, each.segment_id) for key, topic in topics.items() for each in topic.layout.active],
         parts_since=_moment(now_ms - HEAT_MINUTES * MINUTE_MS),
@@ -83,6 +83,6 @@ def _read_past_ranges(
         if each.segment_id not in topic.layout.segments
     }
     past: dict[int, dict[int, HashRange]] = {key: {} for key in topics}
-    for (key, segment_id), hash_range in history.ranges(missing).items():
+    for (key, segment_id), hash_range in pruned_segments.ranges(missing).items():
         past[key][segment_id] = hash_range
     return past

@@ -14,12 +14,12 @@ from django.conf import settings
 from scalable import events
 from scalable.domain.topics.operations import Phase, next_phase
 from scalable.domain.topics.segment import PlannedSegment
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.topics import operations, topics
+from scalable.metadata.topics.operations import OperationLease, OperationView
+from scalable.metadata.topics.topics import TopicView
 from scalable.services.settling import settle_topic
 from scalable.storage.base import Fence, SegmentKey, SegmentPort
-from scalable.store import operations, topics
-from scalable.store.clock import database_now, milliseconds
-from scalable.store.operations import OperationLease, OperationView
-from scalable.store.topics import TopicView
 
 RENEWALS_PER_LEASE = 3
 RACES_WITH_SUBSCRIPTIONS = 5

@@ -5,11 +5,11 @@ from collections.abc import Collection, Mapping
 from django.db import transaction
 
 from scalable.domain.names import validate_part
+from scalable.metadata.access import grants as granted
+from scalable.metadata.access import tenants as administered
+from scalable.metadata.access import tokens as shown
+from scalable.metadata.audit import idempotency as keys
 from scalable.services import grants, tenants, tokens
-from scalable.store import access as granted
-from scalable.store import idempotency as keys
-from scalable.store import tenants as administered
-from scalable.store import tokens as shown
 
 
 def forget(*, roles: Collection[str], actor: str) -> None:

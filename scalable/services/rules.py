@@ -12,8 +12,8 @@ from django.conf import settings
 from django.db import Error
 
 from scalable import events
-from scalable.store import access as store
-from scalable.store.access import Rules
+from scalable.metadata.access import grants as metadata
+from scalable.metadata.access.grants import Rules
 
 
 class RuleCache:
@@ -76,9 +76,9 @@ class RuleCache:
 
     def _refresh(self) -> Rules:
         changes, begun_at = self._changes, time.monotonic()
-        stamp = store.read_stamp()
+        stamp = metadata.read_stamp()
         if stamp is None or stamp != self._rules.stamp:
-            self._rules = store.read_rules()
+            self._rules = metadata.read_rules()
         self._read_at, self._changes_read = begun_at, changes
         return self._rules
 

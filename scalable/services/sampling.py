@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
+from scalable.metadata.load import sampling as metadata
+from scalable.metadata.load.sampling import UNSAMPLED_TENANT, SampledTopic
+from scalable.metadata.subscriptions import subscriptions
 from scalable.services import messages
 from scalable.services.policies import UNREADABLE, resolve
-from scalable.store import sampling as store
-from scalable.store import subscriptions
-from scalable.store.sampling import UNSAMPLED_TENANT, SampledTopic
 
 __all__ = [
     "SAMPLES_TOPIC",
@@ -53,13 +53,13 @@ class NewSegment:
 
 def topic_sampling(*, incarnation: int) -> TopicSampling | None:
     """How a topic wants to be sampled, or None once it is deleted."""
-    topic = store.read_topic(incarnation)
+    topic = metadata.read_topic(incarnation)
     return None if topic is None else _sampling(topic)
 
 
 def new_segments(*, above: int) -> Sequence[NewSegment]:
     """The next active segments in the order of their making, some; topics of the system have none."""
-    found = store.active_segments(above=above, limit=NEW_SEGMENTS_LIMIT)
+    found = metadata.active_segments(above=above, limit=NEW_SEGMENTS_LIMIT)
     return [NewSegment(new.row_id, new.segment_id, _sampling(new.topic)) for new in found]
 
 

@@ -16,13 +16,13 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics import buckets
 from scalable.domain.topics.layout import Layout, ReshapePlan
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase, may_abort
+from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
+from scalable.metadata.topics import operations as metadata
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.operations import OperationView
+from scalable.metadata.topics.topics import TopicView
 from scalable.services import auditing
 from scalable.services.stores import delete_stores
-from scalable.store import operations as store
-from scalable.store import topics
-from scalable.store.decisions import SYSTEM_TENANT
-from scalable.store.operations import OperationView
-from scalable.store.topics import TopicView
 
 __all__ = [
     "OperationView",
@@ -131,12 +131,12 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     Raises TopicNotFound, OperationNotFound, OperationNotRetriable for one that succeeded, and what the
     request itself raises now.
     """
-    operation = store.of_topic(name, operation_id)
+    operation = metadata.of_topic(name, operation_id)
     if operation.outcome is Outcome.SUCCEEDED:
         raise OperationNotRetriable(operation_id=operation_id, problem="it succeeded")
     if operation.outcome is None:
         with transaction.atomic():
-            store.make_due(operation_id)
+            metadata.make_due(operation_id)
             events.publish(events.OperationRequested(operation_id))
         return operation
     return _request(
@@ -176,7 +176,7 @@ def _request(
 
 def _running(topic: TopicView, plan: ReshapePlan) -> OperationView | None:
     """Give the unfinished operation that does the same; raises SegmentClaimed for one that does not."""
-    claiming = store.claiming(topic.incarnation, plan.parent_ids)
+    claiming = metadata.claiming(topic.incarnation, plan.parent_ids)
     for segment_id, operation in claiming.items():
         if not operation.plan.same_request_as(plan):
             raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
@@ -188,7 +188,7 @@ def _begin(topic: TopicView, plan: ReshapePlan, *, actor: str, reason: str) -> O
     if plan.kind is OperationKind.REBUCKET:
         topic.layout.check_buckets(plan, _under_way(topic))
     revision = topics.reserve(topic, topic.layout.reserve(plan))
-    operation = store.insert(
+    operation = metadata.insert(
         incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
     )
     auditing.record(
@@ -204,7 +204,7 @@ def _begin(topic: TopicView, plan: ReshapePlan, *, actor: str, reason: str) -> O
 
 def _under_way(topic: TopicView) -> list[ReshapePlan]:
     """Give what is to replace active segments of the topic and did not yet."""
-    claiming = store.claiming(topic.incarnation, [segment.segment_id for segment in topic.layout.active])
+    claiming = metadata.claiming(topic.incarnation, [segment.segment_id for segment in topic.layout.active])
     return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
 
 
@@ -217,12 +217,12 @@ def announce_step(operation: OperationView, revision: int) -> None:
 
 def get_operation(*, name: TopicName, operation_id: str) -> OperationView:
     """Read an operation of a topic; raises OperationNotFound."""
-    return store.of_topic(name, operation_id)
+    return metadata.of_topic(name, operation_id)
 
 
 def list_operations(*, name: TopicName, limit: int, unfinished_only: bool = False) -> list[OperationView]:
     """List a topic's operations, newest first; raises TopicNotFound."""
-    operations = store.newest(name, limit=limit, unfinished_only=unfinished_only)
+    operations = metadata.newest(name, limit=limit, unfinished_only=unfinished_only)
     if not operations:
         topics.read(name)
     return operations
@@ -235,15 +235,15 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     """
     with transaction.atomic():
         topic = topics.lock(name)
-        operation = store.lock(operation_id, incarnation=topic.incarnation)
+        operation = metadata.lock(operation_id, incarnation=topic.incarnation)
         if operation.outcome is not Outcome.ABORTED:
             if operation.outcome is not None or not may_abort(operation.phase):
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)
-            store.abort(operation_id)
+            metadata.abort(operation_id)
             auditing.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
             announce_step(operation, topics.raise_revision(topic.incarnation))
     delete_children(operation)
-    return store.read(operation_id)
+    return metadata.read(operation_id)
 
 
 def delete_children(operation: OperationView) -> None:

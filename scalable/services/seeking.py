@@ -13,6 +13,11 @@ from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, Su
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_behind
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services import auditing
 from scalable.services.backlogs import Backlog, Look, SegmentBacklog, backlog_of, pending_in
 from scalable.services.cursors import Cursor, Move, cursors_in, moving_cursors
@@ -20,11 +25,6 @@ from scalable.services.moves import fence_off, follow_cursors, noted
 from scalable.services.positions import AtTime, Extent, Start, positions_of_start
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import subscriptions as store
-from scalable.store import topics
-from scalable.store.clock import database_now, milliseconds
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 SKIP_BYTES = 64 * 1024 * 1024
 """How much is read to find the place behind the skipped messages of entry buckets that stand apart."""
@@ -135,13 +135,13 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, preview: boo
     validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
-        found = _movable(store.find(topic.incarnation, subscription), subscription)
+        found = _movable(metadata.find(topic.incarnation, subscription), subscription)
         backlog = backlog_of(found, topic.layout)
         return _moved(topic, backlog, planner(topic, found, backlog), applied=False)
     with noted(name, subscription) as note, transaction.atomic():
         topic = topics.lock(name)
-        found = _movable(store.find(topic.incarnation, subscription), subscription)
-        locked = store.lock(found.subscription_id)
+        found = _movable(metadata.find(topic.incarnation, subscription), subscription)
+        locked = metadata.lock(found.subscription_id)
         backlog = backlog_of(locked, topic.layout)
         plan = planner(topic, locked, backlog)
         segment_ids = {cursor.key.segment_id for cursor in plan.moves}

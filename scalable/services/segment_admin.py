@@ -20,6 +20,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SAMPLES_TOPIC, SegmentName
 from scalable.domain.topics.layout import Segment
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import operations, topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services import auditing, pruning, seeking
 from scalable.services.backlogs import backlog_of
 from scalable.services.cursors import cursors_in
@@ -27,9 +31,6 @@ from scalable.services.positions import AtTime, Start
 from scalable.services.stores import create_stores
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import operations, subscriptions, topics
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 
 def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> None:

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Segment
+from scalable.metadata.subscriptions import assignments, subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
 from scalable.services.backlogs import SegmentBacklog, backlogs_of
 from scalable.services.loads import topic_loads
 from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import segment_port
-from scalable.store import attendance, subscriptions, topics
-from scalable.store.subscriptions import SubscriptionView
 
 _NO_LOAD = LoadRecord(SegmentRates(), 0)
 
@@ -47,7 +48,7 @@ def segment_figures(*, name: TopicName, segment_id: int) -> SegmentFigures:
     segment = topic.layout.get(segment_id)
     store = segment_port().stats(SegmentKey(topic.incarnation, segment_id))
     found = subscriptions.of_topic(topic.incarnation)
-    present = attendance.attendants(topic.incarnation)
+    present = assignments.attendants(topic.incarnation)
     inside = tuple(
         InSegment(
             subscription,
@@ -67,7 +68,7 @@ def _bytes_of(store: SegmentStats, messages: int) -> int:
 
 
 def _readers(
-    present: Mapping[int, tuple[attendance.Attendant, ...]], subscription: SubscriptionView, segment_id: int
+    present: Mapping[int, tuple[assignments.Attendant, ...]], subscription: SubscriptionView, segment_id: int
 ) -> tuple[str, ...]:
     attendants = present.get(subscription.subscription_id, ())
     return tuple(each.name for each in attendants if segment_id in each.segment_ids)

@@ -27,12 +27,12 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name, cu
 from scalable.domain.subscriptions.ownership import Ownership, rebalance
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment
+from scalable.metadata import moves
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import Ownerships, SubscriptionView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import moves
-from scalable.store import subscriptions as store
-from scalable.store.clock import database_now, milliseconds
-from scalable.store.subscriptions import Ownerships, SubscriptionView
 
 SETTLED_TOGETHER = 200
 """So many subscriptions of a topic are settled in one transaction, which makes their members wait."""
@@ -47,21 +47,21 @@ GENERATIONS_PER_SUBSCRIPTION = 2**20
 
 def settle_topic(*, topic_id: int) -> None:
     """Settle every subscription of a topic that is assigned, after its layout changed; no topic is fine."""
-    keys = store.assigned_of_topic(topic_id)
+    keys = metadata.assigned_of_topic(topic_id)
     for start in range(0, len(keys), SETTLED_TOGETHER):
         with transaction.atomic():
-            _settle_all(store.lock_many(keys[start : start + SETTLED_TOGETHER]))
+            _settle_all(metadata.lock_many(keys[start : start + SETTLED_TOGETHER]))
 
 
 def settle_subscription(*, subscription_id: int) -> bool:
     """Settle one subscription and tell whether anything changed; one that is gone is fine."""
     with transaction.atomic():
-        return _settle_all(store.lock_many([subscription_id]))
+        return _settle_all(metadata.lock_many([subscription_id]))
 
 
 def settle_drained(*, subscription: SubscriptionView, segment_id: int, position: int) -> bool:
     """After an acknowledgement up to `position` committed: settle, if that drained a sealed segment."""
-    known = store.find_segment(subscription.incarnation, segment_id)
+    known = metadata.find_segment(subscription.incarnation, segment_id)
     if known is None or known.segment.is_active:
         return False
     try:
@@ -108,7 +108,7 @@ def _has_more(subscription: SubscriptionView, segment_id: int, end_offset: int) 
 
 def force_releases() -> None:
     """Pass on the segments whose owner was asked to release them and did not in time."""
-    for subscription_id in store.with_overdue_release(limit=OVERDUE_LIMIT):
+    for subscription_id in metadata.with_overdue_release(limit=OVERDUE_LIMIT):
         settle_subscription(subscription_id=subscription_id)
 
 
@@ -118,7 +118,7 @@ def sweep(*, above: int = 0) -> int:
     Heals what was lost with a process between a commit and its evaluation. Returns the id to go on above,
     0 at the end.
     """
-    undrained = store.with_undrained_end(above=above, limit=UNDRAINED_LIMIT)
+    undrained = metadata.with_undrained_end(above=above, limit=UNDRAINED_LIMIT)
     for subscription_id in undrained:
         settle_subscription(subscription_id=subscription_id)
     return undrained[-1] if len(undrained) == UNDRAINED_LIMIT else 0
@@ -173,11 +173,11 @@ class Scene:
     def __init__(self, subscriptions: Sequence[SubscriptionView]) -> None:
         keys = [subscription.subscription_id for subscription in subscriptions]
         self.incarnation = subscriptions[0].incarnation
-        self.layout = store.read_layout(self.incarnation)
-        self.consumers = store.consumers_of(keys)
+        self.layout = metadata.read_layout(self.incarnation)
+        self.consumers = metadata.consumers_of(keys)
         self.now_ms = milliseconds(database_now())
         self._only = subscriptions[0].name if len(keys) == 1 else None
-        self._rows = store.ownerships_of(keys)
+        self._rows = metadata.ownerships_of(keys)
 
     def known(self, subscription: SubscriptionView) -> Ownerships:
         """Give the owners of all that is kept; what has none begins at the subscription's own generations."""
@@ -297,11 +297,11 @@ def write_all(outcomes: Sequence[Outcome]) -> bool:
     fences = [fence for outcome, changed in changes for fence in outcome.fences(changed)]
     if fences:
         segment_port().own_all(incarnation=incarnation, generations=fences)
-    store.write_ownerships(
+    metadata.write_ownerships(
         {outcome.subscription.subscription_id: (changed, outcome.drained) for outcome, changed in changes}
     )
     keys = [outcome.subscription.subscription_id for outcome, _ in changes]
-    store.raise_generations(keys)
+    metadata.raise_generations(keys)
     for key in keys:
         events.publish(events.AssignmentChanged(key, incarnation))
     return True
@@ -330,7 +330,7 @@ def find_bucket(subscription: SubscriptionView, segment_id: int, bucket: int) ->
 @lru_cache(maxsize=1_024)
 def _bucket_ranges(incarnation: int, segment_id: int) -> tuple[HashRange, ...]:
     """Give the entry buckets of a segment, which never change; every acknowledgement asks."""
-    found = store.find_segment(incarnation, segment_id)
+    found = metadata.find_segment(incarnation, segment_id)
     if found is None:
         raise SegmentNotOwned(consumer="", segment_id=segment_id)
     return bucket_ranges(found.segment.entry_bucket_splits)

@@ -4,23 +4,23 @@ from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
 from scalable.domain.topics.layout import Segment
+from scalable.metadata.topics import topics as metadata
+from scalable.metadata.topics.topics import TopicView
 from scalable.storage.base import STORES_AT_ONCE, NewStore
 from scalable.storage.registry import segment_port
-from scalable.store import topics as store
-from scalable.store.topics import TopicView
 
 Item = TypeVar("Item")
 
 
 def create_stores(topic: TopicView, segments: Sequence[Segment]) -> None:
     """Make the stores of these segments, with the cursors of all subscriptions; what is there stays."""
-    subscriptions = store.named_subscriptions(topic.incarnation)
+    subscriptions = metadata.named_subscriptions(topic.incarnation)
     for portion in _portions(segments):
         stores = [
             NewStore(
                 segment.segment_id,
                 segment.hash_range,
-                store.cursors_of(subscriptions, segment.entry_bucket_splits),
+                metadata.cursors_of(subscriptions, segment.entry_bucket_splits),
             )
             for segment in portion
         ]

@@ -7,17 +7,19 @@ from django.conf import settings
 
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
+from scalable.metadata.controller import leases
+from scalable.metadata.controller.leases import ControllerLeaseView
+from scalable.metadata.subscriptions import assignments as attendance
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.assignments import Attendant
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services.backlogs import Backlog, backlog_of, backlogs_of
 from scalable.services.loads import topic_loads
 from scalable.services.membership import Membership, membership
 from scalable.services.usage import SegmentUsage, by_cursor, usage_of
 from scalable.storage.registry import segment_port
-from scalable.store import attendance, leases, topics
-from scalable.store import subscriptions as store
-from scalable.store.attendance import Attendant
-from scalable.store.leases import ControllerLeaseView
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 PRODUCERS_LIMIT = 1_000
 
@@ -60,7 +62,7 @@ class TopicStats:
 def topic_stats(*, name: TopicName) -> TopicStats:
     """Tell all of a topic; the number of statements does not depend on its size. Raises TopicNotFound."""
     topic = topics.read(name)
-    found = store.of_topic(topic.incarnation)
+    found = metadata.of_topic(topic.incarnation)
     present = attendance.attendants(topic.incarnation)
     lease = _lease(topic)
     port = segment_port()
@@ -109,7 +111,7 @@ def assignments(*, name: TopicName, subscription: str) -> Assignments:
 def _find(name: TopicName, subscription: str) -> tuple[TopicView, SubscriptionView]:
     validate_part(subscription, "subscription")
     topic = topics.read(name)
-    found = store.find(topic.incarnation, subscription)
+    found = metadata.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
     return topic, found

@@ -19,16 +19,17 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.ownership import Ownership
+from scalable.metadata.subscriptions import checkpoints
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.services import auditing
 from scalable.services.cursors import create_cursors, delete_cursors
 from scalable.services.positions import Start, extents_of, positions_of_start, require_reached
 from scalable.services.settling import find_bucket, find_cursor_of
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import checkpoints, topics
-from scalable.store import subscriptions as store
-from scalable.store.subscriptions import SubscriptionView
-from scalable.store.topics import TopicView
 
 logger = logging.getLogger(__name__)
 
@@ -72,19 +73,19 @@ def create_subscription(
         raise InvalidParameter(
             parameter="keyShared", value=True, problem=f"a {kind.value} subscription shares no keys"
         )
-    found = store.find(_living(name, incarnation), subscription)
+    found = metadata.find(_living(name, incarnation), subscription)
     if found is None:
         with transaction.atomic():
             topic = topics.lock(name)
             _check_life(topic.incarnation, name, incarnation)
             found = _create(topic, subscription, kind, start, key_shared, holds_pruning)
-    store.check_type(found, kind)
+    metadata.check_type(found, kind)
     return found
 
 
 def _living(name: TopicName, incarnation: int | None) -> int:
     """Give the incarnation of a topic; raises TopicDeleted when another one is meant."""
-    found = store.incarnation_of(name)
+    found = metadata.incarnation_of(name)
     _check_life(found, name, incarnation)
     return found
 
@@ -96,7 +97,7 @@ def _check_life(found: int, name: TopicName, incarnation: int | None) -> None:
 
 def list_subscriptions(*, name: TopicName) -> list[SubscriptionView]:
     """The subscriptions of a topic by name; raises TopicNotFound."""
-    return store.of_topic(store.incarnation_of(name))
+    return metadata.of_topic(metadata.incarnation_of(name))
 
 
 def find_subscription(
@@ -114,7 +115,7 @@ def find_subscription(
     `incarnation` that is meant.
     """
     found = _find(name, subscription, incarnation, subscription_id)
-    store.check_type(found, kind)
+    metadata.check_type(found, kind)
     return found
 
 
@@ -128,7 +129,7 @@ def find_assigned(
     """A subscription whose segments are assigned: STREAM or CHECKPOINT; raises as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.CHECKPOINT:
-        store.check_type(found, SubscriptionType.STREAM)
+        metadata.check_type(found, SubscriptionType.STREAM)
     return found
 
 
@@ -136,7 +137,7 @@ def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionView:
     validate_part(subscription, "subscription")
-    found = store.find(_living(name, incarnation), subscription)
+    found = metadata.find(_living(name, incarnation), subscription)
     if found is None or subscription_id not in {None, found.subscription_id}:
         _living(name, incarnation)  # it may have gone with its topic, just now
         raise SubscriptionNotFound(subscription=subscription)
@@ -153,10 +154,10 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
     transactional = segment_port().transactional
     with transaction.atomic():
         topic = topics.lock(name)
-        found = store.find(topic.incarnation, subscription)
+        found = metadata.find(topic.incarnation, subscription)
         if found is None:
             raise SubscriptionNotFound(subscription=subscription)
-        store.delete(found.subscription_id)
+        metadata.delete(found.subscription_id)
         auditing.record(
             "subscription.delete",
             f"{name}/subscriptions/{subscription}",
@@ -174,7 +175,7 @@ def _delete_orphans(deleted: SubscriptionView) -> None:
     try:
         with transaction.atomic():
             topic = topics.lock_incarnation(deleted.incarnation)
-            if store.find(deleted.incarnation, deleted.name) is None:
+            if metadata.find(deleted.incarnation, deleted.name) is None:
                 delete_cursors(deleted, topic.layout)
     except Exception:
         # The subscription is gone as asked; what is left is removed before its name is used again.
@@ -195,7 +196,7 @@ def reading_right(
     It may want to `begin_at` another place. Raises SegmentNotOwned, GenerationSuperseded, PositionInvalid
     (that place lies behind the end), SegmentStoreMissing.
     """
-    owned = store.ownership(subscription.subscription_id, BucketKey(segment_id, bucket))
+    owned = metadata.ownership(subscription.subscription_id, BucketKey(segment_id, bucket))
     if owned is None or generation > owned.generation:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
     if generation < owned.generation:
@@ -220,7 +221,7 @@ def owned(*, subscription: SubscriptionView) -> Owned:
 
     Raises SubscriptionNotFound for one that was deleted; the end of its topic is told otherwise.
     """
-    found = store.ownerships(subscription.subscription_id).owned
+    found = metadata.ownerships(subscription.subscription_id).owned
     if not found:
         _require_existing(subscription)
     return found
@@ -243,7 +244,7 @@ def lost_segments(
 
 
 def _require_existing(subscription: SubscriptionView) -> None:
-    found = store.find(subscription.incarnation, subscription.name)
+    found = metadata.find(subscription.incarnation, subscription.name)
     deleted = found is None or found.subscription_id != subscription.subscription_id
     if deleted and topics.find_name(subscription.incarnation) is not None:
         raise SubscriptionNotFound(subscription=subscription.name)
@@ -258,9 +259,9 @@ def _create(
     holds_pruning: bool,
 ) -> SubscriptionView:
     """Make it in the topic that is locked, unless another one did."""
-    found = store.find(topic.incarnation, subscription)
+    found = metadata.find(topic.incarnation, subscription)
     if found is None:
-        found = store.insert(
+        found = metadata.insert(
             topic.incarnation, subscription, kind, key_shared=key_shared, holds_pruning=holds_pruning
         )
         create_cursors(found, topic.layout, _positions(topic, start))

@@ -10,11 +10,11 @@ from django.conf import settings
 
 from scalable import events
 from scalable.domain.errors import TopicNotFound
+from scalable.metadata.topics import operations, topics
 from scalable.services.stores import delete_stores
 from scalable.services.topics import heal_topic
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import operations, topics
 
 logger = logging.getLogger(__name__)
 

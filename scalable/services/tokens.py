@@ -11,10 +11,10 @@ from django.db import transaction
 from scalable.domain.access import Subject, validate_role
 from scalable.domain.errors import AccessFull, TokenNotFound, Unauthenticated
 from scalable.domain.names import validate_part
+from scalable.metadata.access import tokens as metadata
+from scalable.metadata.access.tokens import TokenView
+from scalable.metadata.clock import database_now, moment
 from scalable.services import access, auditing, rules
-from scalable.store import tokens as store
-from scalable.store.clock import database_now, moment
-from scalable.store.tokens import TokenView
 
 MAX_TOKEN_ID_LENGTH = 64
 KEPT_AFTER_EXPIRY = timedelta(days=30)
@@ -43,7 +43,7 @@ def issue_token(
     with transaction.atomic():
         if is_limited:
             _make_room()
-        store.insert(
+        metadata.insert(
             token_id,
             role=role,
             created_by=actor,
@@ -62,12 +62,12 @@ def listed(*, token: str) -> Subject | None:
         subject = access.authenticate(token=token)
     except Unauthenticated:
         return None
-    return subject if subject.token_id and store.knows(subject.token_id) else None
+    return subject if subject.token_id and metadata.knows(subject.token_id) else None
 
 
 def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenView], int]:
     """A page of the tokens that were given out, the newest first, and how many there are."""
-    return store.page(limit=limit, offset=offset), store.count()
+    return metadata.page(limit=limit, offset=offset), metadata.count()
 
 
 def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenView:
@@ -79,10 +79,10 @@ def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenView:
     if len(token_id) > MAX_TOKEN_ID_LENGTH or not token_id.isprintable():
         raise TokenNotFound(token_id=token_id[:MAX_TOKEN_ID_LENGTH])
     with transaction.atomic():
-        if role and not store.knows(token_id):
+        if role and not metadata.knows(token_id):
             validate_part(role, "role")
-            store.note_foreign(token_id, role=role, noted_by=actor)
-        revoked, is_new = store.revoke(token_id)
+            metadata.note_foreign(token_id, role=role, noted_by=actor)
+        revoked, is_new = metadata.revoke(token_id)
         if is_new:
             auditing.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
             rules.changed()
@@ -90,7 +90,7 @@ def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenView:
 
 
 def _make_room() -> None:
-    if store.count() >= settings.SCALABLE_MAX_TOKENS:
-        store.forget_expired(before=database_now() - KEPT_AFTER_EXPIRY)
-        if store.count() >= settings.SCALABLE_MAX_TOKENS:
+    if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
+        metadata.forget_expired(before=database_now() - KEPT_AFTER_EXPIRY)
+        if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
             raise AccessFull(kind="tokens", limit=settings.SCALABLE_MAX_TOKENS)

@@ -12,16 +12,17 @@ from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, va
 from scalable.domain.errors import SegmentClaimed, SegmentsFixed, TopicDeleted, TopicExists
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.topics import operations, summaries
+from scalable.metadata.topics import topics as metadata
+from scalable.metadata.topics.summaries import Page, TopicFigures, Wanted
+from scalable.metadata.topics.topics import TopicView
 from scalable.services import auditing, grants
 from scalable.services.policies import resolve
 from scalable.services.stores import create_stores, delete_stores
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import operations, overview, subscriptions
-from scalable.store import topics as store
-from scalable.store.clock import database_now, milliseconds
-from scalable.store.overview import Page, TopicFigures, Wanted
-from scalable.store.topics import TopicView
 
 __all__ = [
     "Page",
@@ -62,7 +63,7 @@ def create_topic(
         layout = Layout.initial(
             initial_segments, milliseconds(now), bucket_budget=settings.SCALABLE_ENTRY_BUCKET_BUDGET
         )
-        topic = store.insert(name=name, layout=layout, properties=properties or {}, created_at=now)
+        topic = metadata.insert(name=name, layout=layout, properties=properties or {}, created_at=now)
         if port.transactional:
             create_stores(topic, layout.active)
         auditing.record(
@@ -85,7 +86,7 @@ def ensure_topic(*, name: TopicName, actor: str) -> int:
     try:
         return create_topic(name=name, actor=actor).incarnation
     except TopicExists:
-        return store.read(name).incarnation
+        return metadata.read(name).incarnation
 
 
 def heal_topic(*, incarnation: int) -> tuple[int, ...]:
@@ -94,7 +95,7 @@ def heal_topic(*, incarnation: int) -> tuple[int, ...]:
     A sealed segment's store is never made again: its messages are gone.
     """
     with transaction.atomic():
-        topic = store.lock_incarnation(incarnation)
+        topic = metadata.lock_incarnation(incarnation)
         present = set(segment_port().keys(incarnation=incarnation))
         missing = [
             segment
@@ -107,7 +108,7 @@ def heal_topic(*, incarnation: int) -> tuple[int, ...]:
 
 def get_topic(*, name: TopicName) -> TopicView:
     """Read a topic with its layout; raises TopicNotFound."""
-    return store.read(name)
+    return metadata.read(name)
 
 
 def list_topics(
@@ -122,7 +123,9 @@ def list_topics(
 
     Raises NamespaceNotFound.
     """
-    return store.page(tenant=tenant, namespace=namespace, filters=filters or {}, limit=limit, offset=offset)
+    return metadata.page(
+        tenant=tenant, namespace=namespace, filters=filters or {}, limit=limit, offset=offset
+    )
 
 
 def list_figures(*, tenant: str, namespace: str, wanted: Wanted, limit: int, offset: int = 0) -> Page:
@@ -130,7 +133,7 @@ def list_figures(*, tenant: str, namespace: str, wanted: Wanted, limit: int, off
 
     Raises NamespaceNotFound.
     """
-    return overview.page(tenant=tenant, namespace=namespace, wanted=wanted, limit=limit, offset=offset)
+    return summaries.page(tenant=tenant, namespace=namespace, wanted=wanted, limit=limit, offset=offset)
 
 
 def incarnation_of(*, name: TopicName) -> int:
@@ -155,7 +158,7 @@ def delete_topic(
     operation still makes, is an orphan for the sweep.
     """
     with transaction.atomic():
-        topic = store.lock_to_delete(name)
+        topic = metadata.lock_to_delete(name)
         if name == SAMPLES_TOPIC:  # it is made with the database, and the load pipeline has no other
             raise SegmentsFixed(topic=str(name))
         if incarnation not in {None, topic.incarnation}:
@@ -166,7 +169,7 @@ def delete_topic(
             raise SegmentClaimed(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
-        store.delete(topic.incarnation)
+        metadata.delete(topic.incarnation)
         grants.forget(scope=Scope(name.tenant, name.namespace, name.name))
         auditing.record(
             "topic.delete",
@@ -185,9 +188,9 @@ def set_properties(
 ) -> None:
     """Replace all properties of a topic; raises TopicNotFound, EpochMoved."""
     with transaction.atomic():
-        topic = store.lock(name)
+        topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
-        revision = store.write_properties(topic.incarnation, properties)
+        revision = metadata.write_properties(topic.incarnation, properties)
         auditing.record(
             "topic.properties", name, actor=actor, before=topic.properties, after=dict(properties)
         )
@@ -205,7 +208,7 @@ def set_auto_scale_policy(
     """
     parsed = parse_override(override)
     with transaction.atomic():
-        topic = store.lock(name)
+        topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
         validate(resolve(topic=parsed, namespace=topic.namespace_policy).policy)
         auditing.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy, after=parsed)
@@ -215,24 +218,24 @@ def set_auto_scale_policy(
 def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = None, actor: str) -> None:
     """Drop a topic's policy override, so that it inherits every field; raises TopicNotFound, EpochMoved."""
     with transaction.atomic():
-        topic = store.lock(name)
+        topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
         auditing.record("topic.policy", name, actor=actor, before=topic.auto_scale_policy)
         _write_policy(topic, None)
 
 
 def _write_policy(topic: TopicView, override: dict[str, Any] | None) -> None:
-    store.write_auto_scale_policy(topic.incarnation, override)
-    revision = store.raise_revision(topic.incarnation)
+    metadata.write_auto_scale_policy(topic.incarnation, override)
+    revision = metadata.raise_revision(topic.incarnation)
     events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))
 
 
 def get_auto_scale_policy(*, name: TopicName) -> dict[str, Any] | None:
     """Give a topic's own policy override, or None; raises TopicNotFound."""
-    return store.read(name).auto_scale_policy
+    return metadata.read(name).auto_scale_policy
 
 
 def effective_policy(*, name: TopicName) -> EffectivePolicy:
     """Resolve a topic's policy over its namespace's and the defaults, with sources; raises TopicNotFound."""
-    topic = store.read(name)
+    topic = metadata.read(name)
     return resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)

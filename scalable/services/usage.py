@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services.backlogs import Backlog, SegmentBacklog
 from scalable.storage.base import CursorUsage
-from scalable.store.subscriptions import SubscriptionView
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,15 +13,16 @@ from django.utils import timezone
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import Segment
+from scalable.metadata.autoscale import decisions
+from scalable.metadata.clock import milliseconds
+from scalable.metadata.load.sampling import UNSAMPLED_TENANT
+from scalable.metadata.topics import operations
+from scalable.metadata.topics import watch as metadata
+from scalable.metadata.topics.operations import OperationView
+from scalable.metadata.topics.watch import TopicHead
 from scalable.services import loads
 from scalable.services.policies import resolve
 from scalable.services.topics import ensure_topic
-from scalable.store import decisions, operations
-from scalable.store import watching as store
-from scalable.store.clock import milliseconds
-from scalable.store.operations import OperationView
-from scalable.store.sampling import UNSAMPLED_TENANT
-from scalable.store.watching import TopicHead
 from scalable.wire.frames.control import Delta, SegmentFrame, Snapshot, TopicDetail
 
 LOOK_UP = "look-up"
@@ -56,7 +57,7 @@ class Topology:
 
 def find_incarnation(*, name: TopicName) -> int:
     """The present life of a topic's name, begun here if topics are made on demand; raises TopicNotFound."""
-    incarnation = store.incarnation_of(name)
+    incarnation = metadata.incarnation_of(name)
     if incarnation is not None:
         return incarnation
     may_create = settings.SCALABLE_AUTO_CREATE_TOPICS and not settings.SCALABLE_READ_ONLY
@@ -74,7 +75,7 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
         head = _read_head(incarnation)
         if head is not None and head.epoch == known.epoch:
             return _state(incarnation, head, known.segments, None)
-    with store.one_snapshot():
+    with metadata.one_snapshot():
         head = _read_head(incarnation)
         if head is None:
             return None
@@ -142,7 +143,7 @@ def segment_frame(segment: Segment, *, node_url: str) -> SegmentFrame:
 
 
 def _read_head(incarnation: int) -> TopicHead | None:
-    return store.read_head(incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return metadata.read_head(incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
 def _state(
@@ -165,11 +166,11 @@ def _segments(incarnation: int, head: TopicHead, known: Topology | None) -> Mapp
     if known is not None and known.epoch == head.epoch:
         return known.segments
     if known is not None:
-        changed = _frames(store.read_segments(incarnation, since_epoch=known.epoch))
+        changed = _frames(metadata.read_segments(incarnation, since_epoch=known.epoch))
         segments = {**known.segments, **changed}
         if len(segments) == head.segment_count:  # else some were pruned, and their children changed too
             return segments
-    return _frames(store.read_segments(incarnation))
+    return _frames(metadata.read_segments(incarnation))
 
 
 def _frames(segments: Iterable[Segment]) -> dict[int, SegmentFrame]:
@@ -179,7 +180,7 @@ def _frames(segments: Iterable[Segment]) -> dict[int, SegmentFrame]:
 
 
 def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
-    topic_policy, namespace_policy = store.read_policies(incarnation)
+    topic_policy, namespace_policy = metadata.read_policies(incarnation)
     policy = resolve(topic=topic_policy, namespace=namespace_policy)
     rates = loads.loads_for_decision(
         incarnation=incarnation,

@@ -9,9 +9,9 @@ from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 
 from scalable.domain.access import Right
+from scalable.metadata.audit.log import AuditFilter
 from scalable.models import Namespace
 from scalable.services import auditing, namespaces
-from scalable.store.audit import AuditFilter
 from scalable.utils import log_context
 from tests.api.rest import NAMESPACE, Rest
 from tests.api.test_doors import KNOCKS

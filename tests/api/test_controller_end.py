@@ -11,7 +11,7 @@ from scalable.api.sockets.outbox import Ending
 from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.store.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     CheckpointBody,

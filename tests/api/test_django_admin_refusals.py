@@ -11,11 +11,11 @@ from django.utils.html import escape
 
 from scalable.admin import access
 from scalable.domain.access import Scope
+from scalable.metadata.clock import ClockTimestamp
 from scalable.models import Namespace
 from scalable.models.access import Grant, Tenant
 from scalable.models.audit import AuditEvent
 from scalable.services import grants
-from scalable.store.clock import ClockTimestamp
 
 GRANTS = "/manage/scalable/grant/"
 TOPIC = Scope("public", "default", "orders")

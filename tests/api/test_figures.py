@@ -12,11 +12,12 @@ from django.test import override_settings
 from scalable.api import metrics
 from scalable.api.figures import COUNTED, FigureCollector
 from scalable.domain.topics.operations import OperationKind, Outcome
+from scalable.metadata import clock
+from scalable.metadata.topics import operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
 from scalable.services import controller, pruning, scaling, subscriptions, topics
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic
 from scalable.services.topics import TopicView
-from scalable.store import clock, operations, retention
 from tests.services.group import leader_of
 from tests.services.test_autoscaling import COLD, EAGER, HOT, report, ruled, subscribe
 from tests.topology import ACTOR, append_everywhere, drive, layout_of, make_topic

@@ -11,9 +11,9 @@ from pytest_django import Settings
 from scalable.api.executor import ServiceExecutor
 from scalable.api.leader import LeaderMemory, SessionState
 from scalable.domain.errors import NotLeader
+from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Namespace, Topic
 from scalable.services import controller, topics
-from scalable.store import subscriptions as store
 from tests.services.group import Group, leader_of, new_node
 from tests.topology import ACTOR, make_topic
 
@@ -74,7 +74,7 @@ async def group(node: Node) -> Group:
 
 async def consumers(node: Node, group: Group) -> list[str]:
     """The registered consumers."""
-    return await node.executor.call(lambda: store.consumers(group.subscription_id))
+    return await node.executor.call(lambda: metadata.consumers(group.subscription_id))
 
 
 async def key_of(node: Node, group: Group) -> tuple[int, str]:

@@ -10,9 +10,9 @@ import pytest
 from django.db import connection, transaction
 
 from scalable.domain.errors import IdempotencyAnswerLost, IdempotencyKeyBusy
+from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.services import auditing, idempotency
-from scalable.store import idempotency as store
 from tests.api.rest import NAMESPACE, Rest
 from tests.api.test_idempotency import keyed, let_hours_pass, let_time_pass
 from tests.faults.waiting import until
@@ -34,7 +34,7 @@ def take(key: str = "k") -> int:
 @pytest.fixture
 def lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Answers are not kept, as when the process dies right after its work."""
-    monkeypatch.setattr(store, "finish", lambda row_id, **answer: None)
+    monkeypatch.setattr(metadata, "finish", lambda row_id, **answer: None)
 
 
 def test_while_the_first_may_still_answer_its_key_is_busy_and_then_its_answer_is_lost(

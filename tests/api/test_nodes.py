@@ -13,8 +13,8 @@ from django.db import connection, connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
 from scalable.client.inbox import Inbox
+from scalable.metadata.controller import leases
 from scalable.services.topics import TopicView
-from scalable.store import leases
 from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
 from tests.api.members import CONTROL, member
 from tests.api.peers import ask, eventually, socket

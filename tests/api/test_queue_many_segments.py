@@ -14,8 +14,8 @@ from scalable.api.hub import hub, queue_key
 from scalable.api.sockets.queue_gate import RECHECKS_PER_SECOND, Gates, SegmentGate
 from scalable.api.sockets.some_at_once import CALLS_AT_ONCE
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.storage.base import ClaimResult
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import Detached, QueueDetach
 from tests.api.peers import any_keys, ask, batch
 from tests.api.queues import QueuePeer, Taken, make_queue, publish, queue_peer

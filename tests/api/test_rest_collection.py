@@ -8,9 +8,9 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
+from scalable.metadata.topics import summaries
 from scalable.models import Segment, Topic
 from scalable.services import loads, pruning, topics
-from scalable.store import overview
 from tests.api.rest import NAMESPACE, Orders, Rest, settle
 
 COLLECTION = "/admin/v2/scalable-topics/public/default"
@@ -119,7 +119,7 @@ def test_the_bare_list_costs_the_same_number_of_statements_too(many: Rest) -> No
 
 
 def test_so_many_matches_are_counted_and_no_more(many: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overview, "COUNTED", 100)
+    monkeypatch.setattr(summaries, "COUNTED", 100)
     page = many.json(f"{COLLECTION}?search=t&offset=150")
     assert (page["total"], page["totalExact"], len(page["topics"])) == (100, False, 50)
     assert many.json(COLLECTION)["total"] == 201

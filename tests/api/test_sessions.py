@@ -11,10 +11,10 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.api.leader import SessionState
 from scalable.api.node import node as this_node
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import subscriptions
 from scalable.services.topics import TopicView
-from scalable.store import subscriptions as store
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,
@@ -63,8 +63,8 @@ async def owners(topic: TopicView) -> dict[int, str | None]:
     """Who owns which segment, as written down."""
 
     def read() -> dict[int, str | None]:
-        (subscription,) = store.of_topic(topic.incarnation)
-        owned = store.ownerships(subscription.subscription_id).owned
+        (subscription,) = metadata.of_topic(topic.incarnation)
+        owned = metadata.ownerships(subscription.subscription_id).owned
         return {key.segment_id: known.owner for key, known in owned.items()}
 
     return await ask(read)
@@ -194,7 +194,7 @@ async def test_a_leave_that_is_followed_at_once_by_the_end_of_the_connection_cou
 
 async def generation(topic: TopicView) -> int:
     """The generation of the subscription's owners."""
-    (subscription,) = await ask(store.of_topic, topic.incarnation)
+    (subscription,) = await ask(metadata.of_topic, topic.incarnation)
     return subscription.generation
 
 
@@ -284,7 +284,7 @@ async def test_a_registration_whose_answer_was_lost_is_repeated(
 
 async def registered(topic: TopicView) -> list[tuple[int, str]]:
     """The registered consumers."""
-    return await ask(store.registrations, topic.incarnation)
+    return await ask(metadata.registrations, topic.incarnation)
 
 
 async def test_another_node_names_the_leader(processes: ProcessFactory, topic: TopicView) -> None:

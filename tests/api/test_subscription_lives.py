@@ -5,10 +5,10 @@ from typing import NamedTuple
 import pytest
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.models import ConsumerRegistration
 from scalable.services import subscriptions
 from scalable.services.topics import TopicView
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,

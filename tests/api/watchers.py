@@ -11,10 +11,10 @@ from launch.sandbox import LiveNode
 from scalable.client.topology import Topology, apply_delta, from_snapshot
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.topics import topics as metadata
 from scalable.services import driver, scaling, topics
 from scalable.services.topics import TopicView
-from scalable.store import topics as store
-from scalable.store.clock import database_now, milliseconds
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
 from tests.api.peers import Peer, raw_socket
 
@@ -97,7 +97,7 @@ def create(name: TopicName, *, segments: int = 1) -> TopicView:
 def create_with_history(name: TopicName, layout: Layout) -> TopicView:
     """Create a topic that has this layout already, with a store for each active segment."""
     with transaction.atomic():
-        topic = store.insert(name=name, layout=layout, properties={}, created_at=database_now())
+        topic = metadata.insert(name=name, layout=layout, properties={}, created_at=database_now())
     topics.heal_topic(incarnation=topic.incarnation)
     return topic
 

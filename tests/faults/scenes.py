@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 from scalable.domain.errors import SegmentTerminated
 from scalable.domain.topics.operations import TRANSACTIONAL_NEXT, TRANSITIONS, OperationKind, Outcome, Phase
+from scalable.metadata.topics.operations import read
 from scalable.services import sweeping
 from scalable.services.scaling import OperationView
 from scalable.services.topics import TopicView
-from scalable.store.operations import read
 from tests.faults.conftest import Plane
 from tests.faults.strikes import Strike
 from tests.topology import append, append_everywhere, layout_of, make_topic, read_all, request, store_ids

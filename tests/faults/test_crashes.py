@@ -11,10 +11,10 @@ import pytest
 import redis
 
 from scalable.domain.topics.operations import OperationKind, Phase
+from scalable.metadata.topics.operations import read
 from scalable.models import Operation
 from scalable.services import sweeping
 from scalable.services.driver import Moment
-from scalable.store.operations import read
 from tests.faults.conftest import Plane, Workers
 from tests.faults.scenes import Scene, finished, phases_of, set_scenes
 from tests.faults.strikes import Blow, Strike, hear

@@ -9,10 +9,10 @@ import pytest
 from django.db import DatabaseError, connection, connections
 
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
+from scalable.metadata.topics.operations import read
 from scalable.models import Operation
 from scalable.services import sweeping
 from scalable.services.driver import Moment, drive_operation
-from scalable.store.operations import read
 from tests.faults.conftest import Plane
 from tests.faults.scenes import phases_of
 from tests.services.interruptions import assert_sound

@@ -11,9 +11,9 @@ import pytest
 import redis
 
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.topics.operations import read
 from scalable.services import sweeping, topics
 from scalable.services.driver import Moment
-from scalable.store.operations import read
 from tests.faults.conftest import Plane, Workers
 from tests.faults.scenes import finished, phases_of, set_scenes
 from tests.faults.strikes import Blow, Event, Strike, hear

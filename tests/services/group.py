@@ -5,6 +5,9 @@ import uuid
 from django.db import transaction
 
 from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.topics import topics
 from scalable.services import assignment, controller, messages, settling
 from scalable.services.assignment import AssignmentView
 from scalable.services.controller import Leader
@@ -12,9 +15,6 @@ from scalable.services.subscriptions import InitialPosition
 from scalable.services.topics import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
-from scalable.store import subscriptions as store
-from scalable.store import topics
-from scalable.store.subscriptions import SubscriptionView
 
 URL = "http://node"
 
@@ -89,7 +89,7 @@ class Group:
 
     def bucket_owners(self) -> dict[BucketKey, str]:
         """The owner of each segment or entry bucket that has one."""
-        owned = store.ownerships(self.subscription_id).owned
+        owned = metadata.ownerships(self.subscription_id).owned
         return {key: known.owner for key, known in sorted(owned.items()) if known.owner is not None}
 
     def owners(self) -> dict[int, str]:
@@ -144,8 +144,8 @@ class Group:
         """Move the cursors of whole segments, as a seek does."""
         with transaction.atomic():
             topics.lock(self.topic.name)
-            locked = store.lock(self.subscription_id)
-            layout = store.read_layout(locked.incarnation)
+            locked = metadata.lock(self.subscription_id)
+            layout = metadata.read_layout(locked.incarnation)
             for segment_id, position in sorted(positions.items()):
                 for bucket in range(layout.segments[segment_id].bucket_count if locked.key_shared else 1):
                     name = settling.cursors_of(locked, layout.segments[segment_id])[bucket]
@@ -153,7 +153,7 @@ class Group:
             settling.sought(locked, segment_ids=set(positions))
 
     def generation(self, segment_id: int, bucket: int = 0) -> int:
-        known = store.ownership(self.subscription_id, BucketKey(segment_id, bucket))
+        known = metadata.ownership(self.subscription_id, BucketKey(segment_id, bucket))
         return 0 if known is None else known.generation
 
     def key(self, segment_id: int) -> SegmentKey:

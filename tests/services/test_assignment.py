@@ -9,13 +9,13 @@ from django.db import connections, transaction
 from scalable.domain.errors import GenerationSuperseded, KeySharingMismatch, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Topic
 from scalable.services import assignment, controller, settling, subscriptions
 from scalable.services.assignment import AssignmentView, Release
 from scalable.services.membership import membership
 from scalable.services.topics import TopicView
 from scalable.storage.registry import segment_port
-from scalable.store import subscriptions as store
 from tests.services.group import Group
 from tests.topology import append, append_everywhere, drive, make_topic, request
 
@@ -49,7 +49,7 @@ def test_those_who_leave_together_are_settled_once() -> None:
     controller.remove_consumers(
         leader=group.leader, subscription_id=group.subscription_id, consumers=["a", "c"]
     )
-    assert store.consumers(group.subscription_id) == ["b"]
+    assert metadata.consumers(group.subscription_id) == ["b"]
     assert set(group.owners().values()) == {"b"}
 
 
@@ -97,7 +97,7 @@ def test_who_is_told_waits_for_nobody_who_changes() -> None:
             connections.close_all()
 
     with ThreadPoolExecutor(1) as elsewhere, transaction.atomic():
-        store.lock(group.subscription_id)
+        metadata.lock(group.subscription_id)
         controller.require(group.leader)
         group.join("b")
         seen = elsewhere.submit(view).result(timeout=60)

@@ -9,9 +9,9 @@ from pytest_django import Settings
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey, assignable, units_of
 from scalable.domain.topics.operations import Outcome
+from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Assignment
 from scalable.services import scaling, settling
-from scalable.store import subscriptions as store
 from tests.services.group import Group
 from tests.topology import ACTOR, append_everywhere, drive, layout_of, make_topic
 
@@ -71,9 +71,9 @@ class Life:
 
     def check(self) -> None:
         subscription_id = self.group.subscription_id
-        layout, known = layout_of(self.topic), store.ownerships(subscription_id)
+        layout, known = layout_of(self.topic), metadata.ownerships(subscription_id)
         keys = units_of(layout, assignable(layout, known.drained), key_shared=self.key_shared)
-        consumers, owners = store.consumers(subscription_id), self.group.bucket_owners()
+        consumers, owners = metadata.consumers(subscription_id), self.group.bucket_owners()
         assert set(owners) == (set(keys) if consumers else set())
         if consumers:
             goal = Counter(known.owned[key].next_owner or owners[key] for key in keys)
@@ -81,7 +81,7 @@ class Life:
         assert sum(len(self.group.view(name).segments) for name in NAMES) == len(owners)
         self.check_acknowledgements(known)
 
-    def check_acknowledgements(self, known: store.Ownerships) -> None:
+    def check_acknowledgements(self, known: metadata.Ownerships) -> None:
         """A generation that is over is refused by the cursor itself, the one that holds is taken."""
         for key, owned in known.owned.items():
             before = self.former.get(key, owned.generation)

@@ -8,6 +8,8 @@ from django.utils import timezone
 
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.clock import milliseconds
 from scalable.models import (
     ConsumerRegistration,
     Evaluation,
@@ -18,8 +20,6 @@ from scalable.services import autoscaling, controller, loads, scaling, topics
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import Leader
 from scalable.services.topics import TopicView
-from scalable.store import evaluations
-from scalable.store.clock import milliseconds
 from tests.services.group import leader_of
 from tests.topology import ACTOR, drive, layout_of, make_topic
 
@@ -184,7 +184,7 @@ def test_the_journal_keeps_a_decision_only_when_it_says_something_new() -> None:
 
 
 def test_the_journal_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scalable.store.decisions.KEPT_DECISIONS", 5)
+    monkeypatch.setattr("scalable.metadata.autoscale.decisions.KEPT_DECISIONS", 5)
     topic = make_topic("flapping")
     for number in range(12):
         override = {"enabled": bool(number % 2)}

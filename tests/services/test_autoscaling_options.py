@@ -11,6 +11,7 @@ from django.utils import timezone
 from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, SegmentsFixed, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
+from scalable.metadata.clock import milliseconds
 from scalable.models import Evaluation, Segment, Subscription
 from scalable.services import (
     autoscaling,
@@ -24,7 +25,6 @@ from scalable.services import (
 )
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic, preview_decision
 from scalable.services.topics import TopicView
-from scalable.store.clock import milliseconds
 from tests.services.ageing import FOR_EVER, keep
 from tests.services.test_autoscaling import (
     COLD,

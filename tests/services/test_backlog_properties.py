@@ -9,12 +9,12 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.operations import Outcome
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import scaling, seeking
 from scalable.services.backlogs import backlog_of
 from scalable.services.positions import AtPositions
 from scalable.services.topics import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.bucket_batch import cut_batch, decode_cut
 from tests.segments.samples import keys_within

@@ -16,6 +16,9 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.subscriptions import checkpoints as checkpoint_rows
+from scalable.metadata.subscriptions import subscriptions as metadata
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import (
     checkpoints,
     controller,
@@ -26,9 +29,6 @@ from scalable.services import (
 )
 from scalable.services.topics import TopicView, delete_topic
 from scalable.storage.registry import segment_port
-from scalable.store import checkpoints as checkpoint_rows
-from scalable.store import subscriptions as store
-from scalable.store.subscriptions import SubscriptionView
 from tests.services.group import Group, leader_of
 from tests.topology import append, drive, make_topic, request
 
@@ -274,9 +274,9 @@ def test_nothing_is_written_by_a_session_with_a_leader_that_was_followed(write: 
 
 def _written(group: CheckpointGroup) -> list[object]:
     """Give all that is kept of a group."""
-    owned = store.ownerships(group.subscription_id)
+    owned = metadata.ownerships(group.subscription_id)
     stopped = checkpoint_rows.positions(group.subscription_id)
-    return [group.subscription, store.consumers(group.subscription_id), owned, stopped, group.floor(0)]
+    return [group.subscription, metadata.consumers(group.subscription_id), owned, stopped, group.floor(0)]
 
 
 def test_a_commit_of_a_checkpoint_from_before_a_restore_is_refused() -> None:

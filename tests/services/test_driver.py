@@ -9,13 +9,13 @@ from scalable.domain.errors import OperationNotAbortable
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
+from scalable.metadata.topics.operations import read
 from scalable.services import scaling, subscriptions, sweeping, topics
 from scalable.services.driver import Moment, drive_operation
 from scalable.services.topics import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.registry import use_port
-from scalable.store.operations import read
 from tests.services.interruptions import assert_sound, crash, expire_lease, interrupted
 from tests.services.mortal import Crash
 from tests.services.ports import PORTS

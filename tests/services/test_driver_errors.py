@@ -6,6 +6,7 @@ import pytest
 from pytest_django import Settings
 
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
+from scalable.metadata.topics.operations import read
 from scalable.models import Operation, Segment
 from scalable.services import driver, scaling, sweeping, topics
 from scalable.services.driver import Moment
@@ -14,7 +15,6 @@ from scalable.storage.base import Fence, SegmentKey
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import use_port
-from scalable.store.operations import read
 from tests.services.interruptions import assert_sound, crash, expire_lease, interrupted
 from tests.services.mortal import Crash
 from tests.topology import (

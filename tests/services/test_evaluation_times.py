@@ -8,6 +8,8 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from scalable.domain.autoscale.evaluate import Decision, Snapshot, decide
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.topics import operations as operation_rows
 from scalable.models import (
     Evaluation,
     LoadWatermark,
@@ -16,8 +18,6 @@ from scalable.models import (
 )
 from scalable.services import autoscaling, controller, namespace_policies, scaling, topics
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_if_due
-from scalable.store import evaluations
-from scalable.store import operations as operation_rows
 from tests.services.test_autoscaling import (
     COLD,
     HOT,

@@ -20,10 +20,10 @@ from scalable.domain.errors import (
     TokenNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.metadata.clock import ClockTimestamp
 from scalable.models import Namespace
 from scalable.models.access import Grant, ServiceToken, Tenant
 from scalable.services import access, grants, namespaces, tenants, tokens, topics
-from scalable.store.clock import ClockTimestamp
 
 pytestmark = pytest.mark.django_db
 

@@ -23,11 +23,11 @@ from scalable.domain.errors import (
 )
 from scalable.domain.jobs import PUBLISHED_RULES, Counts, JobKind, JobState
 from scalable.events import JobRequested, Notice
+from scalable.metadata.audit.log import AuditFilter
+from scalable.metadata.jobs import JobView
 from scalable.models.jobs import SparkJob
 from scalable.services import auditing, jobs
 from scalable.services.jobs import Go
-from scalable.store.audit import AuditFilter
-from scalable.store.jobs import JobView
 from tests.topology import ACTOR
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -20,6 +20,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.topics import retention
 from scalable.models import Namespace, Topic
 from scalable.services import (
     autoscaling,
@@ -39,7 +40,6 @@ from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import segment_port, use_port
-from scalable.store import retention
 from scalable.wire.records.batch import Record, encode_batch
 from tests.services.ageing import acknowledge, subscribe
 from tests.services.group import Group, leader_of, new_node

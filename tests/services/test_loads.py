@@ -13,12 +13,12 @@ from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, Topic
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.clock import milliseconds, moment
 from scalable.models import LoadTile
 from scalable.services import loads, topics
 from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic, preview_decision
 from scalable.services.loads import ReportOutcome
 from scalable.services.topics import TopicView
-from scalable.store.clock import milliseconds, moment
 from scalable.wire.loads import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_TILES
 from tests.topology import ACTOR, drive, make_topic, request
 

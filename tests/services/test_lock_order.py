@@ -10,9 +10,9 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
+from scalable.metadata.access import tokens as metadata
+from scalable.metadata.clock import moment
 from scalable.services import grants, idempotency, namespaces, roles, tenants, tokens, topics
-from scalable.store import tokens as store
-from scalable.store.clock import moment
 from tests.locks import until_somebody_waits_for_a_lock
 
 pytestmark = pytest.mark.django_db
@@ -170,7 +170,7 @@ def test_who_waits_for_an_expired_token_has_no_later_one(
     second_connection: Callable[[str], None],
 ) -> None:
     for token_id in ("first", "second"):
-        store.insert(token_id, role=ROLE, created_by=ACTOR, expires_at=moment(1))
+        metadata.insert(token_id, role=ROLE, created_by=ACTOR, expires_at=moment(1))
     with connection.cursor() as cursor:
         cursor.execute(LATEST_FIRST.format(table="scalable_servicetoken"))
     second_connection(lock_token("first"))
@@ -178,7 +178,7 @@ def test_who_waits_for_an_expired_token_has_no_later_one(
     def forget_expired() -> None:
         try:
             with transaction.atomic():
-                store.forget_expired(before=moment(2))
+                metadata.forget_expired(before=moment(2))
         finally:
             connections.close_all()
 
@@ -190,4 +190,4 @@ def test_who_waits_for_an_expired_token_has_no_later_one(
         finally:
             second_connection("ROLLBACK")
         forgotten.result()
-    assert not store.knows("second")
+    assert not metadata.knows("second")

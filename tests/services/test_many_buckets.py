@@ -11,10 +11,10 @@ from scalable.domain import keyspace
 from scalable.domain.errors import TooManyBuckets
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics import buckets
+from scalable.metadata.subscriptions import assignments as assigned
 from scalable.services import scaling, settling
 from scalable.services.subscription_stats import assignments, subscription_stats
 from scalable.services.topics import TopicView
-from scalable.store import assigned
 from tests.services.group import Group
 from tests.topology import ACTOR, append, drive, layout_of, make_topic
 

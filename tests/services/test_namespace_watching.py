@@ -11,9 +11,9 @@ from django.db import connection, transaction
 
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
+from scalable.metadata.topics.watch import KEPT_SECONDS
 from scalable.services import namespace_watching, namespaces, topics
 from scalable.services.namespace_watching import Changes, Position, TopicList
-from scalable.store.topic_lists import KEPT_SECONDS
 
 ACTOR = "test"
 SPACE = "lists"

@@ -10,13 +10,13 @@ from django.db import connections
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind, Phase
+from scalable.metadata.topics import retention
 from scalable.models import Assignment, LoadTile, Namespace, PrunedSegment, SegmentLoad
 from scalable.services import loads, messages, pruning, scaling, subscriptions, sweeping, topics, watching
 from scalable.services.driver import Moment
 from scalable.storage.base import CursorBacklog, SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.registry import use_port
-from scalable.store import retention
 from tests.services.ageing import (
     FOR_EVER,
     acknowledge,

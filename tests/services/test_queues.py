@@ -17,12 +17,12 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import pruning, queues, scaling, seeking, subscriptions, topics
 from scalable.services.positions import AtTime
 from scalable.services.topics import TopicView
 from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.segments.samples import incarnation_of
 from tests.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request

@@ -11,12 +11,12 @@ from django.utils import timezone
 from scalable.domain.autoscale.decision import Guard
 from scalable.domain.autoscale.evaluate import Decision, Snapshot
 from scalable.domain.autoscale.policy import LONGEST_PEAK_SECONDS
+from scalable.metadata.clock import milliseconds, moment
 from scalable.models import LoadTile, Topic
 from scalable.services import loads, pruning, topics
 from scalable.services.autoscaling import preview_decision
 from scalable.services.evaluation_inputs import read_inputs
 from scalable.services.topics import TopicView
-from scalable.store.clock import milliseconds, moment
 from tests.services.ageing import split
 from tests.services.test_autoscaling import COLD, report, ruled
 from tests.topology import layout_of

@@ -9,10 +9,10 @@ from django.db import connection
 
 from scalable.domain.load.rollups import HOURS, MINUTES, RINGS, TENS, layers, lived_ms
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.clock import database_now, milliseconds, moment
 from scalable.models import LoadTile, Segment
 from scalable.services import loads, pruning
 from scalable.services.topics import TopicView
-from scalable.store.clock import database_now, milliseconds, moment
 from tests.services.ageing import keep
 from tests.topology import drive, make_topic, request
 

@@ -9,10 +9,10 @@ from django.db import connection, connections
 
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import InvalidName, Unauthenticated
+from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent
 from scalable.services import access, grants, idempotency, namespaces, roles, tenants, tokens
 from scalable.services.rules import rules
-from scalable.store import idempotency as store
 
 pytestmark = pytest.mark.django_db
 
@@ -174,7 +174,7 @@ def test_a_key_that_is_taken_during_a_rename_stays_in_work() -> None:
     with ThreadPoolExecutor(1) as others, connection.execute_wrapper(take_around):
         rename()
     assert len(taken) >= 2
-    assert all(store.mark_done(row_id) for row_id in taken)
+    assert all(metadata.mark_done(row_id) for row_id in taken)
 
 
 @pytest.mark.parametrize("role", [" reader", "reader ", "\u00a0reader"])

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
+from scalable.metadata.access.grants import Rules
 from scalable.services.rules import RuleCache
-from scalable.store.access import Rules
 from tests.faults.waiting import until
 
 WAIT_SECONDS = 60.0

@@ -17,6 +17,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata import clock
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Segment
 from scalable.services import pruning, seeking, subscriptions
 from scalable.services.positions import AtPositions, AtTime, Start
@@ -26,8 +28,6 @@ from scalable.storage.base import CursorState, SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import segment_port, use_port
-from scalable.store import clock
-from scalable.store.clock import database_now, milliseconds
 from tests.services.group import Group
 from tests.services.test_subscriptions import backlog, create, grow, waits
 from tests.topology import append, append_everywhere, drive, layout_of, make_topic, request

@@ -9,12 +9,12 @@ from django.db.models import F
 
 from scalable.domain.autoscale.backoff import Setback
 from scalable.domain.topics.operations import Outcome
+from scalable.metadata.topics import operations as rows
 from scalable.models import Evaluation, Operation, Subscription
 from scalable.services import autoscaling, scaling
 from scalable.services.autoscaling import evaluate_due_topics
 from scalable.services.scaling import OperationView
 from scalable.services.topics import TopicView
-from scalable.store import operations as rows
 from tests.services.test_autoscaling import (
     COLD,
     HOT,

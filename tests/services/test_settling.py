@@ -6,9 +6,9 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.services import controller, seeking, settling, subscriptions
 from scalable.services.controller import Leader
-from scalable.store import subscriptions as store
 from tests.services.group import leader_of
 from tests.topology import append, drive, layout_of, make_topic, request
 
@@ -24,7 +24,7 @@ def subscribe(leader: Leader, name: str, *consumers: str, key_shared: bool = Fal
 
 def owners(subscription_id: int) -> dict[BucketKey, str]:
     """Who owns what."""
-    owned = store.ownerships(subscription_id).owned
+    owned = metadata.ownerships(subscription_id).owned
     return {key: known.owner for key, known in owned.items() if known.owner is not None}
 
 
@@ -41,18 +41,18 @@ def test_each_subscription_gets_its_own(monkeypatch: pytest.MonkeyPatch, togethe
     subscriptions.create_subscription(name=topic.name, subscription="queue", kind=SubscriptionType.QUEUE)
     for name in ("b", "cd", "e", "shared", "nobody"):
         seeking.clear_backlog(name=topic.name, subscription=name)
-    before = {key: store.lock(key).generation for key in (behind, *done.values(), shared, nobody)}
+    before = {key: metadata.lock(key).generation for key in (behind, *done.values(), shared, nobody)}
     drive(request(OperationKind.SPLIT, topic))
     children = [segment.segment_id for segment in layout_of(topic).active]
     assert owners(behind) == {BucketKey(0): "a"}
-    assert store.lock(behind).generation == before[behind]
+    assert metadata.lock(behind).generation == before[behind]
     for name, key in done.items():
         assert owners(key) == {BucketKey(child): name[at % len(name)] for at, child in enumerate(children)}
-        assert store.lock(key).generation == before[key] + 1
+        assert metadata.lock(key).generation == before[key] + 1
     assert set(owners(shared).values()) == {"f"}
     assert {key.segment_id for key in owners(shared)} == set(children)
     assert not owners(nobody)
-    assert set(store.ownerships(nobody).drained) == {0}
+    assert set(metadata.ownerships(nobody).drained) == {0}
 
 
 @pytest.mark.parametrize("acknowledged", [True, False])

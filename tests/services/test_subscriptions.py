@@ -13,6 +13,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.models import Subscription
 from scalable.services import peeking, subscription_stats, subscriptions
 from scalable.services.membership import membership
@@ -22,7 +23,6 @@ from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import segment_port, use_port
-from scalable.store.subscriptions import SubscriptionView
 from tests.services.group import Group
 from tests.topology import append, append_everywhere, drive, layout_of, make_topic, request
 

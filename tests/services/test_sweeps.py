@@ -5,12 +5,12 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from pytest_django import Settings
 
+from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.topics import retention
 from scalable.models import Topic
 from scalable.services import pruning, topics
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
-from scalable.store import retention
-from scalable.store.clock import database_now, milliseconds, moment
 from tests.services.ageing import acknowledge, keep, split, subscribe
 from tests.topology import append, append_everywhere, make_topic
 

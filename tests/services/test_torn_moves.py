@@ -13,14 +13,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata import moves as notes
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.models import CursorMove
 from scalable.services import auditing, moves, seeking, settling, subscriptions
 from scalable.services.positions import AtPositions, Start
 from scalable.services.topics import TopicView
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import segment_port, use_port
-from scalable.store import moves as notes
-from scalable.store.subscriptions import SubscriptionView
 from tests.services.group import Group
 from tests.services.mortal import Crash, MortalSegments
 from tests.services.test_subscriptions import backlog, create

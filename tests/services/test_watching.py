@@ -9,9 +9,9 @@ from django.db import transaction
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import MAX_PARTS
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.topics import topics as metadata
 from scalable.services import scaling, topics, watching
 from scalable.services.watching import Topology
-from scalable.store import topics as store
 from tests.topology import make_topic
 
 STEPS = 60
@@ -48,9 +48,9 @@ def test_what_changed_since_adds_up(seed: int) -> None:
     for _ in range(STEPS):
         for _ in range(dice.choice([1, 1, 1, 3])):  # a watcher may miss some states
             with transaction.atomic():
-                locked = store.lock(topic.name)
-                store.write_layout(locked, reshaped(locked.layout, dice))
-                store.raise_revision(topic.incarnation)
+                locked = metadata.lock(topic.name)
+                metadata.write_layout(locked, reshaped(locked.layout, dice))
+                metadata.raise_revision(topic.incarnation)
         known = read(topic.incarnation, known)
         fresh = read(topic.incarnation)
         assert known == fresh

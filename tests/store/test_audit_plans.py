@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from scalable.store import audit
-from scalable.store.audit import AuditFilter
+from scalable.metadata.audit import log as audit_log
+from scalable.metadata.audit.log import AuditFilter
 
 pytestmark = pytest.mark.django_db
 FILL = """
@@ -21,7 +21,9 @@ def long_audit() -> None:
     """Many events of one kind, few of another, and statistics of them."""
     with connection.cursor() as cursor:
         cursor.execute(FILL)
-    audit.insert(actor="a", action="rare", target="t", before=None, after=None, request_id="", outcome="done")
+    audit_log.insert(
+        actor="a", action="rare", target="t", before=None, after=None, request_id="", outcome="done"
+    )
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE scalable_auditevent")
 
@@ -43,7 +45,7 @@ def explained(statement: str) -> str:
 )
 def test_a_filter_reads_its_index(long_audit: None, wanted: AuditFilter, index: str, count: int) -> None:
     with CaptureQueriesContext(connection) as queries:
-        assert len(audit.page(wanted, limit=100)) == count
+        assert len(audit_log.page(wanted, limit=100)) == count
     plan = explained(queries[0]["sql"])
     assert index in plan
     assert "Seq Scan" not in plan
@@ -51,8 +53,8 @@ def test_a_filter_reads_its_index(long_audit: None, wanted: AuditFilter, index: 
 
 def test_the_values_of_a_column_are_read_from_its_index(long_audit: None) -> None:
     with CaptureQueriesContext(connection) as queries:
-        assert audit.values_of("action", limit=9) == ["rare", "topic.create"]
-        assert audit.values_of("outcome", limit=9) == ["done", "forbidden"]
+        assert audit_log.values_of("action", limit=9) == ["rare", "topic.create"]
+        assert audit_log.values_of("outcome", limit=9) == ["done", "forbidden"]
     for query, index in zip(queries, ("audit_by_action", "audit_by_outcome"), strict=True):
         plan = explained(query["sql"])
         assert index in plan

@@ -10,9 +10,9 @@ from django.utils import timezone
 
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicView
 from scalable.models import Operation, OperationClaim, PrunedSegment, Segment, Topic
-from scalable.store import topics
-from scalable.store.topics import TopicView
 
 pytestmark = pytest.mark.django_db
 

@@ -15,9 +15,9 @@ from psycopg_pool import PoolTimeout
 from pytest_django import DjangoDbBlocker
 
 from launch.ports import free_port
+from scalable.metadata.engine import base
+from scalable.metadata.engine.base import DatabaseWrapper
 from scalable.settings import SILENT_SERVER, _database
-from scalable.store.engine import base
-from scalable.store.engine.base import DatabaseWrapper
 from tests.faults.waiting import until
 
 WAIT_SECONDS = 60.0

@@ -8,10 +8,12 @@ import pytest
 from django.db import connection
 from django.db.models import Model
 
+from scalable.metadata.audit import idempotency
+from scalable.metadata.clock import moment
+from scalable.metadata.load import rollups
+from scalable.metadata.topics import retention
 from scalable.models import LoadTile, Topic
 from scalable.models.audit import IdempotentRequest
-from scalable.store import idempotency, retention, rings
-from scalable.store.clock import moment
 from tests.topology import make_topic
 
 ROOT = Path(__file__).parents[2]
@@ -57,7 +59,7 @@ def swept() -> None:
         (due_topics, swept, Topic, 0),
         (old_keys, lambda: idempotency.trim(limit=2, kept_seconds=0), IdempotentRequest, 2),
         (old_keys, lambda: idempotency.drop_answered("r", left_seconds=0, limit=2), IdempotentRequest, 2),
-        (old_tiles, lambda: rings.trim(now_ms=10**12, limit=2), LoadTile, 2),
+        (old_tiles, lambda: rollups.trim(now_ms=10**12, limit=2), LoadTile, 2),
     ],
     ids=["topics to sweep", "free keys", "answered requests", "tiles"],
 )

@@ -16,12 +16,12 @@ from launch.services import beat_spec
 from scalable import events
 from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.events import ConsumersChanged
+from scalable.metadata.autoscale import evaluations
+from scalable.metadata.topics import topics as metadata
+from scalable.metadata.topics.operations import read
 from scalable.models import Namespace
 from scalable.services import autoscaling, namespaces, scaling, topics
 from scalable.services.topics import TopicView
-from scalable.store import evaluations
-from scalable.store import topics as store
-from scalable.store.operations import read
 from tasks import jobs
 from tasks.app import app
 from tests.faults.waiting import until
@@ -124,7 +124,7 @@ def test_a_worker_outlasts_a_broker_that_dies_while_it_works(
     worker = processes.worker(REDIS_URL=broker.url)
     operation_id = request(OperationKind.SPLIT, topic).operation_id
     with transaction.atomic():
-        store.lock_incarnation(topic.incarnation)
+        metadata.lock_incarnation(topic.incarnation)
         _queue(broker.url, operation_id)
         until(lambda: read(operation_id).attempts > 0, what="a worker that has begun")
         first.kill_group()

@@ -13,8 +13,8 @@ from pytest_django import DjangoAssertNumQueries
 from pytest_django.fixtures import Settings
 
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.topics import operations
 from scalable.models import Segment
-from scalable.store import operations
 from tasks import jobs
 from tasks.app import app
 from tests.topology import make_topic, request

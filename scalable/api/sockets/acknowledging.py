@@ -22,8 +22,8 @@ from scalable.domain.errors import (
     SegmentNotOwned,
 )
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import messages, subscriptions
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import Ack, Acked, Frame
 
 GATHERING_SECONDS = 0.003

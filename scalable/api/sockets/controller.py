@@ -25,12 +25,12 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import checkpoints, controller
 from scalable.services.assignment import AssignmentView, OwnedSegment, Release
 from scalable.services.checkpoints import Held
 from scalable.services.controller import Leader
 from scalable.services.positions import AtPositions, AtTime, Start
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import (
     AssignedSegment,
     Assignment,

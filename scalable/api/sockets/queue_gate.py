@@ -11,8 +11,8 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from django.conf import settings
 
 from scalable.api.hub import hub, queue_key, segment_key, subscription_key
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.storage.base import ClaimResult
-from scalable.store.subscriptions import SubscriptionView
 
 ACKNOWLEDGED = "acknowledged"
 COALESCING_SECONDS = 0.005

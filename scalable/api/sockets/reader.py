@@ -12,10 +12,10 @@ from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.services import messages, subscriptions
 from scalable.services.subscriptions import ReadingRight
 from scalable.storage.base import ReadResult, StoredBatch
-from scalable.store.subscriptions import SubscriptionView
 from scalable.wire.frames.control import (
     Acked,
     Delivery,

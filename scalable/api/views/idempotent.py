@@ -12,8 +12,8 @@ from rest_framework.utils.encoders import JSONEncoder
 
 from scalable.api.authentication import subject_of
 from scalable.domain.errors import InvalidParameter, TooManyRequests
+from scalable.metadata.audit.idempotency import KeptRequest
 from scalable.services import idempotency
-from scalable.store.idempotency import KeptRequest
 
 logger = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from scalable.api.load_bodies import (
 from scalable.api.views.base import DoorView, body_of, topic_of
 from scalable.domain.access import Right
 from scalable.domain.errors import LoadReportUnreadable, TopicNotFound
+from scalable.metadata.load.reports import Tile
 from scalable.services import loads
-from scalable.store.loads import Tile
 
 
 class LoadsView(DoorView):

@@ -44,10 +44,10 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions.subscriptions import SubscriptionView as StoredSubscription
 from scalable.services import loads, peeking, seeking, subscription_stats, subscriptions, topics
 from scalable.services.positions import AtPositions, AtTime, Start
 from scalable.services.seeking import Moved
-from scalable.store.subscriptions import SubscriptionView as StoredSubscription
 
 POSITION_ERRORS: tuple[type[ScalableError], ...] = (SegmentNotFound, PositionInvalid, SegmentStoreMissing)
 MOVE_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch)
