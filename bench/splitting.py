@@ -43,13 +43,14 @@ def main(argv: Sequence[str]) -> None:
 
     from scalable.domain.topics.operations import Phase
     from scalable.metadata.topics.operations import read
-    from scalable.services import scaling, topics
+    from scalable.services.operations import requests as operation_requests
+    from scalable.services.topics import lifecycle as topics
 
     name = TopicName.parse(argv[0])
     for line in sys.stdin:
         layout = topics.get_topic(name=name).layout
         segment = next(each for each in layout.active if each.hash_range.contains(int(line)))
-        request = scaling.request_split(name=name, segment_id=segment.segment_id, actor="bench")
+        request = operation_requests.request_split(name=name, segment_id=segment.segment_id, actor="bench")
         deadline = time.monotonic() + WAIT_SECONDS
         while read(request.operation_id).phase not in (Phase.COMMITTED, Phase.NOTIFIED):
             if time.monotonic() > deadline:

@@ -20,9 +20,12 @@ def write_tokens(directory: Path) -> None:
 
     One that still holds stays; one that was revoked, or is unknown to the database, is replaced.
     """
-    from scalable.services import access, tokens  # whoever only imports this module has not set Django up
+    from scalable.services.access import (
+        authorization,
+        tokens,  # whoever only imports this module has not set Django up
+    )
 
-    for role in (access.ADMIN_ROLE, access.SYSTEM_ROLE):
+    for role in (authorization.ADMIN_ROLE, authorization.SYSTEM_ROLE):
         file = directory / f"{role}-token"
         subject = tokens.listed(token=file.read_text().strip()) if file.exists() else None
         if subject is None or subject.role != role:

@@ -15,12 +15,12 @@ class ScalableConfig(AppConfig):
 
     def ready(self) -> None:
         from scalable.api import refused_logins  # models can be loaded only now
-        from scalable.services import rules
+        from scalable.services.access import acl_cache
 
         register(deployment.check_secrets, Tags.security, deploy=True)
         register(deployment.check_lengths, Tags.security, deploy=True)
         register(deployment.check_encryption, Tags.security, deploy=True)
         register(deployment.check_names, Tags.security)
-        events.listen(rules.hear)
+        events.listen(acl_cache.hear)
         events.listen(bus.publish)
         refused_logins.listen()

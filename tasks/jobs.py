@@ -8,16 +8,12 @@ from typing import ParamSpec
 from celery import shared_task
 from django.conf import settings
 
-from scalable.services import (
-    auditing,
-    autoscaling,
-    driver,
-    idempotency,
-    namespace_watching,
-    namespaces,
-    pruning,
-    sweeping,
-)
+from scalable.services import retention
+from scalable.services.audit import idempotency
+from scalable.services.audit import log as audit_log
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.operations import executor, recovery
+from scalable.services.topics import namespaces, watch
 from scalable.utils import log_context
 from tasks import spark_jobs
 from tasks.app import RETENTION_WORK_SECONDS
@@ -68,7 +64,7 @@ def alone(task: Callable[[], None]) -> Callable[[], None]:
 def drive(operation_id: str) -> None:
     """Drive an operation to its end."""
     with log_context.about(operation_id=operation_id):
-        driver.drive_operation(operation_id=operation_id, runner=runner_name())
+        executor.drive_operation(operation_id=operation_id, runner=runner_name())
 
 
 @shared_task
@@ -76,7 +72,7 @@ def drive(operation_id: str) -> None:
 @alone
 def sweep_operations() -> None:
     """Queue operations again that wait for a runner."""
-    sweeping.sweep_operations()
+    recovery.sweep_operations()
 
 
 @shared_task
@@ -84,7 +80,7 @@ def sweep_operations() -> None:
 @alone
 def sweep_stores() -> None:
     """Remove orphaned segment stores and make missing ones."""
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
 
 
 @shared_task
@@ -93,7 +89,7 @@ def sweep_stores() -> None:
 @alone
 def sweep_retention() -> None:
     """Prune and trim the topics whose time has come, for as long as there are some until the next tick."""
-    pruning.sweep_due_topics(seconds=RETENTION_WORK_SECONDS)
+    retention.sweep_due_topics(seconds=RETENTION_WORK_SECONDS)
 
 
 @shared_task
@@ -110,14 +106,14 @@ def finish_namespace_deletions() -> None:
 @alone
 def trim_topic_changes() -> None:
     """Forget changes of namespaces that every watcher has seen."""
-    namespace_watching.trim_changes()
+    watch.trim_changes()
 
 
 @shared_task
 @alone
 def forget_old_audit() -> None:
     """Drop events of the audit that are older than they need be kept."""
-    auditing.forget_old()
+    audit_log.forget_old()
 
 
 @shared_task
@@ -133,7 +129,7 @@ def forget_old_keys() -> None:
 @alone
 def autoscale_tick() -> None:
     """Evaluate the topics whose time has come."""
-    autoscaling.evaluate_due_topics()
+    autoscaler.evaluate_due_topics()
 
 
 @shared_task
@@ -141,7 +137,7 @@ def autoscale_tick() -> None:
 @of_writers
 def evaluate(incarnation: int) -> None:
     """Evaluate a topic whose consumers changed."""
-    autoscaling.evaluate_if_due(incarnation=incarnation)
+    autoscaler.evaluate_if_due(incarnation=incarnation)
 
 
 @shared_task

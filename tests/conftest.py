@@ -98,7 +98,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> LongOne
 @pytest.fixture(autouse=True)
 def rules_forgotten() -> None:
     """Let no test know what another one granted: this process keeps the rules of access for a while."""
-    from scalable.services.rules import rules  # models can be loaded only now
+    from scalable.services.access.acl_cache import rules  # models can be loaded only now
 
     rules.forget()
 

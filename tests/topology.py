@@ -6,9 +6,11 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.topics.operations import read
-from scalable.services import driver, scaling, topics
-from scalable.services.scaling import OperationView
-from scalable.services.topics import TopicView
+from scalable.services.operations import executor
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.requests import OperationView
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
@@ -31,17 +33,17 @@ def make_topic(name: str = "reshaped", *, segments: int = 2, **properties: str) 
 def request(kind: OperationKind, topic: TopicView, *, reason: str = "manual") -> OperationView:
     """Ask for a split or rebucket of segment 0, or for a merge of segments 0 and 1."""
     if kind is OperationKind.SPLIT:
-        return scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR, reason=reason)
+        return operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR, reason=reason)
     if kind is OperationKind.REBUCKET:
-        return scaling.request_rebucket(
+        return operation_requests.request_rebucket(
             name=topic.name, segment_id=0, bucket_count=8, actor=ACTOR, reason=reason
         )
-    return scaling.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR, reason=reason)
+    return operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR, reason=reason)
 
 
 def drive(operation: OperationView, *, runner: str = "runner") -> OperationView:
     """Drive an operation in this thread and read what became of it."""
-    driver.drive_operation(operation_id=operation.operation_id, runner=runner)
+    executor.drive_operation(operation_id=operation.operation_id, runner=runner)
     return read(operation.operation_id)
 
 

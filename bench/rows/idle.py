@@ -12,7 +12,7 @@ from bench.rows.split import SplitTopic
 from launch.process import ProcessSpec
 from scalable import events
 from scalable.api.bus import channel
-from scalable.services import driver
+from scalable.services.operations import executor
 from tasks.apps import enqueue
 
 PROCESSES = 100
@@ -24,7 +24,7 @@ def splits_per_second() -> float:
     topic = SplitTopic()
     started_at = perf_counter()
     for _ in range(SPLITS_PER_ROUND):
-        driver.drive_operation(operation_id=topic.request(), runner="bench")
+        executor.drive_operation(operation_id=topic.request(), runner="bench")
     return SPLITS_PER_ROUND / (perf_counter() - started_at)
 
 

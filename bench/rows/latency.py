@@ -15,7 +15,7 @@ from bench.harness import Bench, Comparison, bench_row
 from bench.hint import CommitAndHint
 from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,

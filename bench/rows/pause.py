@@ -20,7 +20,7 @@ from scalable import events
 from scalable.client import BatchLimits, Producer
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from tasks.apps import enqueue
 
 SPLITS_PER_ROUND = 10

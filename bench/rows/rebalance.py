@@ -22,8 +22,10 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, assign
 from scalable.domain.topics.operations import Phase
-from scalable.services import driver, scaling, topics
-from scalable.services.driver import Moment
+from scalable.services.operations import executor
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.executor import Moment
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import PROTOCOL_VERSION, Assignment, Hello, Register, Released
 from tasks.apps import enqueue
 
@@ -194,10 +196,10 @@ class Group:
             if (phase, moment) == (Phase.COMMITTED, Moment.AFTER_RECORDING):
                 committed_at[0] = time.perf_counter()
 
-        operation = scaling.request_split(
+        operation = operation_requests.request_split(
             name=self.name, segment_id=segment_id, boundaries=boundaries, actor="bench"
         )
-        driver.drive_operation(operation_id=operation.operation_id, runner="bench", probe=probe)
+        executor.drive_operation(operation_id=operation.operation_id, runner="bench", probe=probe)
         return committed_at[0]
 
 

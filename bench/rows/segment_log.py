@@ -14,7 +14,7 @@ from launch.demo.flights import read_flights
 from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch

@@ -17,8 +17,10 @@ from scalable import events
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Phase
 from scalable.metadata.topics.operations import read
-from scalable.services import driver, scaling, topics
-from scalable.services.driver import Moment
+from scalable.services.operations import executor
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.executor import Moment
+from scalable.services.topics import lifecycle as topics
 from tasks.apps import enqueue
 
 SPLITS_PER_ROUND = 20
@@ -37,7 +39,9 @@ class SplitTopic:
         """Ask for the next split and give the operation's id."""
         active = topics.get_topic(name=self.name).layout.active
         widest = max(active, key=lambda segment: segment.hash_range.size)
-        return scaling.request_split(name=self.name, segment_id=widest.segment_id, actor="bench").operation_id
+        return operation_requests.request_split(
+            name=self.name, segment_id=widest.segment_id, actor="bench"
+        ).operation_id
 
 
 def milliseconds(work: Callable[[], object], *, times: int) -> float:
@@ -65,7 +69,7 @@ def _inline_split_ms(topic: SplitTopic) -> float:
             committed_at.append(perf_counter())
 
     started_at = perf_counter()
-    driver.drive_operation(operation_id=topic.request(), runner="bench", probe=probe)
+    executor.drive_operation(operation_id=topic.request(), runner="bench", probe=probe)
     return (committed_at[0] - started_at) * 1000
 
 

@@ -9,7 +9,9 @@ from bench.harness import ROUNDS, Bench, Comparison, bench_row
 from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.services import autoscaling, loads, topics
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.load import reports as load_reports
+from scalable.services.topics import lifecycle as topics
 
 TOPICS = 20_000
 SEGMENTS = 64
@@ -62,7 +64,7 @@ def add_topics(first: int, last: int) -> list[int]:
 
 def change(keys: Sequence[int]) -> None:
     """Note that the loads of these topics changed, whose time has come."""
-    loads.report_loads(reporter="bench", watermark_ms=milliseconds(database_now()), loads=[])
+    load_reports.report_loads(reporter="bench", watermark_ms=milliseconds(database_now()), loads=[])
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE scalable_evaluation SET not_before = now() WHERE topic_id = ANY(%s)", [list(keys)]
@@ -74,7 +76,7 @@ def tick(keys: Sequence[int]) -> float:
     """One round: the milliseconds of a tick behind that change."""
     change(keys)
     started_at = perf_counter()
-    evaluated = autoscaling.evaluate_due_topics()
+    evaluated = autoscaler.evaluate_due_topics()
     elapsed_ms = (perf_counter() - started_at) * 1000
     if set(evaluated) != set(keys):
         raise RuntimeError(f"{len(evaluated)} topics were evaluated, {len(keys)} had changed")
@@ -85,9 +87,9 @@ def by_key(keys: Sequence[int]) -> float:
     """One round: the milliseconds of the same evaluations, of topics that need not be found."""
     change(keys)
     started_at = perf_counter()
-    for first in range(0, len(keys), autoscaling.TOPICS_PER_BATCH):
-        batch = keys[first : first + autoscaling.TOPICS_PER_BATCH]
-        autoscaling.evaluate_topics(incarnations=batch)
+    for first in range(0, len(keys), autoscaler.TOPICS_PER_BATCH):
+        batch = keys[first : first + autoscaler.TOPICS_PER_BATCH]
+        autoscaler.evaluate_topics(incarnations=batch)
     return (perf_counter() - started_at) * 1000
 
 
@@ -100,7 +102,7 @@ def steady_ticks(keys: Sequence[int]) -> list[float]:
 def rest(_: Sequence[int]) -> float:
     """The milliseconds of a tick behind which nothing changed."""
     started_at = perf_counter()
-    autoscaling.evaluate_due_topics()
+    autoscaler.evaluate_due_topics()
     return (perf_counter() - started_at) * 1000
 
 

@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from bench.harness import Bench, Comparison, bench_row
 from scalable.domain.errors import TopicExists
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 
 TOPICS = 100_000
 REQUESTS_PER_ROUND = 20

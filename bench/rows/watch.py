@@ -25,7 +25,7 @@ from scalable import events
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import topics as metadata
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import PROTOCOL_VERSION, Hello, encode
 
 T = TypeVar("T")

@@ -27,7 +27,8 @@ from scalable.domain.errors import ScalableError
 from scalable.metadata.audit.log import Sorted, values_of
 from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
-from scalable.services import auditing, grants, roles, tenants, tokens
+from scalable.services.access import grants, roles, tenants, tokens
+from scalable.services.audit import log as audit_log
 
 if TYPE_CHECKING:  # Django's own classes take no type arguments
     ModelForm = forms.ModelForm[Model]
@@ -92,7 +93,7 @@ class Audited(PlainLists):
         kind = row._meta.model_name
         state = {**_standing(row), **more}
         told = {"before": state} if verb == "delete" else {"after": state}
-        auditing.record(f"{kind}.{verb}", f"{kind}s/{row}", actor=actor_of(request), **told)
+        audit_log.record(f"{kind}.{verb}", f"{kind}s/{row}", actor=actor_of(request), **told)
 
 
 def _standing(row: User | Group) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from scalable.api.errors import answer_of
 from scalable.api.views.base import UNNOTED
 from scalable.domain.access import role_of_user
 from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
-from scalable.services import auditing
+from scalable.services.audit import log as audit_log
 
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; font-src 'self'; "
@@ -48,7 +48,7 @@ def _refusals_noted(request: HttpRequest) -> Iterator[None]:
 def _note(request: HttpRequest, outcome: str) -> None:
     if request.method not in READS:
         match = request.resolver_match
-        auditing.record_refusal(
+        audit_log.record_refusal(
             action=f"{request.method} {match.view_name if match else ''}",
             target=request.path,
             outcome=outcome,

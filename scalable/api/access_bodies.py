@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from scalable.api.serializers import Body
 from scalable.metadata.access.tokens import TokenView
-from scalable.services.tokens import IssuedToken
+from scalable.services.access.tokens import IssuedToken
 
 SHORTEST_TTL_SECONDS = 0.001
 LONGEST_TTL_SECONDS = 100 * 366 * 24 * 3600

@@ -14,7 +14,7 @@ from scalable.api.observing import ACTOR
 from scalable.api.rates import counted_address, rates
 from scalable.domain.access import Scope, Subject, role_of_user
 from scalable.domain.errors import Unauthenticated
-from scalable.services import access
+from scalable.services.access import authorization
 from scalable.utils import log_context
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def _user_of(header: list[bytes]) -> tuple[TokenUser, str]:
     if len(header) != 2:
         raise Unauthenticated(problem="the header is not 'Bearer <token>'")
     token = header[1].decode("latin-1")
-    return TokenUser(access.authenticate(token=token)), token
+    return TokenUser(authorization.authenticate(token=token)), token
 
 
 def subject_of_user(user: "TokenUser | AbstractBaseUser | AnonymousUser") -> Subject | None:
@@ -85,7 +85,7 @@ class HasRight(BasePermission):
             raise MethodNotAllowed(str(request.method))
         log_context.name_actor(subject.role)
         getattr(request._request, "scope", {})[ACTOR] = subject.role
-        access.require(subject=subject, right=door.right, scope=Scope.of_path(view.kwargs, door.level))
+        authorization.require(subject=subject, right=door.right, scope=Scope.of_path(view.kwargs, door.level))
         return True
 
 

@@ -6,10 +6,13 @@ from typing import Generic, TypeVar
 
 from scalable.api.executor import Call
 from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionView
-from scalable.services import assignment, controller, messages, subscriptions
-from scalable.services.assignment import Assignments, Refusal, Release
-from scalable.services.controller import Leader
-from scalable.services.subscriptions import Owned
+from scalable.services.controller import assignment
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.assignment import Assignments, Refusal, Release
+from scalable.services.controller.sessions import Leader
+from scalable.services.messaging import streams
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions.lifecycle import Owned
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
@@ -117,7 +120,7 @@ class Crowds:
     async def topic_exists(self, incarnation: int) -> bool:
         """Tell whether this life of a topic's name goes on."""
         return await self._existence.read(
-            incarnation, lambda: self._call(messages.topic_exists, incarnation=incarnation)
+            incarnation, lambda: self._call(streams.topic_exists, incarnation=incarnation)
         )
 
     async def owned(self, subscription: SubscriptionView) -> Owned:

@@ -18,8 +18,8 @@ from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
 from scalable.metadata.access.grants import Rules
 from scalable.metadata.access.sessions import SessionState, living_sessions
-from scalable.services import access
-from scalable.services.rules import rules
+from scalable.services.access import authorization
+from scalable.services.access.acl_cache import rules
 
 logger = logging.getLogger(__name__)
 
@@ -127,8 +127,8 @@ class Doorkeeper:
 
 
 def _check(shown: Pass, known: Rules) -> None:
-    access.check_revoked(subject=shown.subject, known=known)
-    access.require(subject=shown.subject, right=shown.right, scope=shown.scope, known=known)
+    authorization.check_revoked(subject=shown.subject, known=known)
+    authorization.require(subject=shown.subject, right=shown.right, scope=shown.scope, known=known)
 
 
 def _check_room(taken: int, limit: int) -> None:

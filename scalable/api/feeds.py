@@ -15,8 +15,8 @@ from scalable.api.crowds import SharedReads
 from scalable.api.hub import activity_key, hub, topic_key
 from scalable.api.node import node
 from scalable.domain.names import TopicName
-from scalable.services import watching
-from scalable.services.watching import Topology
+from scalable.services.topics import watch as watching
+from scalable.services.topics.watch import Topology
 from scalable.wire.frames.control import Delta, Snapshot, encode
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from django.db import Error as DatabaseError
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.services.figures import Figures, SubscriptionFigures, TopicFigures, Totals, figures
+from scalable.services.stats.cluster import Figures, SubscriptionFigures, TopicFigures, Totals, figures
 
 logger = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
 from scalable.domain.load.projection import Passing
 from scalable.domain.topics.layout import Segment
 from scalable.metadata.topics.pruned_segments import PastSegment
-from scalable.services.locating import Known, Lineage, Located, Reading
-from scalable.services.previewing import Child, Preview
+from scalable.services.operations.preview import Child, Preview
+from scalable.services.stats.key_lookup import Known, Lineage, Located, Reading
 
 MAX_KEY_CHARACTERS = 4_096
 MAX_HASH = 0xFFFF_FFFF

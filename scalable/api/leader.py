@@ -25,8 +25,9 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.services import controller, nodes
-from scalable.services.controller import Leader
+from scalable.services.controller import nodes
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.sessions import Leader
 
 logger = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from scalable.api.node import node
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import Difference, difference, hash_of, matches
-from scalable.services import namespace_watching
-from scalable.services.namespace_watching import Change, Position, TopicList
+from scalable.services.topics import watch as namespace_watching
+from scalable.services.topics.watch import Change, Position, TopicList
 from scalable.wire.frames.base import encode
 from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot
 

@@ -17,7 +17,8 @@ from scalable.api.executor import ServiceExecutor
 from scalable.api.leader import LeaderMemory
 from scalable.api.sample_feed import SampleFeed
 from scalable.api.sampler import sampler
-from scalable.services import controller, moves, settling
+from scalable.services.controller import sessions as controller
+from scalable.services.subscriptions import moves, reconcile
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -128,13 +129,13 @@ class Node:
 
     async def _sweep_sessions(self) -> None:
         await self.leader.sweep(node_id=self.id)
-        await self.call(settling.force_releases)
+        await self.call(reconcile.force_releases)
 
     async def _settle_moves(self) -> None:
         await self.call(moves.settle_left_behind)
 
     async def _settle_some(self) -> None:
-        self._settled_up_to = await self.call(settling.sweep, above=self._settled_up_to)
+        self._settled_up_to = await self.call(reconcile.sweep, above=self._settled_up_to)
 
     def _work(
         self, name: str, step: Callable[[], Awaitable[None]], *, every_seconds: float | None = None

@@ -5,7 +5,7 @@ from typing import Any
 from scalable.api.serializers import Body, Identifier, PageSize, Query
 from scalable.metadata.controller.leases import LedTopic
 from scalable.metadata.controller.nodes import NodeView
-from scalable.services.nodes import NodePage
+from scalable.services.controller.nodes import NodePage
 
 
 class PageQuery(Query):

@@ -15,7 +15,7 @@ from scalable.api.authentication import subject_of_user
 from scalable.domain.access import GRANTABLE, Right, Scope, Subject
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
-from scalable.services import access
+from scalable.services.access import authorization
 
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -62,7 +62,7 @@ class GuardedPages:
         if right is None:
             raise PermissionDenied
         try:
-            access.require(subject=subject, right=right, scope=scope)
+            authorization.require(subject=subject, right=right, scope=scope)
         except Forbidden as error:
             raise PermissionDenied from error
         if path:
@@ -74,7 +74,9 @@ def _told_of(subject: Subject, scope: Scope) -> dict[str, list[str]]:
 
     The doors check for themselves.
     """
-    rights = [right.value for right in GRANTABLE if access.may(subject=subject, right=right, scope=scope)]
+    rights = [
+        right.value for right in GRANTABLE if authorization.may(subject=subject, right=right, scope=scope)
+    ]
     return {"rights": sorted(rights), "profiles": list(PROFILES)}
 
 

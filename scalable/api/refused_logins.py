@@ -6,7 +6,7 @@ from typing import Any
 from django.contrib.auth.signals import user_login_failed
 
 from scalable.domain.errors import TooManyRequests, Unauthenticated
-from scalable.services import auditing
+from scalable.services.audit import log as audit_log
 
 
 def listen() -> None:
@@ -25,4 +25,4 @@ def _note(*, credentials: Mapping[str, Any], **_: Any) -> None:
 
 def _record(name: str, outcome: str) -> None:
     shown = "".join(filter(str.isprintable, name))
-    auditing.record_refusal(action="login", target=f"users/{shown}", outcome=outcome)
+    audit_log.record_refusal(action="login", target=f"users/{shown}", outcome=outcome)

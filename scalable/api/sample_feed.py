@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from scalable.api.executor import Call
-from scalable.services import sampling
+from scalable.services.messaging import load_samples
 from scalable.wire.records.batch import Record, encode_batch
 
 logger = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class SampleFeed:
 
     async def _store(self, call: Call, batch: bytes) -> bool:
         try:
-            await call(sampling.publish_samples, node_id=self.node_id, batch=batch)
+            await call(load_samples.publish_samples, node_id=self.node_id, batch=batch)
         except Exception:
             if not self._failing:
                 logger.warning("Load samples wait: they cannot be stored", exc_info=True)

@@ -20,8 +20,8 @@ from scalable.api.looking import Looker
 from scalable.api.sample_feed import KeyCounts, Sample, SampleFeed
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
-from scalable.services import sampling
-from scalable.services.sampling import UNSAMPLED_TENANT, NewSegment, TopicSampling
+from scalable.services.messaging import load_samples
+from scalable.services.messaging.load_samples import UNSAMPLED_TENANT, NewSegment, TopicSampling
 from scalable.wire.frames.control import Publish
 from scalable.wire.records.header import BatchHeader
 
@@ -197,11 +197,11 @@ class Sampler:
 
     async def _ask(self, call: Call, watch: Watch, incarnation: int) -> None:
         watch.add(topic_key(incarnation))  # first, so that no change goes unseen
-        topic = await call(sampling.topic_sampling, incarnation=incarnation)
+        topic = await call(load_samples.topic_sampling, incarnation=incarnation)
         if topic is not None and self._watch_policy(watch, topic):
             # What was read may be from before a change that nobody watched for yet.
             self._know(topic)
-            topic = await call(sampling.topic_sampling, incarnation=incarnation)
+            topic = await call(load_samples.topic_sampling, incarnation=incarnation)
         if topic is None:
             self._forget(watch, incarnation)
         else:
@@ -248,7 +248,9 @@ class Sampler:
             return
         above = max(0, self._above_row - NEW_SEGMENTS_OVERLAP)
         found = [
-            new for new in await call(sampling.new_segments, above=above) if new.row_id not in self._seen_rows
+            new
+            for new in await call(load_samples.new_segments, above=above)
+            if new.row_id not in self._seen_rows
         ]
         for new in found:
             self._note_new(new)

@@ -6,7 +6,7 @@ from scalable.api.serializers import Body, HashRangeBody, Identifier
 from scalable.api.subscription_bodies import SubscriptionKind
 from scalable.domain.load.rates import LoadRecord
 from scalable.domain.names import SegmentName
-from scalable.services.segment_stats import InSegment, SegmentFigures
+from scalable.services.stats.segments import InSegment, SegmentFigures
 
 
 class InSegmentBody(Body):

@@ -8,8 +8,8 @@ from django.http import parse_cookie
 
 from scalable.api.authentication import SCHEME
 from scalable.domain.errors import Unauthenticated
-from scalable.services import access
-from scalable.services.rules import rules
+from scalable.services.access import authorization
+from scalable.services.access.acl_cache import rules
 
 DOORS = "/admin/v2/"
 """Below it there are doors alone, which ask who enters before they read anything."""
@@ -31,7 +31,7 @@ def is_stranger(scope: Mapping[str, Any]) -> bool:
 def _holds(token: str) -> bool:
     """Tell whether a token was signed, has not expired, and is not known to be revoked."""
     try:
-        access.check_revoked(subject=access.read_token(token=token), known=rules.latest)
+        authorization.check_revoked(subject=authorization.read_token(token=token), known=rules.latest)
     except Unauthenticated:
         return False
     return True

@@ -12,10 +12,10 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.metadata.subscriptions.assignments import Attendant
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services.membership import Unit
-from scalable.services.peeking import Peeked, PeekedMessage
-from scalable.services.seeking import Moved
-from scalable.services.subscription_stats import Assignments, SubscriptionStats, TopicStats
+from scalable.services.controller.membership import Unit
+from scalable.services.stats.subscriptions import Assignments, SubscriptionStats, TopicStats
+from scalable.services.subscriptions.peek import Peeked, PeekedMessage
+from scalable.services.subscriptions.seek import Moved
 
 Sessions = Callable[[str], SessionState]
 """What is known of the session of a subscription's consumer, by its name."""

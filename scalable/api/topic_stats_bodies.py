@@ -6,7 +6,7 @@ from scalable.api.load_bodies import LoadsBody
 from scalable.api.serializers import EffectivePolicyBody
 from scalable.api.subscription_bodies import TopicStatsBody
 from scalable.domain.autoscale.policy import EffectivePolicy
-from scalable.services.loads import TopicLoads
+from scalable.services.load.reports import TopicLoads
 
 
 class ExtendedStatsBody(TopicStatsBody):

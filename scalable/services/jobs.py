@@ -23,7 +23,7 @@ from scalable.events import JobRequested
 from scalable.metadata import jobs as metadata
 from scalable.metadata.clock import database_now
 from scalable.metadata.jobs import JobView
-from scalable.services import auditing
+from scalable.services.audit import log as audit_log
 
 LEASE_SECONDS = 60.0
 MAX_ATTEMPTS = 3
@@ -52,7 +52,7 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobVi
     if job is None:
         busy = metadata.unfinished(kind)
         raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
-    auditing.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
+    audit_log.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
     events.publish(JobRequested(job.job_id))
     return job
 
@@ -76,7 +76,7 @@ def cancel_job(*, job_id: str, actor: str) -> JobView:
     if job.state is JobState.QUEUED:
         metadata.end(job_id, JobState.CANCELLED)
     metadata.request_cancel(job_id)
-    auditing.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
+    audit_log.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
     return metadata.read(job_id)
 
 

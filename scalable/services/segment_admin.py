@@ -24,11 +24,13 @@ from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.metadata.topics import operations, topics
 from scalable.metadata.topics.topics import TopicView
-from scalable.services import auditing, pruning, seeking
-from scalable.services.backlogs import backlog_of
-from scalable.services.cursors import cursors_in
-from scalable.services.positions import AtTime, Start
-from scalable.services.stores import create_stores
+from scalable.services import retention
+from scalable.services.audit import log as audit_log
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.backlog import backlog_of
+from scalable.services.subscriptions.cursors import cursors_in
+from scalable.services.subscriptions.positions import AtTime, Start
+from scalable.services.topics.provisioning import create_stores
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 
@@ -46,7 +48,7 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
         if not segment.is_active:
             segment_port().stats(_key(topic, segment))
         create_stores(topic, [segment])
-        auditing.record("segment.create", _target(name))
+        audit_log.record("segment.create", _target(name))
 
 
 def terminate_segment(*, name: SegmentName) -> None:
@@ -63,7 +65,7 @@ def terminate_segment(*, name: SegmentName) -> None:
             segment_port().terminate(_key(topic, segment), fence=None)
         except SegmentStoreMissing as error:
             raise SegmentNotLoaded(segment_id=segment.segment_id) from error
-        auditing.record("segment.terminate", _target(name))
+        audit_log.record("segment.terminate", _target(name))
 
 
 def delete_segment(*, name: SegmentName, force: bool = False) -> None:
@@ -78,7 +80,7 @@ def delete_segment(*, name: SegmentName, force: bool = False) -> None:
         return
     if name.segment_id in topic.layout.segments:
         _check_range(topic.layout.segments[name.segment_id], name)
-        pruning.prune_segment(incarnation=topic.incarnation, segment_id=name.segment_id, force=force)
+        retention.prune_segment(incarnation=topic.incarnation, segment_id=name.segment_id, force=force)
     else:
         _delete_leftover(topic.incarnation, name)
 
@@ -92,7 +94,7 @@ def _delete_leftover(incarnation: int, name: SegmentName) -> None:
                 raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
         if segment_id not in topic.layout.segments:
             segment_port().delete(SegmentKey(incarnation, segment_id))
-            auditing.record("segment.delete", _target(name))
+            audit_log.record("segment.delete", _target(name))
 
 
 def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
@@ -107,7 +109,7 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
                 segment_port().create_cursor(cursor.key, subscription=cursor.name, position=None)
             except SegmentStoreMissing as error:
                 raise SegmentNotLoaded(segment_id=segment.segment_id) from error
-        auditing.record("segment.cursor.create", _target(name, subscription))
+        audit_log.record("segment.cursor.create", _target(name, subscription))
 
 
 def delete_cursor(*, name: SegmentName, subscription: str) -> None:
@@ -126,7 +128,7 @@ def delete_cursor(*, name: SegmentName, subscription: str) -> None:
         for cursor in port.cursors(key):
             if cursor.subscription.partition("/")[0] == subscription:
                 port.delete_cursor(key, subscription=cursor.subscription)
-        auditing.record("segment.cursor.delete", _target(name, subscription))
+        audit_log.record("segment.cursor.delete", _target(name, subscription))
 
 
 def segment_backlog(*, name: SegmentName, subscription: str) -> int:
@@ -159,9 +161,7 @@ def skip_segment(*, name: SegmentName, subscription: str) -> None:
 def _move(name: SegmentName, subscription: str, start: Start) -> None:
     _find(topics.read(name.topic), name)
     try:
-        seeking.move_segment(
-            name=name.topic, subscription=subscription, segment_id=name.segment_id, start=start
-        )
+        seek.move_segment(name=name.topic, subscription=subscription, segment_id=name.segment_id, start=start)
     except SegmentStoreMissing as error:
         raise SegmentNotLoaded(segment_id=name.segment_id) from error
 

@@ -4,7 +4,7 @@ import uuid
 from collections.abc import Mapping
 
 from scalable.domain.access import Level, Right, Scope
-from scalable.services import access, grants, tenants, tokens
+from scalable.services.access import authorization, grants, tenants, tokens
 
 NAMESPACE = Scope("public", "default")
 GRANTED = {"producer": "produce", "consumer": "consume", "looker": "lookup", "namespace admin": "admin"}
@@ -45,7 +45,7 @@ def make_callers() -> dict[str, str]:
         **given,
         "superuser": token_of("admin"),
         "forger": "forged",
-        "expired": access.mint_token(role="admin", ttl_seconds=-1),
+        "expired": authorization.mint_token(role="admin", ttl_seconds=-1),
         "revoked": revoked.token,
         "nobody": "",
     }
@@ -53,4 +53,4 @@ def make_callers() -> dict[str, str]:
 
 def token_of(role: str) -> str:
     """A token with an id, as those that are given out have."""
-    return access.mint_token(role=role, token_id=str(uuid.uuid4()))
+    return authorization.mint_token(role=role, token_id=str(uuid.uuid4()))

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from launch.sandbox import LiveNode
 from scalable.client.namespace_watch import TopicsFeed
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Frame,

@@ -7,8 +7,9 @@ from typing import NamedTuple, TypeVar
 
 from launch.sandbox import LiveNode
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services import messages, subscriptions
-from scalable.services.topics import TopicView
+from scalable.services.messaging import streams
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     Frame,
     NegativeAck,
@@ -148,7 +149,7 @@ def make_queue(*, segments: int = 1) -> TopicView:
 async def publish(topic: TopicView, *batches: bytes, segment_id: int = 0) -> None:
     """Append from the test's own process, which is no node."""
     await ask(
-        messages.append,
+        streams.append,
         name=topic.name,
         incarnation=topic.incarnation,
         segment_id=segment_id,

@@ -8,7 +8,8 @@ from django.apps import apps
 from django.test import Client
 
 from scalable.domain.keyspace import HashRange
-from scalable.services import access, driver
+from scalable.services.access import authorization
+from scalable.services.operations import executor
 
 ROOT = "/admin/v2/scalable"
 NAMESPACE = f"{ROOT}/public/default"
@@ -18,7 +19,7 @@ class Rest:
     """Calls doors as one role; a body is sent as JSON unless it is bytes."""
 
     def __init__(self, role: str | None = "admin", *, token: str | None = None) -> None:
-        given = token or (access.mint_token(role=role) if role else None)
+        given = token or (authorization.mint_token(role=role) if role else None)
         self._headers = {"Authorization": f"Bearer {given}"} if given else {}
         self._client = Client(enforce_csrf_checks=True)
 
@@ -62,7 +63,7 @@ class Orders:
 
 def drive(operation_id: str) -> None:
     """Do a worker's work here and now."""
-    driver.drive_operation(operation_id=operation_id, runner="test")
+    executor.drive_operation(operation_id=operation_id, runner="test")
 
 
 def settle(rest: Rest, path: str, body: object = None) -> dict[str, Any]:

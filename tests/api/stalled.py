@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from scalable.asgi import socket_application
-from scalable.services.access import mint_token
+from scalable.services.access.authorization import mint_token
 from scalable.wire.frames.control import PROTOCOL_VERSION, Frame, Hello, encode
 from tests.api.knocking import Message, Session, socket_scope
 

@@ -13,8 +13,8 @@ from pytest_django.fixtures import Settings
 
 from scalable.domain.access import GRANTABLE, Right, Scope
 from scalable.domain.errors import Forbidden, InvalidName, TokenNotFound, Unauthenticated
-from scalable.services import tokens
-from scalable.services.access import authenticate, mint_token, require
+from scalable.services.access import tokens
+from scalable.services.access.authorization import authenticate, mint_token, require
 
 
 def test_a_minted_token_speaks_for_its_role() -> None:

@@ -11,7 +11,8 @@ from django.test import override_settings
 from scalable.domain.access import Right
 from scalable.metadata.audit.log import AuditFilter
 from scalable.models import Namespace
-from scalable.services import auditing, namespaces
+from scalable.services.audit import log as audit_log
+from scalable.services.topics import namespaces
 from scalable.utils import log_context
 from tests.api.rest import NAMESPACE, Rest
 from tests.api.test_doors import KNOCKS
@@ -22,7 +23,7 @@ SPACES = "/admin/v2/namespaces/public"
 
 
 def events(**wanted: Any) -> list[Any]:
-    return auditing.list_events(wanted=AuditFilter(**wanted), limit=100)
+    return audit_log.list_events(wanted=AuditFilter(**wanted), limit=100)
 
 
 STEPS: list[tuple[str, str, object, str, str]] = [
@@ -123,7 +124,7 @@ def test_a_split_and_its_abort_are_named(db: None) -> None:
 
 def test_what_is_rolled_back_was_not_done(db: None) -> None:
     with transaction.atomic():
-        auditing.record("topic.create", NAME, actor="a")
+        audit_log.record("topic.create", NAME, actor="a")
         transaction.set_rollback(True)
     assert events() == []
 
@@ -168,7 +169,7 @@ def test_strangers_and_unreadable_requests_leave_nothing(db: None) -> None:
 def test_the_audit_is_listed_page_by_page(db: None) -> None:
     for number in range(5):
         with log_context.about(actor="a" if number % 2 else "b"):
-            auditing.record("topic.create", f"topic://public/default/t{number}")
+            audit_log.record("topic.create", f"topic://public/default/t{number}")
     first = Rest().json("/admin/v2/audit?limit=3")
     assert [each["target"][-2:] for each in first["events"]] == ["t4", "t3", "t2"]
     rest = Rest().json(f"/admin/v2/audit?limit=3&belowId={first['nextBelowId']}")
@@ -195,7 +196,7 @@ def test_the_audit_is_searched_for_what_can_be_in_it(db: None, sought: str) -> N
     ],
 )
 def test_the_database_keeps_events_as_they_are(db: None, statement: str) -> None:
-    auditing.record("topic.create", NAME, actor="a")
+    audit_log.record("topic.create", NAME, actor="a")
     with (
         pytest.raises(DatabaseError, match="neither changed nor deleted"),
         transaction.atomic(),
@@ -207,7 +208,7 @@ def test_the_database_keeps_events_as_they_are(db: None, statement: str) -> None
 
 def test_old_events_are_forgotten_and_young_ones_never(db: None) -> None:
     for _ in range(3):
-        auditing.record("topic.create", NAME, actor="a")
+        audit_log.record("topic.create", NAME, actor="a")
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_rows_stay")
         for days, event in zip((29, 31, 400), events(), strict=True):
@@ -216,10 +217,10 @@ def test_old_events_are_forgotten_and_young_ones_never(db: None) -> None:
                 [f"{days} days", event.event_id],
             )
         cursor.execute("ALTER TABLE scalable_auditevent ENABLE TRIGGER audit_rows_stay")
-    assert auditing.forget_old() == 1
+    assert audit_log.forget_old() == 1
     with override_settings(SCALABLE_AUDIT_RETENTION_DAYS=0):
-        assert auditing.forget_old() == 1
-        assert auditing.forget_old() == 0
+        assert audit_log.forget_old() == 1
+        assert audit_log.forget_old() == 0
     assert len(events()) == 1
 
 

@@ -7,7 +7,7 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.api.sockets.acknowledging import MAX_WAITING_ACKS
 from scalable.api.sockets.controller import MAX_WAITING_FRAMES
-from scalable.services.topics import TopicView
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     Ack,
     Assignment,

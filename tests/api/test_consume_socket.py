@@ -8,8 +8,9 @@ import pytest
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.operations import Outcome
-from scalable.services import messages, scaling
-from scalable.services.topics import TopicView
+from scalable.services.messaging import streams
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
@@ -45,7 +46,7 @@ def topic(live_node: LiveNode) -> TopicView:
 async def publish(topic: TopicView, segment_id: int, *batches: bytes) -> None:
     """Append from the test's own process, which is no node."""
     await ask(
-        messages.append,
+        streams.append,
         name=topic.name,
         incarnation=topic.incarnation,
         segment_id=segment_id,
@@ -293,5 +294,5 @@ def place(delivery: Delivery) -> tuple[int, int]:
 
 def split(topic: TopicView, segment_id: int) -> None:
     """Split a segment in two."""
-    operation = scaling.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
+    operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED

@@ -8,14 +8,14 @@ from pytest_django.fixtures import Settings
 from scalable.api import namespace_feeds as module
 from scalable.api.namespace_feeds import NamespaceFeeds
 from scalable.domain.errors import TooManyRequests
-from scalable.services import namespace_watching
+from scalable.services.topics import watch
 from scalable.wire.frames.control import Hello, WatchTopics, encode
 from tests.api.list_watchers import create
 from tests.api.peers import ask
 from tests.api.test_namespace_feeds import LIMIT_SECONDS, SPACE, Listener, hints_only, join, knock, reads
 
 __all__ = ["hints_only", "reads"]
-_services = {name: getattr(namespace_watching, name) for name in ("topic_list", "changes_since")}
+_services = {name: getattr(watch, name) for name in ("topic_list", "changes_since")}
 
 
 async def test_filters_are_bounded_together(hints_only: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,15 +83,15 @@ async def test_lists_that_missed_changes_are_all_read_again_whatever_fails_betwe
 
     def changes_since(**_: object) -> None:
         """As when they are too old to be known."""
-        monkeypatch.setattr(namespace_watching, "changes_since", _services["changes_since"])
+        monkeypatch.setattr(watch, "changes_since", _services["changes_since"])
 
     def topic_list(**arguments: Any) -> Any:
         if next(fails, False):
             raise OSError("the database is away")
         return _services["topic_list"](**arguments)
 
-    monkeypatch.setattr(namespace_watching, "changes_since", changes_since)
-    monkeypatch.setattr(namespace_watching, "topic_list", topic_list)
+    monkeypatch.setattr(watch, "changes_since", changes_since)
+    monkeypatch.setattr(watch, "topic_list", topic_list)
     names = [await ask(create, SPACE, f"t-{site}", site=site) for site in "abc"]
     for listener, name in zip(listeners, names, strict=True):
         await listener.until(name)

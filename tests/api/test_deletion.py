@@ -4,7 +4,7 @@ import pytest
 
 from scalable.api.hub import Hub
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from tests.api.rest import NAMESPACE, Rest
 
 NAME = TopicName("public", "default", "reborn")

@@ -20,8 +20,9 @@ from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import Unauthenticated
 from scalable.models.access import Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
-from scalable.services import access, auditing, grants, tenants, tokens
-from scalable.services.rules import rules
+from scalable.services.access import authorization, grants, tenants, tokens
+from scalable.services.access.acl_cache import rules
+from scalable.services.audit import log as audit_log
 
 ROOT = "/manage/"
 PARTS = {"<path:object_id>": "1", "<id>": "1", "<app_label>": "scalable"}
@@ -87,15 +88,15 @@ def test_every_list_opens_under_the_policy_of_pages(ada: Client) -> None:
 def test_a_grant_is_made_changed_and_taken_away(ada: Client) -> None:
     worker = Subject("worker")
     assert ada.post(f"{GRANTS}add/", form(actions=["consume"])).status_code == 302
-    assert access.may(subject=worker, right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=worker, right=Right.CONSUME, scope=TOPIC)
     row = Grant.objects.get()
     changed = form(role="other", actions=["produce"])
     assert ada.post(f"{GRANTS}{row.pk}/change/", changed).status_code == 302
-    assert not access.may(subject=worker, right=Right.CONSUME, scope=TOPIC)
-    assert access.may(subject=Subject("other"), right=Right.PRODUCE, scope=TOPIC)
+    assert not authorization.may(subject=worker, right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=Subject("other"), right=Right.PRODUCE, scope=TOPIC)
     row = Grant.objects.get()
     assert ada.post(f"{GRANTS}{row.pk}/delete/", {"post": "yes"}).status_code == 302
-    assert not access.may(subject=Subject("other"), right=Right.PRODUCE, scope=TOPIC)
+    assert not authorization.may(subject=Subject("other"), right=Right.PRODUCE, scope=TOPIC)
     events = AuditEvent.objects.order_by("pk").values_list("actor", "action")
     assert set(events) == {("user:ada", "grant.set"), ("user:ada", "grant.remove")}
 
@@ -161,9 +162,9 @@ def test_what_was_granted_follows_a_new_name_and_stays_with_an_old_one(ada: Clie
     bob = User.objects.create_user("bob")
     grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")
     rename(ada, bob, "bob")
-    assert access.may(subject=Subject("user:bob"), right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=Subject("user:bob"), right=Right.CONSUME, scope=TOPIC)
     rename(ada, bob)
-    assert access.may(subject=Subject("user:robert"), right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=Subject("user:robert"), right=Right.CONSUME, scope=TOPIC)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +188,7 @@ def test_the_admin_roles_of_a_tenant_are_changed(ada: Client) -> None:
     address = f"{ROOT}scalable/tenant/"
     acme, system = Tenant.objects.get(name="public"), Tenant.objects.get(name="system")
     assert ada.post(f"{address}{acme.pk}/change/", {"admin_roles": "boss,chief"}).status_code == 302
-    assert access.may(subject=Subject("chief"), right=Right.ADMIN, scope=TOPIC)
+    assert authorization.may(subject=Subject("chief"), right=Right.ADMIN, scope=TOPIC)
     refused = ada.post(f"{address}{system.pk}/change/", {"admin_roles": "boss"})
     assert refused.status_code == 200
     assert b"errornote" in refused.content
@@ -203,7 +204,7 @@ def test_tokens_are_revoked_and_never_changed(ada: Client) -> None:
     chosen = {"action": "revoke", "_selected_action": [row.pk]}
     assert ada.post(address, chosen).status_code == 302
     with pytest.raises(Unauthenticated):
-        access.authenticate(token=issued.token)
+        authorization.authenticate(token=issued.token)
 
 
 def test_the_audit_is_read_alone(ada: Client) -> None:
@@ -234,7 +235,7 @@ def test_a_page_of_the_audit_costs_as_many_statements_as_an_empty_one(ada: Clien
     with CaptureQueriesContext(connection) as few:
         assert ada.get(address).status_code == 200
     for number in range(120):
-        auditing.record("test.event", f"target-{number}", actor=f"role-{number}")
+        audit_log.record("test.event", f"target-{number}", actor=f"role-{number}")
     with CaptureQueriesContext(connection) as many:
         page = ada.get(address)
     assert b"target-119" in page.content
@@ -243,7 +244,7 @@ def test_a_page_of_the_audit_costs_as_many_statements_as_an_empty_one(ada: Clien
 
 def test_the_audit_is_filtered_by_what_there_is(ada: Client) -> None:
     for action in ("test.one", "test.other"):
-        auditing.record(action, f"target of {action}", actor="a")
+        audit_log.record(action, f"target of {action}", actor="a")
     page = ada.get(f"{ROOT}scalable/auditevent/?action=test.one")
     assert b"target of test.one" in page.content
     assert b"target of test.other" not in page.content

@@ -15,7 +15,7 @@ from scalable.metadata.clock import ClockTimestamp
 from scalable.models import Namespace
 from scalable.models.access import Grant, Tenant
 from scalable.models.audit import AuditEvent
-from scalable.services import grants
+from scalable.services.access import grants
 
 GRANTS = "/manage/scalable/grant/"
 TOPIC = Scope("public", "default", "orders")

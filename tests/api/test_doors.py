@@ -17,8 +17,8 @@ from scalable.api.sockets.routing import doors as socket_doors
 from scalable.api.views.base import DoorView
 from scalable.asgi import socket_application
 from scalable.domain.access import GRANTABLE, Right
-from scalable.services.access import mint_token
-from scalable.services.rules import rules
+from scalable.services.access.acl_cache import rules
+from scalable.services.access.authorization import mint_token
 from tests.api.callers import INVALID, MAY_ENTER, VALID, make_callers, may_enter
 from tests.api.knocking import Session, socket_scope
 from tests.api.rest import NAMESPACE, Orders, Rest

@@ -14,7 +14,8 @@ from scalable.api.node import node
 from scalable.client.topology import Topology, apply_delta, from_snapshot
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.services import topics, watching
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import watch
 from scalable.wire.frames.control import Delta, ServerFrame, Snapshot, decode, decoder
 from tests.api.peers import ask
 from tests.api.stalled import StalledPeer
@@ -75,14 +76,14 @@ async def hints_only(transactional_db: None, redis_url: str, settings: Settings)
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The revisions that feeds read."""
     seen: list[int] = []
-    read = watching.topology
+    read = watch.topology
 
     def counted(**arguments: Any) -> Any:
         state = read(**arguments)
         seen.append(-1 if state is None else state.revision)
         return state
 
-    monkeypatch.setattr(watching, "topology", counted)
+    monkeypatch.setattr(watch, "topology", counted)
     return seen
 
 
@@ -100,7 +101,7 @@ async def test_a_change_between_reading_and_listening(
 ) -> None:
     """A split commits after the first read, before its result is back: it is told, though nothing follows."""
     await ask(create, NAME)
-    read = watching.topology
+    read = watch.topology
     pending = [partial(split, NAME, 0)]
 
     def held_back(**arguments: Any) -> Any:
@@ -109,7 +110,7 @@ async def test_a_change_between_reading_and_listening(
             pending.pop()()
         return state
 
-    monkeypatch.setattr(watching, "topology", held_back)
+    monkeypatch.setattr(watch, "topology", held_back)
     registry, listener = Feeds(), Listener()
     feed = await registry.join(listener, name=NAME, detail=False, session_id="s")
     await listener.until_epoch(1)
@@ -187,7 +188,7 @@ async def test_a_name_is_looked_up_after_the_newcomer_came(
     hints_only: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who comes while a look-up runs must not share it: it may not see the topic that they just made."""
-    find = watching.find_incarnation
+    find = watch.find_incarnation
     started, release = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
 
@@ -199,7 +200,7 @@ async def test_a_name_is_looked_up_after_the_newcomer_came(
                 loop.call_soon_threadsafe(started.set)
                 asyncio.run_coroutine_threadsafe(release.wait(), loop).result(LIMIT_SECONDS)
 
-    monkeypatch.setattr(watching, "find_incarnation", slow)
+    monkeypatch.setattr(watch, "find_incarnation", slow)
     registry, early, late = Feeds(), Listener(), Listener()
     refused = asyncio.create_task(registry.join(early, name=NAME, detail=False, session_id="1"))
     await started.wait()
@@ -217,14 +218,14 @@ async def test_a_read_that_fails_is_tried_again(
 ) -> None:
     settings.SCALABLE_WATCH_RESYNC_SECONDS = 0.05
     await ask(create, NAME)
-    read, failures = watching.topology, [ConnectionError("out of reach")] * 2
+    read, failures = watch.topology, [ConnectionError("out of reach")] * 2
 
     def failing(**arguments: Any) -> Any:
         if failures:
             raise failures.pop()
         return read(**arguments)
 
-    monkeypatch.setattr(watching, "topology", failing)
+    monkeypatch.setattr(watch, "topology", failing)
     registry, listener = Feeds(), Listener()
     feed = await registry.join(listener, name=NAME, detail=False, session_id="s")
     await listener.until_epoch(0)

@@ -15,9 +15,13 @@ from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.metadata import clock
 from scalable.metadata.topics import operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
-from scalable.services import controller, pruning, scaling, subscriptions, topics
-from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic
-from scalable.services.topics import TopicView
+from scalable.services import retention as pruning
+from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
+from scalable.services.controller import sessions as controller
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.group import leader_of
 from tests.services.test_autoscaling import COLD, EAGER, HOT, report, ruled, subscribe
 from tests.topology import ACTOR, append_everywhere, drive, layout_of, make_topic
@@ -43,7 +47,7 @@ def test_a_topics_figures_have_the_names_of_pip_483() -> None:
     append_everywhere(topic, "waits")
     report(topic, {0: HOT, 1: COLD})
     evaluate_topic(incarnation=topic.incarnation)
-    for operation in scaling.list_operations(name=topic.name, limit=9):
+    for operation in operation_requests.list_operations(name=topic.name, limit=9):
         drive(operation)
     report(topic, {2: HOT, 3: COLD})
     evaluate_topic(incarnation=topic.incarnation)
@@ -102,7 +106,7 @@ def test_figures_are_not_read_again_for_a_while() -> None:
 
 def test_an_operation_that_waits_is_told_with_its_age() -> None:
     assert samples()["scalable_operation_oldest_unfinished_seconds", ()] == 0
-    scaling.request_split(name=make_topic("waiting").name, segment_id=0, actor=ACTOR)
+    operation_requests.request_split(name=make_topic("waiting").name, segment_id=0, actor=ACTOR)
     assert samples()["scalable_operation_oldest_unfinished_seconds", ()] > 0
 
 
@@ -154,16 +158,16 @@ def live(name: str) -> TopicView:
     for rates in (HOT, COLD, HOT):
         report(topic, {segment.segment_id: rates for segment in layout_of(topic).active})
         evaluate_topic(incarnation=topic.incarnation)
-        for operation in scaling.list_operations(name=topic.name, limit=9, unfinished_only=True):
+        for operation in operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True):
             drive(operation)
     for _ in range(3):
         Node.objects.filter(pk=leader.node_id).delete()
         leader = leader_of(topic)
     active = layout_of(topic).active[0].segment_id
-    aborted = scaling.request_split(name=topic.name, segment_id=active, actor=ACTOR)
-    scaling.abort_operation(name=topic.name, operation_id=aborted.operation_id, actor=ACTOR)
+    aborted = operation_requests.request_split(name=topic.name, segment_id=active, actor=ACTOR)
+    operation_requests.abort_operation(name=topic.name, operation_id=aborted.operation_id, actor=ACTOR)
     lease = operations.take_lease(
-        scaling.request_split(name=topic.name, segment_id=active, actor=ACTOR).operation_id,
+        operation_requests.request_split(name=topic.name, segment_id=active, actor=ACTOR).operation_id,
         runner="test",
         seconds=60,
     )
@@ -229,7 +233,7 @@ def test_the_first_failure_is_an_increase() -> None:
 def test_what_runs_is_no_counter() -> None:
     topic = make_topic("running")
     running = ("scalable_operations_running", ("SPLIT",))
-    scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR)
+    operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     assert samples()[running] == 1
     delete_topic(topic)
     assert samples()[running] == 0

@@ -9,7 +9,7 @@ from django.db import connection
 
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeyReused
 from scalable.models.audit import IdempotentRequest
-from scalable.services import idempotency
+from scalable.services.audit import idempotency
 from tests.api.rest import NAMESPACE, Orders, Rest, rows
 from tests.processes import LiveNode
 

@@ -13,8 +13,9 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.models import Assignment as AssignmentRow
 from scalable.models import ConsumerRegistration
-from scalable.services import subscriptions, topics
-from scalable.services.topics import TopicView
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (

@@ -11,8 +11,8 @@ from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.buckets import equal_splits
-from scalable.services import scaling
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
@@ -237,7 +237,7 @@ async def test_a_sealed_segment_is_drained_when_all_its_buckets_are(
     await publish(topic, 0, batch_of(1))
     async with sharer(live_node, "a") as a, reader(live_node, "a") as peer:
         operation = await ask(
-            scaling.request_rebucket, name=topic.name, segment_id=0, bucket_count=2, actor=ACTOR
+            operation_requests.request_rebucket, name=topic.name, segment_id=0, bucket_count=2, actor=ACTOR
         )
         await ask(drive, operation)
         for bucket in range(4):

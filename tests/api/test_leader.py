@@ -13,7 +13,8 @@ from scalable.api.leader import LeaderMemory, SessionState
 from scalable.domain.errors import NotLeader
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Namespace, Topic
-from scalable.services import controller, topics
+from scalable.services.controller import sessions as controller
+from scalable.services.topics import lifecycle as topics
 from tests.services.group import Group, leader_of, new_node
 from tests.topology import ACTOR, make_topic
 

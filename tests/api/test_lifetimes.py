@@ -18,8 +18,8 @@ from scalable.domain.errors import (
     UnreadableBody,
 )
 from scalable.models import Namespace
-from scalable.services import lifetimes
-from scalable.services.lifetimes import Lifetimes
+from scalable.services.policies import retention as retention_policies
+from scalable.services.policies.retention import Lifetimes
 from tests.api.rest import NAMESPACE, Rest
 from tests.topology import ACTOR, make_topic, topic_name
 
@@ -67,9 +67,11 @@ def test_a_topic_over_its_namespace_over_the_default(db: None) -> None:
 def test_the_services_refuse_what_is_no_time(db: None, given: Lifetimes) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        lifetimes.set_topic_lifetimes(name=topic_name("kept"), lifetimes=given, actor=ACTOR)
+        retention_policies.set_topic_lifetimes(name=topic_name("kept"), lifetimes=given, actor=ACTOR)
     with pytest.raises(InvalidParameter):
-        lifetimes.set_namespace_lifetimes(tenant="public", namespace="default", lifetimes=given, actor=ACTOR)
+        retention_policies.set_namespace_lifetimes(
+            tenant="public", namespace="default", lifetimes=given, actor=ACTOR
+        )
 
 
 def test_a_namespace_is_made_filled_and_deleted(db: None) -> None:

@@ -22,7 +22,7 @@ from scalable.api.rates import CALLERS_MAX, Rates, counted_address, rates
 from scalable.domain.access import Scope
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
-from scalable.services import grants
+from scalable.services.access import grants
 from tests.api.peers import raw_socket
 from tests.api.rest import NAMESPACE, Rest
 from webui.urls import urlpatterns as pages

@@ -12,7 +12,8 @@ from django.db import connection, transaction
 from scalable.domain.errors import IdempotencyAnswerLost, IdempotencyKeyBusy
 from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
-from scalable.services import auditing, idempotency
+from scalable.services.audit import idempotency
+from scalable.services.audit import log as audit_log
 from tests.api.rest import NAMESPACE, Rest
 from tests.api.test_idempotency import keyed, let_hours_pass, let_time_pass
 from tests.faults.waiting import until
@@ -72,7 +73,7 @@ def test_every_kind_of_change_marks_its_key(
     let_time_pass()
     before = AuditEvent.objects.count()
     assert rest.refused(method, path, body, Prefer="respond-async", **keyed("one")) == LOST
-    done = AuditEvent.objects.filter(outcome=auditing.DONE).count()
+    done = AuditEvent.objects.filter(outcome=audit_log.DONE).count()
     assert done == before
 
 
@@ -92,7 +93,7 @@ def test_a_key_whose_answer_was_lost_is_free_a_day_later(rest: Rest, lost: None)
 def test_a_fault_behind_the_commit_frees_no_key(rest: Rest, status: int, body: str) -> None:
     row_id = take()
     with transaction.atomic():
-        auditing.record("topic.create", "orders")
+        audit_log.record("topic.create", "orders")
     idempotency.finish(row_id, status=status, body=body, headers={})
     with pytest.raises(IdempotencyAnswerLost):
         take()
@@ -101,7 +102,7 @@ def test_a_fault_behind_the_commit_frees_no_key(rest: Rest, status: int, body: s
 def test_what_was_rolled_back_frees_its_key(rest: Rest) -> None:
     row_id = take()
     with transaction.atomic():
-        auditing.record("topic.create", "orders")
+        audit_log.record("topic.create", "orders")
         transaction.set_rollback(True)
     idempotency.finish(row_id, status=500, body="{}", headers={})
     assert isinstance(idempotency.begin(role="r", key="k", fingerprint="f"), int)
@@ -112,7 +113,7 @@ def test_who_was_too_slow_does_nothing_once_another_has_its_key(rest: Rest) -> N
     let_time_pass()
     other = idempotency.begin(role="r", key="k", fingerprint="f")
     with pytest.raises(IdempotencyKeyBusy), transaction.atomic():
-        auditing.record("topic.create", "orders")
+        audit_log.record("topic.create", "orders")
     assert not AuditEvent.objects.filter(target="orders").exists()
     idempotency.finish(slow, status=409, body="{}", headers={})
     kept = IdempotentRequest.objects.get()
@@ -124,7 +125,7 @@ def test_what_goes_on_after_the_answer_marks_nothing(rest: Rest) -> None:
     goes_on = copy_context()  # as a thread has it that was begun before
     idempotency.finish(row_id, status=202, body="{}", headers={})
     with transaction.atomic():
-        goes_on.run(auditing.record, "segment.delete", "orders")
+        goes_on.run(audit_log.record, "segment.delete", "orders")
     assert not IdempotentRequest.objects.get().is_done
 
 

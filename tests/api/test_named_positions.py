@@ -13,8 +13,9 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
-from scalable.services import pruning, topics
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import (
@@ -66,7 +67,7 @@ def topic(live_node: LiveNode) -> TopicView:
         append(made, 0, str(number))
     for cursor in ("s", "q"):
         acknowledge(made, START, cursor=cursor)
-    pruning.trim_topic(incarnation=made.incarnation)
+    retention.trim_topic(incarnation=made.incarnation)
     drive(request(OperationKind.SPLIT, made))
     assert segment_port().stats(SegmentKey(made.incarnation, 0)).start_offset == START
     return made

@@ -17,8 +17,8 @@ from scalable.client.namespace_watch import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import hash_of
-from scalable.services import namespace_watching, namespaces
-from scalable.services.access import mint_token
+from scalable.services.access.authorization import mint_token
+from scalable.services.topics import namespaces, watch
 from scalable.wire.frames.control import (
     Hello,
     ServerFrame,
@@ -98,11 +98,11 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """What feeds read: whole lists, and changes."""
     seen: list[str] = []
     for service in ("topic_list", "changes_since"):
-        monkeypatch.setattr(namespace_watching, service, partial(_noted, seen, service))
+        monkeypatch.setattr(watch, service, partial(_noted, seen, service))
     return seen
 
 
-_services = {name: getattr(namespace_watching, name) for name in ("topic_list", "changes_since")}
+_services = {name: getattr(watch, name) for name in ("topic_list", "changes_since")}
 
 
 def _noted(seen: list[str], service: str, **arguments: Any) -> Any:
@@ -132,7 +132,7 @@ async def test_a_topic_made_between_reading_and_listening(
             pending.pop()()
         return found
 
-    monkeypatch.setattr(namespace_watching, "topic_list", held_back)
+    monkeypatch.setattr(watch, "topic_list", held_back)
     registry, listener = NamespaceFeeds(), Listener()
     feed = join(registry, listener)
     await listener.until("topic://public/default/gap")
@@ -236,7 +236,7 @@ async def test_a_list_that_must_be_read_anew_is_told_as_a_difference(
     registry, listener = NamespaceFeeds(), Listener()
     feed = join(registry, listener)
     await listener.until(first)
-    monkeypatch.setattr(namespace_watching, "changes_since", lambda **_: None)
+    monkeypatch.setattr(watch, "changes_since", lambda **_: None)
     await ask(delete, SPACE, "first")
     await ask(create, SPACE, "first")
     second = await ask(create, SPACE, "second")
@@ -258,7 +258,7 @@ async def test_a_read_that_fails_is_tried_again(
             raise failures.pop()
         return _services["topic_list"](**arguments)
 
-    monkeypatch.setattr(namespace_watching, "topic_list", failing)
+    monkeypatch.setattr(watch, "topic_list", failing)
     registry, listener = NamespaceFeeds(), Listener()
     feed = join(registry, listener)
     await listener.until(first)

@@ -12,8 +12,10 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.access import Scope
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics.topic_list import hash_of
-from scalable.services import grants, namespaces, topics
-from scalable.services.access import mint_token
+from scalable.services.access import grants
+from scalable.services.access.authorization import mint_token
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     ErrorFrame,

@@ -14,7 +14,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 
 from scalable.client.inbox import Inbox
 from scalable.metadata.controller import leases
-from scalable.services.topics import TopicView
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
 from tests.api.members import CONTROL, member
 from tests.api.peers import ask, eventually, socket

@@ -11,8 +11,10 @@ from msgspec import convert
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.topics.operations import Outcome
-from scalable.services import messages, scaling, topics
-from scalable.services.topics import TopicView
+from scalable.services.messaging import streams
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     ErrorFrame,
     Publish,
@@ -55,7 +57,7 @@ class Sender:
 async def stored(topic: TopicView, segment_id: int) -> list[bytes]:
     """The values of a segment's records, in order."""
     page = await ask(
-        messages.read_by_name,
+        streams.read_by_name,
         name=topic.name,
         segment_id=segment_id,
         offset=0,
@@ -247,12 +249,12 @@ async def answer(peer: Peer) -> Receipt | Refused:
 
 def split(topic: TopicView, segment_id: int) -> None:
     """Split a segment in two."""
-    operation = scaling.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
+    operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
 def merge(topic: TopicView) -> None:
     """Merge the first two segments."""
-    operation = scaling.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR)
+    operation = operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
     assert topics.get_topic(name=topic.name).layout.active[0].hash_range == FULL_RANGE

@@ -9,8 +9,9 @@ from django.db import connection, transaction
 from launch.sandbox import LiveNode
 from scalable.api.sockets.queue import MAX_WAITING_RANGES
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services import subscriptions, topics
-from scalable.services.topics import TopicView
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.frames.control import MAX_RANGES, ErrorFrame, QueueAck

@@ -11,7 +11,7 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.api.node import node
 from scalable.api.sockets import outbox, queue_reader
-from scalable.services import queues
+from scalable.services.messaging import queues
 from scalable.storage.base import ClaimResult
 from scalable.wire.frames.control import QueueAttach, Renew, decode_queue_delivery
 from tests.api.knocking import Message

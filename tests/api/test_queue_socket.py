@@ -9,8 +9,10 @@ import pytest
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import Outcome
-from scalable.services import scaling, subscriptions, topics
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     Close,
     Detached,
@@ -58,7 +60,7 @@ def now_ms() -> int:
 
 def split(topic: TopicView, segment_id: int = 0) -> None:
     """Split a segment in two."""
-    operation = scaling.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
+    operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 

@@ -6,7 +6,9 @@ import time
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.services import autoscaling, messages, topics
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.messaging import streams
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.api.rest import NAMESPACE, Orders, Rest, drive
 
@@ -168,7 +170,7 @@ def test_positions_and_batches(rest: Rest, orders: Orders) -> None:
     sent = [
         encode_batch([Record(None, b"%d" % number, number, 0)], published_at_ms=number) for number in range(3)
     ]
-    messages.append(
+    streams.append(
         name=ORDERS, incarnation=topic.incarnation, segment_id=orders.free, batches=sent, producer="p"
     )
     position = rest.json(f"{orders.path}/positions")["segments"][str(orders.free)]
@@ -204,7 +206,7 @@ def test_subscriptions(rest: Rest, orders: Orders) -> None:
 def test_decisions_are_listed_page_by_page(rest: Rest, orders: Orders) -> None:
     for enabled in (False, True, False):
         rest.call("POST", f"{orders.path}/autoScalePolicy", {"enabled": enabled})
-        autoscaling.evaluate_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
+        autoscaler.evaluate_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
     first = rest.json(f"{orders.path}/decisions?limit=2")
     assert len(first["decisions"]) == 2
     rest_of_them = rest.json(f"{orders.path}/decisions?limit=2&before={first['next']}")

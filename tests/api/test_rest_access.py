@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import pytest
 
-from scalable.services import access, tokens
+from scalable.services.access import authorization, tokens
 from tests.api.rest import NAMESPACE, Rest
 
 SCOPES = {
@@ -115,6 +115,6 @@ def test_a_namespaces_administrator_grants_there_and_nowhere_else(rest: Rest) ->
 
 
 def test_a_token_of_mint_token_without_an_id_holds_until_the_secret_changes(db: None) -> None:
-    subject = access.authenticate(token=access.mint_token(role="worker"))
+    subject = authorization.authenticate(token=authorization.mint_token(role="worker"))
     assert subject.token_id == ""
     assert tokens.list_tokens(limit=1) == ([], 0)

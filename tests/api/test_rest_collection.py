@@ -10,7 +10,9 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.names import TopicName
 from scalable.metadata.topics import summaries
 from scalable.models import Segment, Topic
-from scalable.services import loads, pruning, topics
+from scalable.services import retention
+from scalable.services.load import reports as load_reports
+from scalable.services.topics import lifecycle as topics
 from tests.api.rest import NAMESPACE, Orders, Rest, settle
 
 COLLECTION = "/admin/v2/scalable-topics/public/default"
@@ -148,7 +150,7 @@ def test_figures_follow_every_change_of_the_layout(rest: Rest) -> None:
     for step, body in steps:
         settle(rest, f"{path}/{step}", body)
         assert all(kept == there and was == is_ for kept, there, was, is_ in figures())
-    pruning.sweep_topic(
+    retention.sweep_topic(
         incarnation=topics.get_topic(name=TopicName("public", "default", "orders")).incarnation
     )
     ((kept, there, was, is_),) = figures()
@@ -173,5 +175,5 @@ def test_the_rate_is_the_one_last_reported(rest: Rest) -> None:
             }
             for segment_id in (0, 1)
         ]
-        loads.report_loads(reporter="r", watermark_ms=watermark_ms, loads=reported)
+        load_reports.report_loads(reporter="r", watermark_ms=watermark_ms, loads=reported)
         assert rest.json(COLLECTION)["topics"][0]["msgRateIn"] == rate * 3

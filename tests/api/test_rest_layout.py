@@ -6,7 +6,9 @@ import pytest
 
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.services import loads, pruning, topics
+from scalable.services import retention
+from scalable.services.load import reports as load_reports
+from scalable.services.topics import lifecycle as topics
 from tests.api.rest import NAMESPACE, Orders, Rest, drive, rows, settle
 
 ORDERS = TopicName("public", "default", "orders")
@@ -20,10 +22,10 @@ def report(segment_id: int, parts: list[float]) -> None:
     one = {"topic": str(ORDERS), "incarnation": topic.incarnation, "segmentId": segment_id}
     now_ms = int(time.time() * 1000)
     rates = {"msgRateIn": 100.0, "bytesRateIn": 1000.0, "msgRateOut": 200.0, "bytesRateOut": 2000.0}
-    outcome = loads.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**one, **rates}])
+    outcome = load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**one, **rates}])
     assert outcome.written == 1
     minute_ms = now_ms // 60_000 * 60_000
-    loads.report_tiles(tiles=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
+    load_reports.report_tiles(tiles=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
 
 
 def test_a_key_is_in_one_segment(rest: Rest) -> None:
@@ -51,7 +53,7 @@ def test_a_key_through_splits_merges_and_pruned_segments(rest: Rest) -> None:
     line = rest.json(f"{PATH}/locate?key={KEY}")["lineage"]
     assert [each["segmentId"] for each in line] == [0, 2, 4]
     born = [each["createdAtMs"] for each in line]
-    pruning.sweep_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
+    retention.sweep_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
     now = rest.json(f"{PATH}/locate?key={KEY}")
     assert [each["state"] for each in now["lineage"]] == ["PRUNED", "PRUNED", "ACTIVE"]
     assert now["segment"]["segmentId"] == 4

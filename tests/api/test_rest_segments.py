@@ -3,7 +3,8 @@
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.services import messages, topics
+from scalable.services.messaging import streams
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, encode_batch
@@ -34,7 +35,7 @@ def send(segment_id: int, count: int) -> None:
     """Store messages, one batch each."""
     batches = [encode_batch([Record(None, b"x", n, 0)], published_at_ms=n) for n in range(count)]
     key = key_of(segment_id)
-    messages.append(
+    streams.append(
         name=ORDERS, incarnation=key.incarnation, segment_id=segment_id, batches=batches, producer="p"
     )
 

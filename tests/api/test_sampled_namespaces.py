@@ -14,9 +14,12 @@ from scalable.api.hub import hub
 from scalable.api.sample_feed import SampleFeed
 from scalable.api.sampler import Sampler
 from scalable.domain.names import TopicName
-from scalable.services import namespace_policies, namespaces, sampling, topics
-from scalable.services.sampling import TopicSampling
-from scalable.services.topics import TopicView
+from scalable.services.messaging import load_samples
+from scalable.services.messaging.load_samples import TopicSampling
+from scalable.services.policies import namespace as namespace_policies
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import Publish
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 from tests.api.peers import ask, eventually
@@ -72,7 +75,7 @@ class Watcher:
 
     async def _call(self, function: Callable[..., Any], **given: Any) -> Any:
         found = await ask(function, **given)
-        if function is sampling.topic_sampling:
+        if function is load_samples.topic_sampling:
             self._told.put_nowait(found)
         return found
 

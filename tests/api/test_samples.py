@@ -9,8 +9,9 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.services import messages, topics
-from scalable.services.sampling import SAMPLES_TOPIC
+from scalable.services.messaging import streams
+from scalable.services.messaging.load_samples import SAMPLES_TOPIC
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
 from tests.api.peers import ask, batch, eventually, keys_in, socket
@@ -38,7 +39,7 @@ def topic(live_node: LiveNode) -> topics.TopicView:
 async def sample_messages() -> list[dict[str, Any]]:
     """All messages of the samples topic."""
     page = await ask(
-        messages.read_by_name,
+        streams.read_by_name,
         name=SAMPLES_TOPIC,
         segment_id=0,
         offset=0,

@@ -13,8 +13,8 @@ from scalable.api.node import node as this_node
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import subscriptions
-from scalable.services.topics import TopicView
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,

@@ -13,8 +13,9 @@ from websockets.typing import Subprotocol
 
 from launch.sandbox import LiveNode, ProcessFactory, token
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services import subscriptions, topics
-from scalable.services.topics import TopicView
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,

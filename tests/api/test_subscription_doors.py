@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from tests.api.rest import NAMESPACE, Rest, settle

@@ -7,8 +7,8 @@ import pytest
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.models import ConsumerRegistration
-from scalable.services import subscriptions
-from scalable.services.topics import TopicView
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,

@@ -20,8 +20,8 @@ from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.models.access import Grant
-from scalable.services import access, grants, tenants, tokens
-from scalable.services.rules import rules
+from scalable.services.access import authorization, grants, tenants, tokens
+from scalable.services.access.acl_cache import rules
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
 from tests.api.peers import ROOT, Peer, ask, raw_socket
 from tests.api.watchers import ACTOR, create, lookup_path, split
@@ -37,7 +37,7 @@ PATHS = [f"{kind}/{NAME.path}" for kind in ("lookup", "produce")] + [
 def grant(role: str, *actions: str, scope: Scope = NAMESPACE) -> str:
     """Let a role do this, and give a token of it."""
     grants.grant(scope=scope, role=role, actions=actions, actor=ACTOR)
-    return access.mint_token(role=role)
+    return authorization.mint_token(role=role)
 
 
 async def greet(peer: Peer) -> None:
@@ -110,9 +110,9 @@ async def test_tokens_end_by_time_and_by_revocation_and_admins_with_their_tenant
     await ask(create, NAME)
     issued = await ask(tokens.issue_token, role="admin", actor=ACTOR)
     expires_at = int(time.time()) + 6
-    expiring = access.sign({"sub": "admin", "exp": expires_at})
+    expiring = authorization.sign({"sub": "admin", "exp": expires_at})
     await ask(tenants.update_tenant, tenant="public", admin_roles=["boss"], actor=ACTOR)
-    boss = access.mint_token(role="boss")
+    boss = authorization.mint_token(role="boss")
     path = lookup_path(NAME)
     async with (
         raw_socket(live_node, path, token=expiring) as brief,
@@ -258,14 +258,14 @@ def test_a_node_lets_in_no_more_sockets_than_it_may(settings: pytest.FixtureRequ
 def test_a_check_costs_no_statement(db: None, django_assert_num_queries: DjangoAssertNumQueries) -> None:
     grant("worker", "produce")
     worker = Subject("worker", token_id="t")
-    assert access.may(subject=worker, right=Right.PRODUCE, scope=TOPIC)
+    assert authorization.may(subject=worker, right=Right.PRODUCE, scope=TOPIC)
     with django_assert_num_queries(0):
         for _ in range(100):
             known = rules.latest
-            access.check_revoked(subject=worker, known=known)
-            access.require(subject=worker, right=Right.PRODUCE, scope=TOPIC, known=known)
+            authorization.check_revoked(subject=worker, known=known)
+            authorization.require(subject=worker, right=Right.PRODUCE, scope=TOPIC, known=known)
             with pytest.raises(Forbidden):
-                access.require(subject=worker, right=Right.ADMIN, scope=TOPIC, known=known)
+                authorization.require(subject=worker, right=Right.ADMIN, scope=TOPIC, known=known)
 
 
 def test_what_was_granted_is_read_only_when_it_changed(

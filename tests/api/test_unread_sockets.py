@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.services import tokens
+from scalable.services.access import tokens
 from tests.api.peers import ask, eventually
 from tests.api.rough import accepted
 from tests.api.unfinished import callers

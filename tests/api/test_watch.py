@@ -12,7 +12,9 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.client import Producer
 from scalable.client.topology import Topology
 from scalable.domain.names import TopicName
-from scalable.services import controller, scaling, topics
+from scalable.services.controller import sessions as controller
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import PROTOCOL_VERSION, Attach, ErrorFrame, Gone, Hello, Snapshot
 from tests.api.peers import ask, raw_socket
 from tests.api.watchers import (
@@ -80,7 +82,7 @@ async def test_details_for_a_dashboard(live_node: LiveNode) -> None:
         assert watcher.topology.detail is not None
         assert watcher.topology.detail.operations == []
         assert not watcher.topology.detail.loadKnown
-        operation = await ask(scaling.request_split, name=NAME, segment_id=0, actor=ACTOR)
+        operation = await ask(operation_requests.request_split, name=NAME, segment_id=0, actor=ACTOR)
         seen = await watcher.until(lambda topology: bool(topology.detail and topology.detail.operations))
         assert seen.detail is not None
         assert seen.detail.operations[0]["operationId"] == operation.operation_id
@@ -94,7 +96,7 @@ async def test_details_are_not_pushed_to_those_who_watch_the_layout(live_node: L
     async with watching(live_node, NAME) as watcher:
         assert watcher.topology.detail is None
         await ask(topics.set_auto_scale_policy, name=NAME, override={"maxSegments": 7}, actor=ACTOR)
-        await ask(scaling.request_split, name=NAME, segment_id=0, actor=ACTOR)
+        await ask(operation_requests.request_split, name=NAME, segment_id=0, actor=ACTOR)
         assert await watcher.stays_silent(1.0)
 
 

@@ -10,7 +10,7 @@ from scalable.client.topology import Topology as Held
 from scalable.client.topology import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics.layout import Layout
-from scalable.services.watching import Topology, delta, segment_frame, snapshot
+from scalable.services.topics.watch import Topology, delta, segment_frame, snapshot
 from scalable.wire.frames.control import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder
 
 NODE_URL = "http://node"

@@ -13,8 +13,10 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import topics as metadata
-from scalable.services import driver, scaling, topics
-from scalable.services.topics import TopicView
+from scalable.services.operations import executor
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
 from tests.api.peers import Peer, raw_socket
 
@@ -115,13 +117,13 @@ def grown_layout(*, active: int, sealed: int) -> Layout:
 
 def split(name: TopicName, segment_id: int) -> int:
     """Split a segment here and now, and give the new epoch."""
-    operation = scaling.request_split(name=name, segment_id=segment_id, actor=ACTOR)
-    driver.drive_operation(operation_id=operation.operation_id, runner=ACTOR)
+    operation = operation_requests.request_split(name=name, segment_id=segment_id, actor=ACTOR)
+    executor.drive_operation(operation_id=operation.operation_id, runner=ACTOR)
     return topics.get_topic(name=name).epoch
 
 
 def merge(name: TopicName, *segment_ids: int) -> int:
     """Merge segments here and now, and give the new epoch."""
-    operation = scaling.request_merge(name=name, segment_ids=segment_ids, actor=ACTOR)
-    driver.drive_operation(operation_id=operation.operation_id, runner=ACTOR)
+    operation = operation_requests.request_merge(name=name, segment_ids=segment_ids, actor=ACTOR)
+    executor.drive_operation(operation_id=operation.operation_id, runner=ACTOR)
     return topics.get_topic(name=name).epoch

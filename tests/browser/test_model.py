@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from scalable.domain.topics.layout import Layout
-from scalable.services.watching import Topology, delta, snapshot
+from scalable.services.topics.watch import Topology, delta, snapshot
 from scalable.wire.frames.control import Delta, Snapshot, TopicDetail, encode
 from tests.api.test_watch_frames import change, state_of
 from tests.browser.conftest import Console

@@ -7,7 +7,7 @@ from django.contrib.auth import get_user_model
 from playwright.async_api import Page
 
 from scalable.domain.access import Scope
-from scalable.services import grants
+from scalable.services.access import grants
 from tests.api.peers import ask
 from tests.browser.conftest import PASSWORD, Console
 from tests.browser.test_pages import OVERFLOW

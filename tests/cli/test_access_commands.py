@@ -10,7 +10,7 @@ from pathlib import Path
 from django.utils import timezone
 
 from scalable.models.audit import AuditEvent
-from scalable.services import access
+from scalable.services.access import authorization
 from tests.cli.conftest import Command
 
 
@@ -40,7 +40,7 @@ def test_a_token_is_issued_lets_in_and_is_revoked(command: Command) -> None:
 
 
 def test_a_token_of_others_is_revoked_by_its_id_and_role(command: Command) -> None:
-    signed = access.sign({"sub": "admin", "jti": "of-others"})
+    signed = authorization.sign({"sub": "admin", "jti": "of-others"})
     assert command("--token", signed, "tokens", "list").status == 0
     assert command("tokens", "revoke", "of-others").status == 1
     assert command("tokens", "revoke", "of-others", "--role", "admin").status == 0

@@ -14,7 +14,7 @@ from scalable.client.namespace_watch import GenerationGap, TopicsFeed
 from scalable.domain.errors import Forbidden, InvalidName, NamespaceNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.topic_list import hash_of
-from scalable.services.access import mint_token
+from scalable.services.access.authorization import mint_token
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     NamespaceClientFrame,

@@ -20,7 +20,8 @@ from scalable.client import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services import pruning, topics
+from scalable.services import retention
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from tests.processes import LiveNode
@@ -80,7 +81,7 @@ def overtake(topic: str, position: int) -> int:
     """Let a quick subscription be done with what is before a position, trim, and give what is left first."""
     view = topics.get_topic(name=TopicName.parse(topic))
     acknowledge(view, position, cursor="quick")
-    pruning.trim_topic(incarnation=view.incarnation)
+    retention.trim_topic(incarnation=view.incarnation)
     return segment_port().stats(SegmentKey(view.incarnation, 0)).start_offset
 
 

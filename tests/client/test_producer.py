@@ -26,8 +26,8 @@ from scalable.domain.errors import (
     Unauthenticated,
 )
 from scalable.domain.topics.operations import OperationKind
-from scalable.services import scaling
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics.lifecycle import TopicView
 from tests.client.proxy import Relay
 from tests.client.reading import stored_records, values_by_key
 from tests.processes import LiveNode
@@ -211,7 +211,7 @@ def _reshape_unheard(topic: TopicView, kind: OperationKind) -> None:
         if kind is OperationKind.SPLIT:
             drive(request(kind, topic))
         else:
-            drive(scaling.request_merge(name=topic.name, segment_ids=[1, 2], actor=ACTOR))
+            drive(operation_requests.request_merge(name=topic.name, segment_ids=[1, 2], actor=ACTOR))
     finally:
         connections.close_all()
 

@@ -10,7 +10,7 @@ from django.conf import settings
 
 from scalable.api.sockets import acknowledging, controller, produce
 from scalable.client import connection
-from scalable.services import messages
+from scalable.services.messaging import streams
 from scalable.wire.frames import consume, queue
 from scalable.wire.frames import control as frames
 from scalable.wire.frames import controller as controller_frames
@@ -146,7 +146,7 @@ def test_the_limits_are_those_of_the_code() -> None:
         },
         "segments that a queue socket has attached": {frames.MAX_ATTACHED},
         "ranges in a frame": {consume.MAX_ACK_RANGES, frames.MAX_RANGES},
-        "successors that a refusal names": {messages.MAX_SUCCESSORS},
+        "successors that a refusal names": {streams.MAX_SUCCESSORS},
     }
     told = limits()
     for what, numbers in expected.items():

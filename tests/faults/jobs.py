@@ -8,7 +8,7 @@ from django.conf import settings
 
 from scalable.domain.topics.operations import Phase
 from scalable.metadata.topics.operations import read
-from scalable.services.driver import Moment, drive_operation
+from scalable.services.operations.executor import Moment, drive_operation
 from tasks.runner import runner_name
 from tests.faults.strikes import Event, Strike, tell
 

@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from scalable.domain.errors import SegmentTerminated
 from scalable.domain.topics.operations import TRANSACTIONAL_NEXT, TRANSITIONS, OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
-from scalable.services import sweeping
-from scalable.services.scaling import OperationView
-from scalable.services.topics import TopicView
+from scalable.services.operations import recovery
+from scalable.services.operations.requests import OperationView
+from scalable.services.topics.lifecycle import TopicView
 from tests.faults.conftest import Plane
 from tests.faults.strikes import Strike
 from tests.topology import append, append_everywhere, layout_of, make_topic, read_all, request, store_ids
@@ -49,7 +49,7 @@ class Scene:
 
 def set_scenes(strikes: Iterable[tuple[OperationKind, Strike]]) -> dict[str, Scene]:
     """Set a scene for each strike, by operation id, after removing what earlier tests left in the stores."""
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
     scenes = [Scene(kind, strike) for kind, strike in strikes]
     return {scene.operation.operation_id: scene for scene in scenes}
 
@@ -63,5 +63,5 @@ def phases_of(plane: Plane) -> list[Phase]:
 
 def finished(operation: OperationView) -> bool:
     """Put back on the queue what waits, then tell whether this operation has ended."""
-    sweeping.sweep_operations()
+    recovery.sweep_operations()
     return read(operation.operation_id).outcome is not None

@@ -9,7 +9,7 @@ from enum import StrEnum
 import redis
 
 from scalable.domain.topics.operations import Phase
-from scalable.services.driver import Moment
+from scalable.services.operations.executor import Moment
 
 EVENTS = "faults:events"
 WAIT_SECONDS = 120

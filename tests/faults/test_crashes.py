@@ -13,8 +13,8 @@ import redis
 from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.metadata.topics.operations import read
 from scalable.models import Operation
-from scalable.services import sweeping
-from scalable.services.driver import Moment
+from scalable.services.operations import recovery
+from scalable.services.operations.executor import Moment
 from tests.faults.conftest import Plane, Workers
 from tests.faults.scenes import Scene, finished, phases_of, set_scenes
 from tests.faults.strikes import Blow, Strike, hear
@@ -39,7 +39,7 @@ def test_a_driver_killed_anywhere_is_succeeded_by_another(
     for scene in scenes.values():
         until(partial(finished, scene.operation), what=scene.title)
         scene.check_end()
-    assert sweeping.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == ([], [])
 
 
 @pytest.mark.parametrize("kind", OperationKind)

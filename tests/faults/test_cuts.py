@@ -11,8 +11,8 @@ from django.db import DatabaseError, connection, connections
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
 from scalable.models import Operation
-from scalable.services import sweeping
-from scalable.services.driver import Moment, drive_operation
+from scalable.services.operations import recovery
+from scalable.services.operations.executor import Moment, drive_operation
 from tests.faults.conftest import Plane
 from tests.faults.scenes import phases_of
 from tests.services.interruptions import assert_sound
@@ -42,7 +42,7 @@ def drive_until_cut(operation_id: str, url: str, phase: Phase, moment: Moment) -
 def test_a_driver_that_loses_its_connection_is_succeeded_by_another(
     plane: Plane, service_environment: dict[str, str], kind: OperationKind
 ) -> None:
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
     for phase, moment in product(phases_of(plane), Moment):
         topic = make_topic(f"{phase} {moment}")
         messages = append_everywhere(topic, "before")
@@ -55,4 +55,4 @@ def test_a_driver_that_loses_its_connection_is_succeeded_by_another(
         Operation.objects.filter(pk=operation.operation_id).update(lease_expires_at="2000-01-01T00:00:00Z")
         assert drive(operation).outcome is Outcome.SUCCEEDED
         assert_sound(topic, messages)
-    assert sweeping.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == ([], [])

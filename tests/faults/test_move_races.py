@@ -4,8 +4,10 @@ import pytest
 
 from scalable.domain.errors import GenerationSuperseded, PositionInvalid, SegmentNotOwned
 from scalable.domain.topics.operations import Outcome
-from scalable.services import seeking, subscription_stats, sweeping
-from scalable.services.topics import TopicView
+from scalable.services.operations import recovery
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.subscriptions import seek
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.registry import segment_port
 from tests.faults.conftest import Plane
 from tests.faults.test_races import ROUNDS, publish, reshape, side_by_side
@@ -18,10 +20,10 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def move_about(topic: TopicView) -> None:
     """Seek to the end and back, and skip a little."""
     for _ in range(ROUNDS):
-        seeking.clear_backlog(name=topic.name, subscription="s")
-        seeking.seek(name=topic.name, subscription="s", start="earliest", preview=True)
-        seeking.seek(name=topic.name, subscription="s", start="earliest")
-        seeking.skip(name=topic.name, subscription="s", count=3)
+        seek.clear_backlog(name=topic.name, subscription="s")
+        seek.seek(name=topic.name, subscription="s", start="earliest", preview=True)
+        seek.seek(name=topic.name, subscription="s", start="earliest")
+        seek.skip(name=topic.name, subscription="s", count=3)
 
 
 def drain_about(group: Group) -> None:
@@ -37,7 +39,7 @@ def drain_about(group: Group) -> None:
 
 
 def test_moves_beside_splits_and_acknowledgements_leave_true_positions(plane: Plane) -> None:
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
     topic = make_topic("moved", segments=2)
     group = Group(topic)
     group.join("a")
@@ -49,7 +51,7 @@ def test_moves_beside_splits_and_acknowledgements_leave_true_positions(plane: Pl
     assert [future.result() for future in reshaped] == [[Outcome.SUCCEEDED] * ROUNDS] * 2
     accepted = [value for future in published for value in future.result()]  # type: ignore[attr-defined]
     assert sorted(read_all(topic)) == sorted(accepted)
-    seeking.seek(name=topic.name, subscription="s", start="earliest")
+    seek.seek(name=topic.name, subscription="s", start="earliest")
     stats = subscription_stats.subscription_stats(name=topic.name, subscription="s")
     assert stats.backlog.messages == len(accepted)
     drain_in_order(group)

@@ -12,8 +12,9 @@ import redis
 
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.topics.operations import read
-from scalable.services import sweeping, topics
-from scalable.services.driver import Moment
+from scalable.services.operations import recovery
+from scalable.services.operations.executor import Moment
+from scalable.services.topics import lifecycle as topics
 from tests.faults.conftest import Plane, Workers
 from tests.faults.scenes import finished, phases_of, set_scenes
 from tests.faults.strikes import Blow, Event, Strike, hear
@@ -54,4 +55,4 @@ def test_a_driver_that_slept_past_its_lease_changes_nothing(
     for key, scene in scenes.items():
         assert (topics.get_topic(name=scene.topic.name), read(key)) == before[key]
         scene.check_end()
-    assert sweeping.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == ([], [])

@@ -11,10 +11,14 @@ from django.db import connections
 from scalable.domain.errors import ScalableError, SegmentTerminated, SubscriptionNotFound, TopicNotFound
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import Outcome
-from scalable.services import loads, scaling, subscriptions, sweeping, topics
-from scalable.services.driver import drive_operation
-from scalable.services.settling import settle_topic
-from scalable.services.topics import TopicView
+from scalable.services.load import reports as load_reports
+from scalable.services.operations import recovery
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.executor import drive_operation
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions.reconcile import settle_topic
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from tests.faults.conftest import Plane
@@ -36,9 +40,9 @@ def reshape(topic: TopicView, first: int, last: int) -> list[Outcome | None]:
             if first <= segment.hash_range.start and segment.hash_range.end <= last
         ]
         if turn % 2:
-            operation = scaling.request_merge(name=topic.name, segment_ids=own, actor=ACTOR)
+            operation = operation_requests.request_merge(name=topic.name, segment_ids=own, actor=ACTOR)
         else:
-            operation = scaling.request_split(name=topic.name, segment_id=own[0], actor=ACTOR)
+            operation = operation_requests.request_split(name=topic.name, segment_id=own[0], actor=ACTOR)
         outcomes.append(drive(operation).outcome)
     return outcomes
 
@@ -102,7 +106,7 @@ def side_by_side() -> Iterator[Callable[..., Future[object]]]:
 
 
 def test_nothing_is_lost_and_every_cursor_is_where_it_must_be(plane: Plane) -> None:
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
     topic = make_topic("raced", segments=2)
     with side_by_side() as run:
         reshaped = [run(reshape, topic, 0, 32767), run(reshape, topic, 32768, 65535)]
@@ -119,18 +123,18 @@ def test_nothing_is_lost_and_every_cursor_is_where_it_must_be(plane: Plane) -> N
     accepted = [value for future in published for value in future.result()]  # type: ignore[attr-defined]
     assert len(accepted) == 3 * 4 * ROUNDS
     assert sorted(read_all(topic)) == sorted(accepted)
-    assert sweeping.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == ([], [])
 
 
 def test_a_topic_deleted_in_the_middle_of_a_split_leaves_nothing(plane: Plane) -> None:
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
     for _ in range(ROUNDS):
         topic = make_topic("deleted")
-        operation = scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR)
+        operation = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
         with side_by_side() as run:
             run(drive_operation_to_wherever, operation.operation_id)
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
-        sweeping.sweep_stores()
+        recovery.sweep_stores()
         assert store_ids(topic) == set()
 
 
@@ -144,7 +148,9 @@ def test_children_open_when_the_last_acknowledgement_and_the_seal_race(plane: Pl
         append(topic, active.segment_id, "last")
         for other in others:
             group.drain(other.segment_id)
-        operation = scaling.request_split(name=topic.name, segment_id=active.segment_id, actor=ACTOR)
+        operation = operation_requests.request_split(
+            name=topic.name, segment_id=active.segment_id, actor=ACTOR
+        )
         with side_by_side() as run:
             run(drive_operation_to_wherever, operation.operation_id)
             run(group.drain, active.segment_id)
@@ -177,7 +183,7 @@ def report_tiles(topic: TopicView) -> None:
     for minute in range(newest - 4 * ROUNDS, newest):
         tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
         figures = {"minuteMs": minute * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-        loads.report_tiles(tiles=[{**tile, **figures}])
+        load_reports.report_tiles(tiles=[{**tile, **figures}])
 
 
 def delete_subscription(topic: TopicView) -> None:
@@ -212,4 +218,4 @@ def test_a_topic_is_deleted_among_its_consumers_and_reporters(plane: Plane) -> N
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
         with pytest.raises(TopicNotFound):
             topics.get_topic(name=topic.name)
-    sweeping.sweep_stores()
+    recovery.sweep_stores()

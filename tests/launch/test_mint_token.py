@@ -10,7 +10,7 @@ from django.conf import settings
 from launch.process import ROOT
 from launch.sandbox import TOKEN_SECRET
 from scalable.domain.errors import Unauthenticated
-from scalable.services import access, tokens
+from scalable.services.access import authorization, tokens
 
 
 def mint(**environment: str) -> subprocess.CompletedProcess[str]:
@@ -39,8 +39,8 @@ def test_a_token_is_noted_where_there_is_a_database(service_environment: dict[st
     run = mint(SCALABLE_TOKEN_SECRET=secret, DATABASE_URL=url)
     assert run.returncode == 0, run.stderr
     (noted,), total = tokens.list_tokens(limit=10)
-    subject = access.authenticate(token=run.stdout.strip())
+    subject = authorization.authenticate(token=run.stdout.strip())
     assert (subject.role, subject.token_id, total) == ("admin", noted.token_id, 1)
     tokens.revoke_token(token_id=noted.token_id, actor="test")
     with pytest.raises(Unauthenticated):
-        access.authenticate(token=run.stdout.strip())
+        authorization.authenticate(token=run.stdout.strip())

@@ -7,9 +7,11 @@ from django.db.models import F
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.models import PrunedSegment, Segment
-from scalable.services import lifetimes, scaling, subscriptions
-from scalable.services.lifetimes import Lifetimes
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.policies import retention as retention_policies
+from scalable.services.policies.retention import Lifetimes
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from tests.topology import ACTOR, append, drive, layout_of, make_topic, request
@@ -28,12 +30,12 @@ def split_topic(name: str = "aged", *, messages: int = 3) -> TopicView:
 
 def split(topic: TopicView, segment_id: int) -> None:
     """Split one more segment."""
-    drive(scaling.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
 
 
 def keep(topic: TopicView, seconds: int | None) -> None:
     """Set the topic's own retention."""
-    lifetimes.set_topic_lifetimes(name=topic.name, lifetimes=Lifetimes(seconds), actor=ACTOR)
+    retention_policies.set_topic_lifetimes(name=topic.name, lifetimes=Lifetimes(seconds), actor=ACTOR)
 
 
 def age(topic: TopicView, *, seconds: float, segment_id: int = 0) -> None:

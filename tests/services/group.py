@@ -8,11 +8,14 @@ from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.metadata.topics import topics
-from scalable.services import assignment, controller, messages, settling
-from scalable.services.assignment import AssignmentView
-from scalable.services.controller import Leader
-from scalable.services.subscriptions import InitialPosition
-from scalable.services.topics import TopicView
+from scalable.services.controller import assignment
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.assignment import AssignmentView
+from scalable.services.controller.sessions import Leader
+from scalable.services.messaging import streams
+from scalable.services.subscriptions import reconcile
+from scalable.services.subscriptions.lifecycle import InitialPosition
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 
@@ -127,7 +130,7 @@ class Group:
         self, segment_id: int, position: int, *, generation: int | None = None, bucket: int = 0
     ) -> None:
         """Acknowledge as the owner."""
-        messages.acknowledge(
+        streams.acknowledge(
             subscription=self.subscription,
             segment_id=segment_id,
             generation=self.generation(segment_id, bucket) if generation is None else generation,
@@ -148,9 +151,9 @@ class Group:
             layout = metadata.read_layout(locked.incarnation)
             for segment_id, position in sorted(positions.items()):
                 for bucket in range(layout.segments[segment_id].bucket_count if locked.key_shared else 1):
-                    name = settling.cursors_of(locked, layout.segments[segment_id])[bucket]
+                    name = reconcile.cursors_of(locked, layout.segments[segment_id])[bucket]
                     segment_port().seek(self.key(segment_id), subscription=name, position=position)
-            settling.sought(locked, segment_ids=set(positions))
+            reconcile.sought(locked, segment_ids=set(positions))
 
     def generation(self, segment_id: int, bucket: int = 0) -> int:
         known = metadata.ownership(self.subscription_id, BucketKey(segment_id, bucket))

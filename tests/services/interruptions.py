@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from scalable.domain.topics.operations import Phase
 from scalable.models import Operation
-from scalable.services.driver import Moment, Probe, drive_operation
-from scalable.services.scaling import OperationView
-from scalable.services.topics import TopicView
+from scalable.services.operations.executor import Moment, Probe, drive_operation
+from scalable.services.operations.requests import OperationView
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.mortal import Crash
 from tests.topology import append_everywhere, layout_of, read_all, store_ids
 

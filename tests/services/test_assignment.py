@@ -11,10 +11,13 @@ from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Topic
-from scalable.services import assignment, controller, settling, subscriptions
-from scalable.services.assignment import AssignmentView, Release
-from scalable.services.membership import membership
-from scalable.services.topics import TopicView
+from scalable.services.controller import assignment
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.assignment import AssignmentView, Release
+from scalable.services.controller.membership import membership
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import reconcile
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.registry import segment_port
 from tests.services.group import Group
 from tests.topology import append, append_everywhere, drive, make_topic, request
@@ -345,5 +348,5 @@ def test_a_failover_leaves_the_generations_of_segments_as_they_are() -> None:
     after = Group(topic)
     after.join("a")
     assert (after.leader.term, after.owned("a")) == (group.leader.term + 1, before)
-    settling.settle_subscription(subscription_id=after.subscription_id)
+    reconcile.settle_subscription(subscription_id=after.subscription_id)
     assert after.owned("a") == before

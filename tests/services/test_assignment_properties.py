@@ -11,7 +11,8 @@ from scalable.domain.subscriptions.assignment import BucketKey, assignable, unit
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Assignment
-from scalable.services import scaling, settling
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import reconcile
 from tests.services.group import Group
 from tests.topology import ACTOR, append_everywhere, drive, layout_of, make_topic
 
@@ -47,17 +48,19 @@ class Life:
 
     def release(self) -> None:
         self.group.release_all(self.random.choice(NAMES))
-        settling.force_releases()
+        reconcile.force_releases()
 
     def reshape(self) -> None:
         append_everywhere(self.topic, "more")
         active = layout_of(self.topic).active
         if len(active) < 6:
             segment_id = self.random.choice(active).segment_id
-            operation = scaling.request_split(name=self.topic.name, segment_id=segment_id, actor=ACTOR)
+            operation = operation_requests.request_split(
+                name=self.topic.name, segment_id=segment_id, actor=ACTOR
+            )
         else:
             pair = [segment.segment_id for segment in active[:2]]
-            operation = scaling.request_merge(name=self.topic.name, segment_ids=pair, actor=ACTOR)
+            operation = operation_requests.request_merge(name=self.topic.name, segment_ids=pair, actor=ACTOR)
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
     def drain(self) -> None:

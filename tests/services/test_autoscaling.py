@@ -16,10 +16,14 @@ from scalable.models import (
     Subscription,
     Topic,
 )
-from scalable.services import autoscaling, controller, loads, scaling, topics
-from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic
-from scalable.services.controller import Leader
-from scalable.services.topics import TopicView
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.sessions import Leader
+from scalable.services.load import reports as load_reports
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.group import leader_of
 from tests.topology import ACTOR, drive, layout_of, make_topic
 
@@ -49,7 +53,7 @@ def report(topic: TopicView, rates: Mapping[int, Mapping[str, float]]) -> None:
         for segment_id, segment_rates in rates.items()
     ]
     now_ms = milliseconds(timezone.now())
-    loads.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
+    load_reports.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
 
 
 def new_group(topic: TopicView) -> tuple[Leader, int]:
@@ -80,12 +84,12 @@ def due_in_seconds(topic: TopicView) -> float:
 
 def rules(topic: TopicView) -> list[str]:
     """Give the rules of the journal, newest first."""
-    return [row.rule for row in autoscaling.list_decisions(name=topic.name, limit=99)]
+    return [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=99)]
 
 
 def operations(topic: TopicView) -> list[tuple[str, str, tuple[int, ...]]]:
     """Give (actor, reason, parents) of a topic's operations, newest first."""
-    found = scaling.list_operations(name=topic.name, limit=99)
+    found = operation_requests.list_operations(name=topic.name, limit=99)
     return [(operation.actor, operation.reason, operation.plan.parent_ids) for operation in found]
 
 
@@ -95,8 +99,8 @@ def test_a_hot_segment_is_split_through_the_common_way_in() -> None:
     decision = evaluate_topic(incarnation=topic.incarnation)
     assert decision is not None
     assert operations(topic) == [("autoscaler", "msgRateIn", (1,))]
-    kept = autoscaling.list_decisions(name=topic.name, limit=9)
-    (operation,) = scaling.list_operations(name=topic.name, limit=9)
+    kept = autoscaler.list_decisions(name=topic.name, limit=9)
+    (operation,) = operation_requests.list_operations(name=topic.name, limit=9)
     assert [(row.action, row.rule, row.segment_ids, row.operation_id) for row in kept] == [
         ("SPLIT", "msgRateIn", (1,), operation.operation_id)
     ]
@@ -108,12 +112,12 @@ def test_cold_neighbours_are_merged_down_to_the_minimum() -> None:
     report(topic, dict.fromkeys(range(4), COLD))
     for _ in range(4):
         evaluate_topic(incarnation=topic.incarnation)
-        for operation in scaling.list_operations(name=topic.name, limit=1, unfinished_only=True):
+        for operation in operation_requests.list_operations(name=topic.name, limit=1, unfinished_only=True):
             drive(operation)
         report(topic, {segment.segment_id: COLD for segment in layout_of(topic).active})
     assert len(layout_of(topic).active) == 2
     assert {(actor, reason) for actor, reason, _ in operations(topic)} == {("autoscaler", "cold")}
-    assert autoscaling.list_decisions(name=topic.name, limit=1)[0].rule == "MIN_SEGMENTS"
+    assert autoscaler.list_decisions(name=topic.name, limit=1)[0].rule == "MIN_SEGMENTS"
 
 
 def test_more_stream_consumers_than_segments_split_the_busiest_though_loads_are_unknown() -> None:
@@ -134,10 +138,10 @@ def test_queue_consumers_do_not_count() -> None:
 def test_nothing_is_decided_while_an_operation_is_in_flight() -> None:
     topic = ruled(segments=2)
     report(topic, {0: HOT, 1: HOT})
-    manual = scaling.request_split(name=topic.name, segment_id=1, actor=ACTOR)
+    manual = operation_requests.request_split(name=topic.name, segment_id=1, actor=ACTOR)
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic) == [(ACTOR, "manual", (1,))]
-    assert autoscaling.list_decisions(name=topic.name, limit=1)[0].rule == "OPERATION_IN_FLIGHT"
+    assert autoscaler.list_decisions(name=topic.name, limit=1)[0].rule == "OPERATION_IN_FLIGHT"
     drive(manual)
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic)[0] == ("autoscaler", "msgRateIn", (0,))
@@ -148,21 +152,21 @@ def test_cooldowns_count_from_manual_operations_and_survive_in_the_rows(merge: b
     topic = ruled(segments=4, splitCooldownSeconds=60, mergeCooldownSeconds=60, minSegments=1)
     name = topic.name
     if merge:
-        drive(scaling.request_merge(name=name, segment_ids=[0, 1], actor=ACTOR))
+        drive(operation_requests.request_merge(name=name, segment_ids=[0, 1], actor=ACTOR))
     else:
-        drive(scaling.request_split(name=name, segment_id=0, actor=ACTOR))
+        drive(operation_requests.request_split(name=name, segment_id=0, actor=ACTOR))
     rates = COLD if merge else HOT
     report(topic, {segment.segment_id: rates for segment in layout_of(topic).active})
     evaluate_topic(incarnation=topic.incarnation)
     expected = "MERGE_COOLDOWN" if merge else "SPLIT_COOLDOWN"
-    assert autoscaling.list_decisions(name=name, limit=1)[0].rule == expected
+    assert autoscaler.list_decisions(name=name, limit=1)[0].rule == expected
     assert len(operations(topic)) == 1
 
 
 def test_a_failed_operation_burns_no_cooldown() -> None:
     topic = ruled(splitCooldownSeconds=60)
-    operation = scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR)
-    scaling.abort_operation(name=topic.name, operation_id=operation.operation_id, actor=ACTOR)
+    operation = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
+    operation_requests.abort_operation(name=topic.name, operation_id=operation.operation_id, actor=ACTOR)
     report(topic, {0: HOT})
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic)[0][0] == "autoscaler"
@@ -173,11 +177,11 @@ def test_the_journal_keeps_a_decision_only_when_it_says_something_new() -> None:
     revision = topics.get_topic(name=topic.name).revision
     for _ in range(3):
         evaluate_topic(incarnation=topic.incarnation)
-    assert [row.rule for row in autoscaling.list_decisions(name=topic.name, limit=9)] == ["DISABLED"]
+    assert [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=9)] == ["DISABLED"]
     assert topics.get_topic(name=topic.name).revision == revision + 1
     topics.set_auto_scale_policy(name=topic.name, override=EAGER, actor=ACTOR)
     evaluate_topic(incarnation=topic.incarnation)
-    assert [row.rule for row in autoscaling.list_decisions(name=topic.name, limit=9)] == [
+    assert [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=9)] == [
         "LOAD_UNKNOWN",
         "DISABLED",
     ]
@@ -190,7 +194,7 @@ def test_the_journal_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         override = {"enabled": bool(number % 2)}
         topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
         evaluate_topic(incarnation=topic.incarnation)
-    assert len(autoscaling.list_decisions(name=topic.name, limit=99)) == 5
+    assert len(autoscaler.list_decisions(name=topic.name, limit=99)) == 5
 
 
 def test_system_topics_are_left_alone() -> None:
@@ -228,7 +232,7 @@ def test_a_topic_that_is_deleted_before_its_evaluation_is_no_error(caplog: pytes
     evaluations.mark(topic.incarnation)
     assert evaluations.due_now(topic.incarnation)
     topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert not autoscaling.evaluate_if_due(incarnation=topic.incarnation)
+    assert not autoscaler.evaluate_if_due(incarnation=topic.incarnation)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
@@ -238,7 +242,7 @@ def test_a_contradictory_policy_holds_everything_still_and_says_so() -> None:
     report(topic, {0: HOT})
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic) == []
-    assert autoscaling.list_decisions(name=topic.name, limit=1)[0].rule == "POLICY_INVALID"
+    assert autoscaler.list_decisions(name=topic.name, limit=1)[0].rule == "POLICY_INVALID"
 
 
 @pytest.mark.django_db(transaction=True)

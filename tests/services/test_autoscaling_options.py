@@ -13,18 +13,16 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.clock import milliseconds
 from scalable.models import Evaluation, Segment, Subscription
-from scalable.services import (
-    autoscaling,
-    evaluation_inputs,
-    loads,
-    namespace_policies,
-    pruning,
-    scaling,
-    subscriptions,
-    topics,
-)
-from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic, preview_decision
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.autoscale import snapshot
+from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
+from scalable.services.load import reports as load_reports
+from scalable.services.operations import requests as operation_requests
+from scalable.services.policies import namespace as namespace_policies
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.ageing import FOR_EVER, keep
 from tests.services.test_autoscaling import (
     COLD,
@@ -57,12 +55,12 @@ def report_minutes(topic: TopicView, parts: dict[int, list[float]], *, minutes: 
         for segment_id, rates in parts.items()
         for back in range(minutes)
     ]
-    loads.report_tiles(tiles=tiles)
+    load_reports.report_tiles(tiles=tiles)
 
 
 def finish(topic: TopicView) -> None:
     """Drive what the autoscaler asked for to its end."""
-    for operation in scaling.list_operations(name=topic.name, limit=99, unfinished_only=True):
+    for operation in operation_requests.list_operations(name=topic.name, limit=99, unfinished_only=True):
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
@@ -105,8 +103,10 @@ def test_several_actions_are_taken_at_once_and_told_in_one_decision() -> None:
     report(topic, dict.fromkeys(range(4), HOT))
     evaluate_topic(incarnation=topic.incarnation)
     assert len(operations(topic)) == 3
-    (entry,) = autoscaling.list_decisions(name=topic.name, limit=9)
-    told = {operation.operation_id for operation in scaling.list_operations(name=topic.name, limit=9)}
+    (entry,) = autoscaler.list_decisions(name=topic.name, limit=9)
+    told = {
+        operation.operation_id for operation in operation_requests.list_operations(name=topic.name, limit=9)
+    }
     assert set(entry.explanation["operationIds"]) == told
     assert len(entry.segment_ids) == 3
     finish(topic)
@@ -117,17 +117,17 @@ def test_several_actions_are_taken_at_once_and_told_in_one_decision() -> None:
 def test_an_action_that_is_refused_stops_no_other_and_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     topic = ruled(segments=2, maxActionsPerTick=2)
     report(topic, dict.fromkeys(range(2), HOT))
-    asked = scaling.request_split
+    asked = operation_requests.request_split
 
     def refuse_the_first(**request: Any) -> Any:
         if request["segment_id"] == 0:
             raise SegmentsFixed(topic="test")
         return asked(**request)
 
-    monkeypatch.setattr(autoscaling, "request_split", refuse_the_first)
+    monkeypatch.setattr(autoscaler, "request_split", refuse_the_first)
     evaluate_topic(incarnation=topic.incarnation)
     assert [parents for _, _, parents in operations(topic)] == [(1,)]
-    (entry,) = autoscaling.list_decisions(name=topic.name, limit=9)
+    (entry,) = autoscaler.list_decisions(name=topic.name, limit=9)
     assert [error["code"] for error in entry.explanation["refused"]] == ["segments_fixed"]
 
 
@@ -146,11 +146,11 @@ def test_the_lane_of_entry_buckets_serves_consumers_of_a_cold_topic_without_a_sp
     subscribe(topic, "stream", consumers=8)
     Subscription.objects.filter(topic_id=topic.incarnation).update(key_shared=True)
     evaluate_topic(incarnation=topic.incarnation)
-    found = scaling.list_operations(name=topic.name, limit=9)
+    found = operation_requests.list_operations(name=topic.name, limit=9)
     assert [(operation.kind.value, operation.reason) for operation in found] == [
         ("REBUCKET", "below-split-rate-floor")
     ] * 2
-    assert len(autoscaling.list_decisions(name=topic.name, limit=9)[0].explanation["operationIds"]) == 2
+    assert len(autoscaler.list_decisions(name=topic.name, limit=9)[0].explanation["operationIds"]) == 2
     finish(topic)
     assert [len(segment.entry_bucket_splits) + 1 for segment in layout_of(topic).active] == [4, 4]
     assert topics.get_topic(name=topic.name).last_rebucket_at_ms is not None
@@ -179,24 +179,24 @@ def test_a_deleted_subscription_counts_no_longer() -> None:
 def test_a_merge_that_undoes_a_split_is_a_flap_for_an_hour(read_to_the_end: bool) -> None:
     topic = ruled(segments=1)
     keep(topic, 0 if read_to_the_end else FOR_EVER)
-    drive(scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR))
-    assert bool(pruning.prune_topic(incarnation=topic.incarnation)) == read_to_the_end
+    drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
+    assert bool(retention.prune_topic(incarnation=topic.incarnation)) == read_to_the_end
     report(topic, {1: COLD, 2: COLD})
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic)[0][1] == "cold"
     finish(topic)
-    assert bool(pruning.prune_topic(incarnation=topic.incarnation)) == read_to_the_end
+    assert bool(retention.prune_topic(incarnation=topic.incarnation)) == read_to_the_end
     (child,) = [segment.segment_id for segment in layout_of(topic).active]
     report(topic, {child: HOT})
     evaluate_topic(incarnation=topic.incarnation)
     counted = Evaluation.objects.get(pk=topic.incarnation)
     assert (counted.auto_splits, counted.auto_merges, counted.flaps) == (1, 1, 2)
-    assert autoscaling.list_decisions(name=topic.name, limit=1)[0].explanation["flaps"] == 1
+    assert autoscaler.list_decisions(name=topic.name, limit=1)[0].explanation["flaps"] == 1
 
 
 def test_an_old_split_may_be_merged_without_being_a_flap() -> None:
     topic = ruled(segments=1)
-    drive(scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     Segment.objects.filter(topic_id=topic.incarnation).update(created_at=timezone.now() - timedelta(hours=2))
     report(topic, {1: COLD, 2: COLD})
     with CaptureQueriesContext(connection) as asked:
@@ -222,7 +222,7 @@ def test_the_dry_run_tells_what_would_be_done_and_does_nothing() -> None:
     assert (decision.kind, decision.rule, effective.policy.max_segments) == (None, "MAX_SEGMENTS", 1)
     assert topics.get_topic(name=topic.name) == before
     assert operations(topic) == []
-    assert autoscaling.list_decisions(name=topic.name, limit=9) == []
+    assert autoscaler.list_decisions(name=topic.name, limit=9) == []
 
 
 def test_the_dry_run_refuses_what_a_policy_refuses() -> None:
@@ -243,9 +243,9 @@ def test_the_journal_is_read_page_by_page() -> None:
         override = {"enabled": bool(number % 2)}
         topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
         evaluate_topic(incarnation=topic.incarnation)
-    whole = autoscaling.list_decisions(name=topic.name, limit=99)
+    whole = autoscaler.list_decisions(name=topic.name, limit=99)
     pages, before = [], None
-    while page := autoscaling.list_decisions(name=topic.name, limit=3, before=before):
+    while page := autoscaler.list_decisions(name=topic.name, limit=3, before=before):
         pages += page
         before = page[-1].decision_id
     assert pages == whole
@@ -260,7 +260,7 @@ def test_what_becomes_invalid_by_inheritance_holds_still_visibly_and_heals() -> 
     namespace_policies.set_auto_scale_policy(**where, override={"maxSegments": 4}, actor=ACTOR)
     assert evaluate_due_topics() == [topic.incarnation]
     assert rules(topic) == ["POLICY_INVALID"]
-    (guard,) = autoscaling.list_decisions(name=topic.name, limit=1)[0].explanation["heldBy"]
+    (guard,) = autoscaler.list_decisions(name=topic.name, limit=1)[0].explanation["heldBy"]
     assert "4" in guard["detail"]
     assert "8" in guard["detail"]
     assert operations(topic) == []
@@ -286,10 +286,10 @@ def test_at_its_bounds_a_topic_still_goes_the_other_way(bound: str) -> None:
 def test_policy_and_properties_outlive_splits_merges_and_a_change_beside_them() -> None:
     topic = make_topic("kept", segments=2, colour="red")
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
-    split = scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR)
+    split = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     topics.set_properties(name=topic.name, properties={"colour": "blue"}, actor=ACTOR)
     drive(split)
-    merge = scaling.request_merge(
+    merge = operation_requests.request_merge(
         name=topic.name, segment_ids=[segment.segment_id for segment in layout_of(topic).active], actor=ACTOR
     )
     drive(merge)
@@ -326,21 +326,21 @@ def test_the_settings_say_which_change_is_written(settings: Any) -> None:
     topic = make_topic("wobbling", segments=1)
     report(topic, {0: {**COLD, "msgRateIn": 100.0}})
     report(topic, {0: {**COLD, "msgRateIn": 149.0}})
-    assert loads.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 100
+    assert load_reports.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 100
     report(topic, {0: {**COLD, "msgRateIn": 151.0}})
-    assert loads.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 151
+    assert load_reports.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 151
 
 
 def test_one_failure_to_read_is_made_up_for_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     topic = ruled(segments=1)
     report(topic, {0: HOT})
-    read = evaluation_inputs.read_inputs
+    read = snapshot.read_inputs
 
     def fail_once(*given: Any, **named: Any) -> Any:
-        monkeypatch.setattr(autoscaling, "read_inputs", read)
+        monkeypatch.setattr(autoscaler, "read_inputs", read)
         raise RuntimeError("the loads cannot be read")
 
-    monkeypatch.setattr(autoscaling, "read_inputs", fail_once)
+    monkeypatch.setattr(autoscaler, "read_inputs", fail_once)
     assert evaluate_due_topics() == [topic.incarnation]
     assert operations(topic) == [("autoscaler", "msgRateIn", (0,))]
     assert Evaluation.objects.get(pk=topic.incarnation).evaluated_at is not None

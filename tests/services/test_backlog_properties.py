@@ -10,10 +10,11 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import scaling, seeking
-from scalable.services.backlogs import backlog_of
-from scalable.services.positions import AtPositions
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.backlog import backlog_of
+from scalable.services.subscriptions.positions import AtPositions
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.bucket_batch import cut_batch, decode_cut
@@ -91,7 +92,7 @@ class History:
         wide = [one for one in self.layout.active if one.hash_range.size > 4096]
         if wide and len(self.layout.active) < 5:
             self.reshape(
-                scaling.request_split(
+                operation_requests.request_split(
                     name=self.topic.name, segment_id=self.chance.choice(wide).segment_id, actor=ACTOR
                 )
             )
@@ -101,9 +102,11 @@ class History:
         if len(active) > 1:
             at = self.chance.randrange(len(active) - 1)
             pair = [one.segment_id for one in active[at : at + 2]]
-            self.reshape(scaling.request_merge(name=self.topic.name, segment_ids=pair, actor=ACTOR))
+            self.reshape(
+                operation_requests.request_merge(name=self.topic.name, segment_ids=pair, actor=ACTOR)
+            )
 
-    def reshape(self, operation: scaling.OperationView) -> None:
+    def reshape(self, operation: operation_requests.OperationView) -> None:
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
     def seek(self) -> None:
@@ -112,12 +115,12 @@ class History:
             stats = self.port.stats(self.key(segment))
             positions[segment.segment_id] = self.chance.randint(stats.start_offset, stats.end_offset)
         chosen = self.chance.choice(self.subscriptions)
-        seeking.seek(name=self.topic.name, subscription=chosen.name, start=AtPositions(positions))
+        seek.seek(name=self.topic.name, subscription=chosen.name, start=AtPositions(positions))
 
     def skip(self) -> None:
         chosen, count = self.chance.choice(self.subscriptions), self.chance.randrange(1, 30)
         before = sum(self.received(chosen).values())
-        seeking.skip(name=self.topic.name, subscription=chosen.name, count=count)
+        seek.skip(name=self.topic.name, subscription=chosen.name, count=count)
         assert sum(self.received(chosen).values()) == max(0, before - count)
 
     def trim(self) -> None:

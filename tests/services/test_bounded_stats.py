@@ -10,8 +10,10 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
-from scalable.services import scaling, seeking, settling, subscription_stats
-from scalable.services.positions import AtTime
+from scalable.services.operations import requests as operation_requests
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.subscriptions import reconcile, seek
+from scalable.services.subscriptions.positions import AtTime
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import use_port
 from tests.services.group import Group
@@ -32,7 +34,7 @@ class _Counted(EmbeddedSegments):
 
 
 def _preview_of_a_time(name: TopicName) -> object:
-    return seeking.seek(name=name, subscription="s0", start=AtTime(time.time_ns() // 1_000_000), preview=True)
+    return seek.seek(name=name, subscription="s0", start=AtTime(time.time_ns() // 1_000_000), preview=True)
 
 
 CALLS: dict[str, Callable[[TopicName], object]] = {
@@ -40,7 +42,7 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
     "subscription": lambda name: subscription_stats.subscription_stats(name=name, subscription="s0"),
     "assignments": lambda name: subscription_stats.assignments(name=name, subscription="s0"),
     "seek": _preview_of_a_time,
-    "clear": lambda name: seeking.clear_backlog(name=name, subscription="s0", preview=True),
+    "clear": lambda name: seek.clear_backlog(name=name, subscription="s0", preview=True),
 }
 
 
@@ -73,7 +75,7 @@ def test_what_is_acknowledged_is_read_at_once_and_only_where_something_is_sealed
         append_everywhere(topic, "unread")
         group.join("a")
         for segment_id in range(sealed):
-            drive(scaling.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
+            drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
         port.statements = 0
-        assert not settling.settle_subscription(subscription_id=group.subscription_id)
+        assert not reconcile.settle_subscription(subscription_id=group.subscription_id)
         assert port.statements == reads

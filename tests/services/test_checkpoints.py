@@ -19,15 +19,12 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions import checkpoints as checkpoint_rows
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import (
-    checkpoints,
-    controller,
-    membership,
-    pruning,
-    subscription_stats,
-    subscriptions,
-)
-from scalable.services.topics import TopicView, delete_topic
+from scalable.services import retention
+from scalable.services.controller import checkpoints, membership
+from scalable.services.controller import sessions as controller
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics.lifecycle import TopicView, delete_topic
 from scalable.storage.registry import segment_port
 from tests.services.group import Group, leader_of
 from tests.topology import append, drive, make_topic, request
@@ -193,7 +190,7 @@ def test_a_group_is_made_at_a_checkpoint_whose_segments_are_pruned() -> None:
     """B45: it goes on at the successors, and says what is gone."""
     group = split_group()
     subscriptions.delete_subscription(name=group.topic.name, subscription="s")
-    assert pruning.prune_topic(incarnation=group.topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=group.topic.incarnation) == (0,)
     _, held = checkpoints.join(leader=group.leader, subscription="s", consumer="b", checkpoint=group.at(s0=2))
     assert held is not None
     assert (held.skipped, held.checkpoint.positions) == ((Skipped(0, (1, 2)),), {1: 0, 2: 0})
@@ -206,7 +203,7 @@ def test_a_restore_notes_what_is_pruned_and_unread_and_a_commit_what_it_names() 
     append(group.topic, 1, "4")
     group.end("a", 0, 3)
     group.commit(s1=0, s2=0)
-    assert pruning.prune_topic(incarnation=group.topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=group.topic.incarnation) == (0,)
     assert group.commit().skipped == ()
     tried = checkpoints.commit(
         leader=group.leader,

@@ -13,8 +13,10 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.models import ConsumerRegistration
-from scalable.services import scaling, settling, subscriptions
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import reconcile
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.registry import segment_port
 from tests.services.group import Group
 from tests.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
@@ -24,7 +26,7 @@ pytestmark = pytest.mark.django_db
 
 def split(topic: TopicView, segment_id: int) -> None:
     """Split a segment."""
-    operation = scaling.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
+    operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
@@ -122,7 +124,7 @@ def test_the_sweep_heals_a_lost_evaluation() -> None:
     split(topic, 0)
     segment_port().acknowledge(group.key(0), subscription="s", generation=group.generation(0), position=1)
     assert set(group.owners()) == {0}
-    assert settling.sweep() == 0
+    assert reconcile.sweep() == 0
     assert set(group.owners()) == {1, 2}
 
 
@@ -130,7 +132,7 @@ def test_a_drained_parent_is_owned_by_nobody_and_not_counted() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     append(topic, 0, "only")
-    operation = scaling.request_split(
+    operation = operation_requests.request_split(
         name=topic.name, segment_id=0, boundaries=[0x4000, 0x8000, 0xC000], actor=ACTOR
     )
     drive(operation)
@@ -189,7 +191,7 @@ def test_an_owner_that_does_not_release_loses_the_segment_at_the_deadline(settin
     group.join("a", "b")
     (moving,) = group.releasing("a")
     old_generation = group.owned("a")[moving]
-    settling.force_releases()
+    reconcile.force_releases()
     assert group.owned("b") == {moving: old_generation + 1}
     with pytest.raises(GenerationSuperseded):
         group.release("a", moving, generation=old_generation)
@@ -281,8 +283,8 @@ def act_at_random(group: Group) -> None:
         case 4:
             for segment_id in group.owners():
                 group.drain(segment_id)
-            settling.force_releases()
-            settling.sweep()
+            reconcile.force_releases()
+            reconcile.sweep()
 
 
 # Subscriptions.

@@ -10,9 +10,12 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
-from scalable.services import scaling, subscriptions, sweeping, topics
-from scalable.services.driver import Moment, drive_operation
-from scalable.services.topics import TopicView
+from scalable.services.operations import recovery
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.executor import Moment, drive_operation
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.registry import use_port
@@ -82,7 +85,7 @@ def test_a_runner_that_dies_anywhere_is_succeeded_by_another(
             interrupted(operation, phase, moment, crash)
         assert drive(operation, runner="too early").outcome is None or phase is Phase.NOTIFIED
         expire_lease(operation)
-        sweeping.sweep_stores()
+        recovery.sweep_stores()
         done = drive(operation, runner="second")
         assert (done.outcome, layout_of(topic).epoch) == (Outcome.SUCCEEDED, 1)
         assert_sound(topic, messages)
@@ -107,7 +110,7 @@ def test_a_runner_that_was_overtaken_changes_nothing(
         interrupted(operation, phase, moment, overtake)
         assert topics.get_topic(name=topic.name) == seen[0]
         assert read(operation.operation_id).outcome is Outcome.SUCCEEDED
-        sweeping.sweep_stores()
+        recovery.sweep_stores()
         assert_sound(topic, messages)
 
 
@@ -123,7 +126,9 @@ def test_an_abort_succeeds_until_the_point_of_no_return_and_not_behind_it(
 
         def abort() -> None:
             try:
-                scaling.abort_operation(name=topic.name, operation_id=operation.operation_id, actor=ACTOR)
+                operation_requests.abort_operation(
+                    name=topic.name, operation_id=operation.operation_id, actor=ACTOR
+                )
             except OperationNotAbortable as refusal:
                 refused.append(refusal)
 
@@ -138,7 +143,7 @@ def test_an_abort_succeeds_until_the_point_of_no_return_and_not_behind_it(
             (Outcome.SUCCEEDED, True) if behind else (Outcome.ABORTED, False)
         )
         assert layout_of(topic).epoch == int(behind)
-        sweeping.sweep_stores()
+        recovery.sweep_stores()
         assert_sound(topic, messages)
 
 

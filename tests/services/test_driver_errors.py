@@ -8,9 +8,11 @@ from pytest_django import Settings
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
 from scalable.models import Operation, Segment
-from scalable.services import driver, scaling, sweeping, topics
-from scalable.services.driver import Moment
-from scalable.services.scaling import OperationView
+from scalable.services.operations import executor, recovery
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.executor import Moment
+from scalable.services.operations.requests import OperationView
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import Fence, SegmentKey
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
@@ -54,7 +56,7 @@ class UnreachableSegments(MemorySegments):
 
 
 def _exhaust(operation: OperationView) -> OperationView:
-    for _ in range(driver.MAX_ATTEMPTS):
+    for _ in range(executor.MAX_ATTEMPTS):
         expire_lease(operation)
         drive(operation)
     return read(operation.operation_id)
@@ -71,9 +73,9 @@ def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings:
         assert failed.error is not None
         assert "Unreachable" in failed.error["reason"]
         assert drive(operation).attempts == 1, "it is not due yet"
-        assert sweeping.sweep_operations() == []
+        assert recovery.sweep_operations() == []
         expire_lease(operation)
-        assert sweeping.sweep_operations() == [operation.operation_id]
+        assert recovery.sweep_operations() == [operation.operation_id]
         port.broken = False
         done = drive(operation)
         assert (done.outcome, done.error, done.attempts) == (Outcome.SUCCEEDED, None, 2)
@@ -87,7 +89,7 @@ def test_before_the_point_of_no_return_attempts_are_bounded_and_leave_nothing() 
         operation = request(OperationKind.SPLIT, topic)
         port.broken = True
         failed = _exhaust(operation)
-        assert (failed.outcome, failed.attempts) == (Outcome.FAILED, driver.MAX_ATTEMPTS)
+        assert (failed.outcome, failed.attempts) == (Outcome.FAILED, executor.MAX_ATTEMPTS)
         assert failed.error is not None
         port.broken = False
         assert drive(request(OperationKind.SPLIT, topic)).outcome is Outcome.SUCCEEDED
@@ -139,7 +141,7 @@ def test_behind_the_point_of_no_return_it_goes_on_for_ever() -> None:
 def test_runners_that_die_without_a_word_are_counted_too(external: MemorySegments) -> None:
     topic = make_topic()
     operation = request(OperationKind.SPLIT, topic)
-    for _ in range(driver.MAX_ATTEMPTS):
+    for _ in range(executor.MAX_ATTEMPTS):
         expire_lease(operation)
         with pytest.raises(Crash):
             interrupted(operation, Phase.CHILDREN_CREATED, Moment.AFTER_EFFECT, crash)
@@ -159,7 +161,7 @@ def test_a_plan_that_no_longer_fits_fails_and_frees_its_segments() -> None:
     assert failed.outcome is Outcome.FAILED
     assert failed.error is not None
     assert failed.error["code"] == "layout_corrupt"
-    assert scaling.list_operations(name=topic.name, limit=9, unfinished_only=True) == []
+    assert operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True) == []
 
 
 def test_a_topic_deleted_by_force_ends_its_operation_quietly(external: MemorySegments) -> None:
@@ -186,7 +188,7 @@ def test_the_sweep_finds_what_waits_and_nothing_else(settings: Settings) -> None
             interrupted(operation, Phase.COMMITTED, Moment.BEFORE_EFFECT, crash)
     expire_lease(expired)
     Operation.objects.filter(pk=forgotten.operation_id).update(created_at="2000-01-01T00:00:00Z")
-    assert sweeping.sweep_operations() == [forgotten.operation_id, expired.operation_id]
+    assert recovery.sweep_operations() == [forgotten.operation_id, expired.operation_id]
     assert finished.outcome is Outcome.SUCCEEDED
     assert read(fresh.operation_id).attempts == 0
 
@@ -194,7 +196,9 @@ def test_the_sweep_finds_what_waits_and_nothing_else(settings: Settings) -> None
 def test_a_long_effect_renews_its_lease(external: MemorySegments, settings: Settings) -> None:
     settings.SCALABLE_OPERATION_LEASE_SECONDS = 0
     topic = make_topic(segments=1)
-    operation = scaling.request_split(name=topic.name, segment_id=0, boundaries=range(1, 20), actor=ACTOR)
+    operation = operation_requests.request_split(
+        name=topic.name, segment_id=0, boundaries=range(1, 20), actor=ACTOR
+    )
     expiries: list[Any] = []
     original = external.create
 

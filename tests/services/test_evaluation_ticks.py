@@ -11,9 +11,10 @@ from django.db import connections
 from django.utils import timezone
 
 from scalable.models import Evaluation, LoadWatermark, Topic
-from scalable.services import autoscaling, namespace_policies
-from scalable.services.autoscaling import evaluate_due_topics
-from scalable.services.topics import TopicView
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.autoscale.evaluate import evaluate_due_topics
+from scalable.services.policies import namespace as namespace_policies
+from scalable.services.topics.lifecycle import TopicView
 from tests.locks import until_somebody_waits_for_a_lock
 from tests.services.test_autoscaling import (
     COLD,
@@ -30,7 +31,7 @@ UNREADABLE = {"maxSegments": "many"}
 
 def evaluated_elsewhere(topic: TopicView) -> None:
     try:
-        autoscaling.evaluate_topic(incarnation=topic.incarnation)
+        autoscaler.evaluate_topic(incarnation=topic.incarnation)
     finally:
         connections.close_all()
 
@@ -57,7 +58,7 @@ def test_what_changes_while_an_evaluation_waits_for_its_topic_is_not_lost(
 def test_one_tick_takes_all_that_are_due_past_those_that_cannot_be_evaluated(
     second_connection: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(autoscaling, "TOPICS_PER_BATCH", 3)
+    monkeypatch.setattr(autoscaler, "TOPICS_PER_BATCH", 3)
     made = [make_topic(f"one of ten {number}") for number in range(10)]
     locked, ill, *well = made
     Topic.objects.filter(pk=ill.incarnation).update(auto_scale_policy=UNREADABLE)
@@ -75,7 +76,7 @@ def grow_stale() -> None:
 
 @pytest.mark.django_db
 def test_a_failing_topic_waits_though_its_load_became_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autoscaling, "TURNED_PER_TICK", 1)
+    monkeypatch.setattr(autoscaler, "TURNED_PER_TICK", 1)
     ill, well = (ruled(name, segments=2, minSegments=2) for name in ("ill", "well"))
     for topic in (ill, well):
         report(topic, {0: COLD, 1: COLD})
@@ -106,7 +107,7 @@ def let_rhythm_come() -> None:
 def test_changed_settings_are_judged_by_in_the_next_ticks(
     settings: Any, monkeypatch: pytest.MonkeyPatch, changed: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(autoscaling, "TURNED_PER_TICK", 2)
+    monkeypatch.setattr(autoscaler, "TURNED_PER_TICK", 2)
     made = [make_topic(f"one of five {number}") for number in range(5)]
     let_time_come(*made)
     assert len(evaluate_due_topics()) == 5

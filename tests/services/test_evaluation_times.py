@@ -16,8 +16,12 @@ from scalable.models import (
     SegmentLoad,
     Topic,
 )
-from scalable.services import autoscaling, controller, namespace_policies, scaling, topics
-from scalable.services.autoscaling import evaluate_due_topics, evaluate_if_due
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_if_due
+from scalable.services.controller import sessions as controller
+from scalable.services.operations import requests as operation_requests
+from scalable.services.policies import namespace as namespace_policies
+from scalable.services.topics import lifecycle as topics
 from tests.services.test_autoscaling import (
     COLD,
     HOT,
@@ -87,7 +91,7 @@ def test_a_topic_of_which_nothing_changes_is_not_looked_at() -> None:
 
 def test_the_end_of_a_cooldown_is_the_next_look() -> None:
     topic = ruled(splitCooldownSeconds=600)
-    drive(scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     subscribe(topic, "stream", consumers=5)
     assert evaluate_due_topics() == [topic.incarnation]
     assert rules(topic)[0] == "SPLIT_COOLDOWN"
@@ -102,14 +106,14 @@ def test_the_end_of_a_cooldown_is_the_next_look() -> None:
 def test_the_end_of_an_operation_frees_the_guard_and_has_the_topic_looked_at(end: str) -> None:
     topic = ruled(segments=2)
     report(topic, {0: HOT})
-    manual = scaling.request_split(name=topic.name, segment_id=1, actor=ACTOR)
+    manual = operation_requests.request_split(name=topic.name, segment_id=1, actor=ACTOR)
     evaluate_due_topics()
     assert rules(topic)[0] == "OPERATION_IN_FLIGHT"
     assert evaluate_due_topics() == []
     if end == "success":
         drive(manual)
     elif end == "abort":
-        scaling.abort_operation(name=topic.name, operation_id=manual.operation_id, actor=ACTOR)
+        operation_requests.abort_operation(name=topic.name, operation_id=manual.operation_id, actor=ACTOR)
     else:
         lease = operation_rows.take_lease(manual.operation_id, runner="test", seconds=60)
         assert lease is not None
@@ -158,7 +162,7 @@ def test_what_changes_during_an_evaluation_has_exactly_one_more(monkeypatch: pyt
         monkeypatch.undo()
         return decide(snapshot, now_ms)
 
-    monkeypatch.setattr(autoscaling, "decide", decide_while_others_join)
+    monkeypatch.setattr(autoscaler, "decide", decide_while_others_join)
     looks = [evaluate_if_due(incarnation=topic.incarnation) for _ in range(3)]
     assert looks == [True, True, False]
 
@@ -172,7 +176,7 @@ def test_loads_that_become_unknown_by_the_clock_alone_are_noticed() -> None:
     assert evaluate_due_topics() == [topic.incarnation]
     (held,) = [
         guard
-        for guard in autoscaling.list_decisions(name=topic.name, limit=1)[0].explanation["heldBy"]
+        for guard in autoscaler.list_decisions(name=topic.name, limit=1)[0].explanation["heldBy"]
         if guard["guard"] == "LOAD_UNKNOWN"
     ]
     assert "since" in held["detail"]

@@ -23,7 +23,9 @@ from scalable.domain.names import TopicName
 from scalable.metadata.clock import ClockTimestamp
 from scalable.models import Namespace
 from scalable.models.access import Grant, ServiceToken, Tenant
-from scalable.services import access, grants, namespaces, tenants, tokens, topics
+from scalable.services.access import authorization, grants, tenants, tokens
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces
 
 pytestmark = pytest.mark.django_db
 
@@ -39,7 +41,7 @@ def give(scope: Scope, *actions: str, role: str = "worker") -> None:
 
 
 def has(right: Right, scope: Scope, *, role: str = "worker") -> bool:
-    return access.may(subject=Subject(role), right=right, scope=scope)
+    return authorization.may(subject=Subject(role), right=right, scope=scope)
 
 
 @pytest.mark.parametrize("scope", [TENANT, NAMESPACE, TOPIC])
@@ -218,11 +220,11 @@ def test_a_token_is_noted_without_itself_and_revoked_for_ever() -> None:
     assert (noted.token_id, noted.role, noted.created_by, total) == (issued.token_id, "worker", "ada", 1)
     assert noted.expires_at_ms == issued.expires_at_ms
     assert issued.token not in str(list(ServiceToken.objects.values()))
-    assert access.authenticate(token=issued.token).role == "worker"
+    assert authorization.authenticate(token=issued.token).role == "worker"
     first = tokens.revoke_token(token_id=issued.token_id, actor=ACTOR)
     assert tokens.revoke_token(token_id=issued.token_id, actor=ACTOR) == first
     with pytest.raises(ScalableError, match="revoked"):
-        access.authenticate(token=issued.token)
+        authorization.authenticate(token=issued.token)
     with pytest.raises(TokenNotFound):
         tokens.revoke_token(token_id="unknown", actor=ACTOR)
 

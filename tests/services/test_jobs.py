@@ -26,7 +26,8 @@ from scalable.events import JobRequested, Notice
 from scalable.metadata.audit.log import AuditFilter
 from scalable.metadata.jobs import JobView
 from scalable.models.jobs import SparkJob
-from scalable.services import auditing, jobs
+from scalable.services import jobs
+from scalable.services.audit import log as audit_log
 from scalable.services.jobs import Go
 from tests.topology import ACTOR
 
@@ -81,7 +82,7 @@ def test_a_job_is_done_by_one_runner_and_its_row_tells_all_of_it() -> None:
     assert done.started_at_ms is not None
     assert done.ended_at_ms is not None
     assert claim(job) is None
-    (event,) = auditing.list_events(wanted=AuditFilter(action="job.start"), limit=10)
+    (event,) = audit_log.list_events(wanted=AuditFilter(action="job.start"), limit=10)
     assert (event.actor, event.target) == (ACTOR, f"job://daily_report/{job.job_id}")
 
 
@@ -125,7 +126,7 @@ def test_cancelling_ends_what_waits_and_asks_what_runs() -> None:
     for job in (waiting, running):
         with pytest.raises(JobEnded):
             jobs.cancel_job(job_id=job.job_id, actor=ACTOR)
-    assert len(auditing.list_events(wanted=AuditFilter(action="job.cancel"), limit=10)) == 2
+    assert len(audit_log.list_events(wanted=AuditFilter(action="job.cancel"), limit=10)) == 2
 
 
 def test_a_job_of_a_lost_runner_is_done_again_but_not_for_ever() -> None:

@@ -8,7 +8,7 @@ from pytest_django import Settings
 from scalable.domain.errors import NoLeader, TermSuperseded, TopicNotFound
 from scalable.metadata.clock import seconds_from_now
 from scalable.models import ConsumerRegistration, Node
-from scalable.services import controller
+from scalable.services.controller import sessions as controller
 from tests.services.group import URL, Group, leader_of, new_node
 from tests.topology import make_topic, topic_name
 

@@ -22,20 +22,18 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import retention
 from scalable.models import Namespace, Topic
-from scalable.services import (
-    autoscaling,
-    controller,
-    grants,
-    loads,
-    messages,
-    namespaces,
-    pruning,
-    scaling,
-    subscriptions,
-    sweeping,
-    topics,
-)
-from scalable.services.topics import TopicView
+from scalable.services import retention as pruning
+from scalable.services.access import grants
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.controller import sessions as controller
+from scalable.services.load import reports as load_reports
+from scalable.services.messaging import streams
+from scalable.services.operations import recovery
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
@@ -107,14 +105,16 @@ def live_a_life(topic: TopicView, node_id: Any) -> None:
     consume_as_queue(topic, segment_id=1)
     reshape(topic)
     report(topic)
-    autoscaling.evaluate_topic(incarnation=topic.incarnation)
-    scaling.request_split(name=topic.name, segment_id=layout_of(topic).active[-1].segment_id, actor=ACTOR)
+    autoscaler.evaluate_topic(incarnation=topic.incarnation)
+    operation_requests.request_split(
+        name=topic.name, segment_id=layout_of(topic).active[-1].segment_id, actor=ACTOR
+    )
 
 
 def produce(topic: TopicView, *, segment_id: int, producer: str = "producer") -> None:
     """Store a batch with marks of its producer."""
     batch = encode_batch([Record(None, b"value", n, 0) for n in range(3)], published_at_ms=0)
-    messages.append(
+    streams.append(
         name=topic.name,
         incarnation=topic.incarnation,
         segment_id=segment_id,
@@ -140,9 +140,9 @@ def consume_as_queue(topic: TopicView, *, segment_id: int) -> None:
 
 def reshape(topic: TopicView) -> None:
     """Split, merge, rebucket, and prune what nobody needs."""
-    drive(scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR))
-    drive(scaling.request_merge(name=topic.name, segment_ids=[2, 3], actor=ACTOR))
-    drive(scaling.request_rebucket(name=topic.name, segment_id=1, bucket_count=8, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
+    drive(operation_requests.request_merge(name=topic.name, segment_ids=[2, 3], actor=ACTOR))
+    drive(operation_requests.request_rebucket(name=topic.name, segment_id=1, bucket_count=8, actor=ACTOR))
     for state in segment_port().cursors(SegmentKey(topic.incarnation, 0)):
         acknowledge(topic, 1, cursor=state.subscription)
     assert 0 in pruning.prune_topic(incarnation=topic.incarnation)
@@ -154,14 +154,14 @@ def report(topic: TopicView) -> None:
     about = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": first.segment_id}
     rates = {"msgRateIn": 1.0, "bytesRateIn": 1.0, "msgRateOut": 1.0, "bytesRateOut": 1.0}
     now_ms = topic.created_at_ms
-    assert loads.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**about, **rates}]).written
+    assert load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**about, **rates}]).written
     minute = {"minuteMs": now_ms // 60_000 * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-    assert loads.report_tiles(tiles=[{**about, **minute}]).written
+    assert load_reports.report_tiles(tiles=[{**about, **minute}]).written
 
 
 def test_a_topic_leaves_no_row_in_no_table(plane: SegmentPort) -> None:
     node_id = new_node()
-    loads.report_loads(reporter="r", watermark_ms=1, loads=[])
+    load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
     before = counts()
     topic = make("short-lived")
     live_a_life(topic, node_id)
@@ -196,10 +196,10 @@ def live_on(topic: TopicView, group: Group, *, generations: int) -> None:
     for number in range(generations):
         (only,) = layout_of(topic).active
         produce(topic, segment_id=only.segment_id, producer=f"producer {number % 5}")
-        drive(scaling.request_split(name=topic.name, segment_id=only.segment_id, actor=ACTOR))
+        drive(operation_requests.request_split(name=topic.name, segment_id=only.segment_id, actor=ACTOR))
         group.drain(only.segment_id)
         halves = [each.segment_id for each in layout_of(topic).active]
-        drive(scaling.request_merge(name=topic.name, segment_ids=halves, actor=ACTOR))
+        drive(operation_requests.request_merge(name=topic.name, segment_ids=halves, actor=ACTOR))
         pruning.sweep_topic(incarnation=topic.incarnation)
 
 
@@ -366,7 +366,7 @@ def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
     assert all(isinstance(count, int) and count > 0 for count in done)
     while namespaces.finish_deletions():
         pass
-    sweeping.sweep_stores()
+    recovery.sweep_stores()
     assert counts() == before
 
 

@@ -15,10 +15,11 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.clock import milliseconds, moment
 from scalable.models import LoadTile
-from scalable.services import loads, topics
-from scalable.services.autoscaling import evaluate_due_topics, evaluate_topic, preview_decision
-from scalable.services.loads import ReportOutcome
-from scalable.services.topics import TopicView
+from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
+from scalable.services.load import reports as load_reports
+from scalable.services.load.reports import ReportOutcome
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.loads import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_TILES
 from tests.topology import ACTOR, drive, make_topic, request
 
@@ -63,13 +64,13 @@ def tile(of: TopicView, minute_ms: int, rate: float = 1.0, **fields: Any) -> dic
 
 
 def report(*entries: dict[str, Any], watermark_ms: int | None = None, reporter: str = "r") -> ReportOutcome:
-    return loads.report_loads(
+    return load_reports.report_loads(
         reporter=reporter, watermark_ms=watermark_ms or now_ms() - 1000, loads=list(entries)
     )
 
 
 def rate_of(topic: TopicView, segment_id: int = 0) -> float | None:
-    record = loads.topic_loads(name=topic.name).loads.get(segment_id)
+    record = load_reports.topic_loads(name=topic.name).loads.get(segment_id)
     return None if record is None else record.rates.msg_rate_in
 
 
@@ -93,12 +94,12 @@ class TestMaterialChange:
         topic = make_topic()
         before_ms = now_ms()
         report(load(topic, rate=100))
-        first = loads.topic_loads(name=topic.name).loads[0].modified_at_ms
+        first = load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms
         report(load(topic, rate=101))
         assert before_ms <= first <= now_ms()
-        assert loads.topic_loads(name=topic.name).loads[0].modified_at_ms == first
+        assert load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms == first
         report(load(topic, rate=500))
-        assert loads.topic_loads(name=topic.name).loads[0].modified_at_ms > first
+        assert load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms > first
 
     def test_watchers_hear_of_written_loads_only(
         self, heard: list[events.Notice], django_capture_on_commit_callbacks: Any
@@ -132,7 +133,7 @@ class TestUnknown:
             load(topic, 2, topic="topic://public/default/another"),
         ]
         assert report(*entries) == ReportOutcome(written=1, unchanged=0, unknown=4)
-        assert set(loads.topic_loads(name=topic.name).loads) == {1}
+        assert set(load_reports.topic_loads(name=topic.name).loads) == {1}
 
     def test_a_topic_of_the_same_name_made_later_is_another(self) -> None:
         topic = make_topic()
@@ -155,7 +156,7 @@ class TestWatermark:
         report(load(topic, rate=10), watermark_ms=later_ms)
         assert report(load(topic, rate=999), watermark_ms=later_ms - 1) == ReportOutcome(0, 1, 0)
         assert rate_of(topic) == 10
-        assert loads.topic_loads(name=topic.name).watermark_ms == later_ms
+        assert load_reports.topic_loads(name=topic.name).watermark_ms == later_ms
 
     def test_a_repeat_at_the_same_watermark_is_heard(self) -> None:
         topic = make_topic()
@@ -166,7 +167,7 @@ class TestWatermark:
     def test_one_from_the_future_counts_as_now(self) -> None:
         topic = make_topic()
         report(watermark_ms=now_ms() + 3_600_000)
-        watermark_ms = loads.topic_loads(name=topic.name).watermark_ms
+        watermark_ms = load_reports.topic_loads(name=topic.name).watermark_ms
         assert watermark_ms is not None
         assert watermark_ms <= now_ms()
 
@@ -177,11 +178,11 @@ class TestWatermark:
             override={"rateWindowSeconds": 20, "loadReportIntervalSeconds": 5},
             actor=ACTOR,
         )
-        assert not loads.topic_loads(name=topic.name).known
+        assert not load_reports.topic_loads(name=topic.name).known
         report(watermark_ms=now_ms() - 61_000)
-        assert not loads.topic_loads(name=topic.name).known
+        assert not load_reports.topic_loads(name=topic.name).known
         report(watermark_ms=now_ms() - 50_000)
-        assert loads.topic_loads(name=topic.name).known
+        assert load_reports.topic_loads(name=topic.name).known
 
     @pytest.mark.parametrize(
         ("window_seconds", "age_ms", "known"),
@@ -196,7 +197,7 @@ class TestWatermark:
     def test_three_windows_exactly_are_still_known_and_fifteen_seconds_at_least(
         self, window_seconds: float, age_ms: int, known: bool
     ) -> None:
-        answer = loads.load_known(
+        answer = load_reports.load_known(
             watermark_ms=100_000 - age_ms, now_ms=100_000, rate_window_seconds=window_seconds
         )
         assert answer is known
@@ -209,7 +210,7 @@ class TestWatermark:
         topic = make_topic()
         topics.set_auto_scale_policy(name=topic.name, override=policy, actor=ACTOR)
         report(load(topic), watermark_ms=now_ms() - IDLE_INTERVAL_SECONDS * 1_000)
-        assert loads.topic_loads(name=topic.name).known
+        assert load_reports.topic_loads(name=topic.name).known
         evaluate_topic(incarnation=topic.incarnation)
         assert evaluate_due_topics() == []  # nothing turned: the clock of staleness is the same one
         (answer, _) = preview_decision(name=topic.name)
@@ -220,7 +221,7 @@ class TestWatermark:
         report(watermark_ms=1_000, reporter="retired")
         recent_ms = now_ms() - 5
         report(watermark_ms=recent_ms, reporter="serving")
-        assert loads.topic_loads(name=topic.name).watermark_ms == recent_ms
+        assert load_reports.topic_loads(name=topic.name).watermark_ms == recent_ms
 
 
 class TestRefused:
@@ -247,25 +248,25 @@ class TestRefused:
         topic = make_topic()
         with pytest.raises(LoadReportUnreadable):
             report(load(topic, 1), load(topic, 0, **fields))
-        answer = loads.topic_loads(name=topic.name)
+        answer = load_reports.topic_loads(name=topic.name)
         assert (answer.loads, answer.watermark_ms) == ({}, None)
 
     @pytest.mark.parametrize("watermark_ms", [-1, 10**18, 1.5, "1", True])
     def test_a_watermark_that_is_no_time(self, watermark_ms: Any) -> None:
         with pytest.raises(LoadReportUnreadable):
-            loads.report_loads(reporter="r", watermark_ms=watermark_ms, loads=[])
+            load_reports.report_loads(reporter="r", watermark_ms=watermark_ms, loads=[])
 
     @pytest.mark.parametrize("reporter", ["", "x" * 256, "nul\0", 7])
     def test_a_reporter_that_is_no_name(self, reporter: Any) -> None:
         with pytest.raises(LoadReportUnreadable):
-            loads.report_loads(reporter=reporter, watermark_ms=1, loads=[])
+            load_reports.report_loads(reporter=reporter, watermark_ms=1, loads=[])
 
     @pytest.mark.parametrize("body", [None, {}, "text", 3, ["text"], [None]])
     def test_what_is_no_list_of_objects(self, body: Any) -> None:
         with pytest.raises(LoadReportUnreadable):
-            loads.report_loads(reporter="r", watermark_ms=1, loads=body)
+            load_reports.report_loads(reporter="r", watermark_ms=1, loads=body)
         with pytest.raises(LoadReportUnreadable):
-            loads.report_tiles(tiles=body)
+            load_reports.report_tiles(tiles=body)
 
     def test_the_highest_rates_are_added_up_and_judged(self) -> None:
         topic = make_topic(segments=4)
@@ -275,7 +276,7 @@ class TestRefused:
         assert report(*[load(topic, key, **most) for key in range(4)]).written == 4
         minutes = [this_minute_ms() - number * MINUTE_MS for number in range(6)]
         parts: dict[str, Any] = dict.fromkeys(("mean", "max"), [MAX_RATE] * 32)
-        loads.report_tiles(
+        load_reports.report_tiles(
             tiles=[tile(topic, at_ms, segmentId=key, **parts) for at_ms in minutes for key in range(4)]
         )
         decision = evaluate_topic(incarnation=topic.incarnation)
@@ -287,7 +288,7 @@ class TestRefused:
         with pytest.raises(LoadReportUnreadable):
             report(*[load(topic)] * (MAX_REPORTED_LOADS + 1))
         with pytest.raises(LoadReportUnreadable):
-            loads.report_tiles(tiles=[tile(topic, 0)] * (MAX_REPORTED_TILES + 1))
+            load_reports.report_tiles(tiles=[tile(topic, 0)] * (MAX_REPORTED_TILES + 1))
 
     @pytest.mark.parametrize(
         "fields",
@@ -304,16 +305,18 @@ class TestRefused:
     )
     def test_a_tile_that_breaks_a_rule(self, fields: dict[str, Any]) -> None:
         with pytest.raises(LoadReportUnreadable):
-            loads.report_tiles(tiles=[tile(make_topic(), 0, **fields)])
+            load_reports.report_tiles(tiles=[tile(make_topic(), 0, **fields)])
 
 
 class TestTiles:
     def test_a_repeat_replaces_and_a_span_includes_both_ends(self) -> None:
         topic = make_topic()
         minutes = [this_minute_ms() - number * MINUTE_MS for number in (3, 2, 1)]
-        loads.report_tiles(tiles=[tile(topic, minute, rate=1) for minute in minutes])
-        again = loads.report_tiles(tiles=[tile(topic, minutes[1], rate=5), tile(topic, minutes[1], rate=7)])
-        found = loads.tiles(name=topic.name, from_ms=minutes[0], to_ms=minutes[1])
+        load_reports.report_tiles(tiles=[tile(topic, minute, rate=1) for minute in minutes])
+        again = load_reports.report_tiles(
+            tiles=[tile(topic, minutes[1], rate=5), tile(topic, minutes[1], rate=7)]
+        )
+        found = load_reports.tiles(name=topic.name, from_ms=minutes[0], to_ms=minutes[1])
         assert again == ReportOutcome(written=1, unchanged=0, unknown=0)
         assert [(entry.minute_ms, entry.mean[0], entry.peak[31]) for entry in found] == [
             (minutes[0], 1, 2),
@@ -324,7 +327,7 @@ class TestTiles:
         topic = make_topic()
         drive(request(OperationKind.SPLIT, topic))
         entries = [tile(topic, this_minute_ms()), tile(topic, this_minute_ms(), segmentId=99)]
-        assert loads.report_tiles(tiles=entries) == ReportOutcome(written=1, unchanged=0, unknown=1)
+        assert load_reports.report_tiles(tiles=entries) == ReportOutcome(written=1, unchanged=0, unknown=1)
 
     def test_old_ones_go(self) -> None:
         topic = make_topic()
@@ -334,26 +337,26 @@ class TestTiles:
         for span, age_hours in ((1, 4), (10, 50), (60, 31 * 24)):
             minute = moment((recent_ms - age_hours * 60 * MINUTE_MS) // 3_600_000 * 3_600_000)
             LoadTile.objects.create(**mine, span_minutes=span, observed_ms=60_000, minute=minute)
-        refused = loads.report_tiles(tiles=[tile(topic, old_ms), tile(topic, recent_ms, observedMs=1)])
+        refused = load_reports.report_tiles(tiles=[tile(topic, old_ms), tile(topic, recent_ms, observedMs=1)])
         assert refused == ReportOutcome(written=1, unchanged=1, unknown=0)
         assert LoadTile.objects.filter(topic_id=topic.incarnation).count() == 1
-        found = loads.tiles(name=topic.name, from_ms=0, to_ms=recent_ms)
+        found = load_reports.tiles(name=topic.name, from_ms=0, to_ms=recent_ms)
         assert [entry.minute_ms for entry in found] == [recent_ms]
 
     def test_an_unknown_topic_and_a_time_that_is_none(self) -> None:
         missing = TopicName("public", "default", "missing")
         with pytest.raises(TopicNotFound):
-            loads.tiles(name=missing, from_ms=0, to_ms=1)
+            load_reports.tiles(name=missing, from_ms=0, to_ms=1)
         with pytest.raises(TopicNotFound):
-            loads.topic_loads(name=missing)
+            load_reports.topic_loads(name=missing)
         with pytest.raises(InvalidParameter):
-            loads.tiles(name=make_topic().name, from_ms=-1, to_ms=10**18)
+            load_reports.tiles(name=make_topic().name, from_ms=-1, to_ms=10**18)
 
 
 def test_the_answers_are_json() -> None:
     topic = make_topic()
     outcome = report(load(topic, 1, rate=2))
-    body = loads.topic_loads(name=topic.name).to_json()
+    body = load_reports.topic_loads(name=topic.name).to_json()
     assert json.loads(json.dumps(outcome.to_json())) == {"written": 1, "unchanged": 0, "unknown": 0}
     assert body["known"] is True
     assert body["segments"]["1"].keys() == {

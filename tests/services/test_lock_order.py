@@ -12,7 +12,10 @@ from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
 from scalable.metadata.access import tokens as metadata
 from scalable.metadata.clock import moment
-from scalable.services import grants, idempotency, namespaces, roles, tenants, tokens, topics
+from scalable.services.access import grants, roles, tenants, tokens
+from scalable.services.audit import idempotency
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces
 from tests.locks import until_somebody_waits_for_a_lock
 
 pytestmark = pytest.mark.django_db

@@ -9,8 +9,8 @@ from django.apps import apps
 
 from scalable.models import Decision, Operation, PrunedSegment
 from scalable.models.audit import AuditEvent
-from scalable.services import pruning
-from scalable.services.autoscaling import evaluate_due_topics
+from scalable.services import retention
+from scalable.services.autoscale.evaluate import evaluate_due_topics
 from tests.services.ageing import keep
 from tests.services.test_autoscaling import COLD, EAGER, HOT, let_time_come, report, ruled
 from tests.services.test_autoscaling_options import finish
@@ -45,7 +45,7 @@ def test_over_two_days_of_random_load_scaling_goes_on_and_nothing_grows() -> Non
             let_time_come(topic)
             assert evaluate_due_topics() == [topic.incarnation]
             finish(topic)
-            pruning.prune_topic(incarnation=topic.incarnation)
+            retention.prune_topic(incarnation=topic.incarnation)
         epochs.append(layout_of(topic).epoch)
         grown = rows() - before
         assert grown.keys() <= {"Segment", "SegmentLoad", "LoadWatermark", "Evaluation"}

@@ -12,9 +12,10 @@ from scalable.domain.errors import TooManyBuckets
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics import buckets
 from scalable.metadata.subscriptions import assignments as assigned
-from scalable.services import scaling, settling
-from scalable.services.subscription_stats import assignments, subscription_stats
-from scalable.services.topics import TopicView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.stats.subscriptions import assignments, subscription_stats
+from scalable.services.subscriptions import reconcile
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.group import Group
 from tests.topology import ACTOR, append, drive, layout_of, make_topic
 
@@ -51,9 +52,9 @@ def with_buckets(count: int, *, segments: int, name: str = "many") -> TopicView:
     return topic
 
 
-def ask(topic: TopicView, segment_id: int, count: int) -> scaling.OperationView:
+def ask(topic: TopicView, segment_id: int, count: int) -> operation_requests.OperationView:
     """Ask for a rebucket."""
-    return scaling.request_rebucket(
+    return operation_requests.request_rebucket(
         name=topic.name, segment_id=segment_id, bucket_count=count, actor=ACTOR, reason="manual"
     )
 
@@ -106,7 +107,7 @@ def test_as_many_entry_buckets_as_a_topic_may_have_are_assigned_and_passed_on() 
 
 def test_more_entry_buckets_than_a_topic_may_have_are_refused() -> None:
     topic = with_buckets(MOST, segments=FULL)
-    extra = scaling.request_split(
+    extra = operation_requests.request_split(
         name=topic.name, segment_id=layout_of(topic).active[0].segment_id, actor=ACTOR
     )
     drive(extra)
@@ -137,13 +138,13 @@ def test_the_last_entry_bucket_that_is_read_settles_and_no_other(
     append(group.topic, parent.segment_id, "one")
     drive(ask(group.topic, parent.segment_id, 1))
     settled: list[int] = []
-    settle = settling.settle_subscription
+    settle = reconcile.settle_subscription
 
     def counting(*, subscription_id: int) -> bool:
         settled.append(bucket)
         return settle(subscription_id=subscription_id)
 
-    monkeypatch.setattr(settling, "settle_subscription", counting)
+    monkeypatch.setattr(reconcile, "settle_subscription", counting)
     for number in range(count):
         bucket = (number * order) % count
         group.drain(parent.segment_id, bucket=bucket)

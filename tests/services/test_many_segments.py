@@ -9,7 +9,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.errors import TopicNotFound
-from scalable.services import sweeping, topics
+from scalable.services.operations import recovery
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import STORES_AT_ONCE, NewStore
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres import queries
@@ -107,7 +108,7 @@ def test_a_half_made_topic_is_healed_with_one_line(
     topic = topics.get_topic(name=topic_name("half"))
     assert store_ids(topic) == set(range(STORES_AT_ONCE))
     dying.dies = False
-    _, healed = sweeping.sweep_stores()
+    _, healed = recovery.sweep_stores()
     assert sum(key.incarnation == topic.incarnation for key in healed) == MANY - STORES_AT_ONCE
     assert store_ids(topic) == set(range(MANY))
     (line,) = lines_of(topic, caplog)
@@ -127,7 +128,7 @@ def test_a_half_deleted_topic_is_finished_with_one_line_and_no_warning(
     assert store_ids(topic) == set(range(STORES_AT_ONCE, MANY))
     dying.dies = False
     with caplog.at_level(logging.INFO):
-        orphans, _ = sweeping.sweep_stores()
+        orphans, _ = recovery.sweep_stores()
     assert [key.segment_id for key in orphans] == list(range(STORES_AT_ONCE, MANY))
     assert (store_ids(topic), store_ids(kept)) == (set(), {0, 1, 2})
     (line,) = lines_of(topic, caplog)

@@ -10,9 +10,10 @@ from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from scalable.models import PrunedSegment, Segment, Topic
-from scalable.services import pruning, scaling
-from scalable.services.autoscaling import evaluate_due_topics
-from scalable.services.topics import TopicView, get_topic
+from scalable.services import retention
+from scalable.services.autoscale.evaluate import evaluate_due_topics
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics.lifecycle import TopicView, get_topic
 from tests.services.ageing import split
 from tests.services.test_autoscaling import COLD, due_in_seconds, let_time_come, report, ruled, rules
 from tests.services.test_recent_loads import read, read_views, told
@@ -25,7 +26,7 @@ REPEAT: dict[str, Any] = {"mergeRepeatSeconds": 3_600, "mergeCooldownSeconds": 0
 
 def merge(topic: TopicView, segment_ids: Sequence[int]) -> None:
     """Merge by hand."""
-    drive(scaling.request_merge(name=topic.name, segment_ids=segment_ids, actor=ACTOR))
+    drive(operation_requests.request_merge(name=topic.name, segment_ids=segment_ids, actor=ACTOR))
 
 
 def parted(name: str = "parted", **policy: Any) -> TopicView:
@@ -77,7 +78,7 @@ def _prune(topic: TopicView, goes: tuple[int, ...]) -> None:
     )
     kept = () if 2 in goes else (2,)
     Topic.objects.filter(pk=topic.incarnation).update(retention_seconds=50 if kept else None)
-    assert sorted(pruning.prune_topic(incarnation=topic.incarnation)) == sorted(goes)
+    assert sorted(retention.prune_topic(incarnation=topic.incarnation)) == sorted(goes)
 
 
 def test_what_held_for_long_is_merged_again_at_once() -> None:

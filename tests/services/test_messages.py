@@ -17,8 +17,10 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.topics.operations import OperationKind
 from scalable.events import Notice, SegmentAppended
-from scalable.services import messages, scaling, topics
-from scalable.services.topics import TopicView
+from scalable.services.messaging import streams
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import AppendResult
 from scalable.storage.memory import MemorySegments
 from scalable.storage.registry import use_port
@@ -37,7 +39,7 @@ def batch(first_sequence: int = 0, count: int = 1) -> bytes:
 
 def append(topic: TopicView, segment_id: int, *batches: bytes, producer: str = "p") -> list[AppendResult]:
     """Append as a producer."""
-    return messages.append(
+    return streams.append(
         name=topic.name,
         incarnation=topic.incarnation,
         segment_id=segment_id,
@@ -87,20 +89,20 @@ def named(error: SegmentTerminated) -> list[tuple[int, str]]:
 
 def test_a_sealed_segment_names_all_that_came_of_it() -> None:
     topic = make_topic(segments=2)
-    drive(scaling.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR))
+    drive(operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR))
     assert named(refusal(topic, 1)) == [(2, "ACTIVE")]
-    drive(scaling.request_split(name=topic.name, segment_id=2, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=2, actor=ACTOR))
     error = refusal(topic, 1)
     assert (error.epoch, named(error)) == (2, [(2, "SEALED"), (3, "ACTIVE"), (4, "ACTIVE")])
     assert named(refusal(topic, 2)) == [(3, "ACTIVE"), (4, "ACTIVE")]
 
 
-@pytest.mark.parametrize(("more", "told"), [(0, messages.MAX_SUCCESSORS), (1, 0)])
+@pytest.mark.parametrize(("more", "told"), [(0, streams.MAX_SUCCESSORS), (1, 0)])
 def test_a_refusal_names_successors_up_to_its_bound_and_no_crowd(more: int, told: int) -> None:
     topic = make_topic(segments=1)
-    parts = FULL_RANGE.parts(messages.MAX_SUCCESSORS + more)
+    parts = FULL_RANGE.parts(streams.MAX_SUCCESSORS + more)
     boundaries = [part.start for part in parts][1:]
-    drive(scaling.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor=ACTOR))
     error = refusal(topic, 0)
     assert (error.epoch, len(error.successors)) == (1, told)
 
@@ -121,12 +123,12 @@ def test_what_is_not_there_is_named() -> None:
     with pytest.raises(BatchInvalid):
         append(topic, 0, b"noise")
     with pytest.raises(TopicNotFound):
-        messages.positions(name=topic_name("none"))
+        streams.positions(name=topic_name("none"))
     topics.delete_topic(name=topic.name, actor=ACTOR)
     with pytest.raises(TopicDeleted):
         append(topic, 0, batch())
     with pytest.raises(TopicDeleted):
-        messages.read(
+        streams.read(
             name=topic.name, incarnation=topic.incarnation, segment_id=0, offset=0, max_bytes=1, max_batches=1
         )
 
@@ -137,7 +139,7 @@ def test_messages_of_a_former_topic_are_not_read_from_its_successor() -> None:
     topic = make_topic(segments=1)
     append(topic, 0, batch())
     wanted = partial(
-        messages.read_by_name, name=topic.name, segment_id=0, offset=0, max_bytes=10_000, max_batches=9
+        streams.read_by_name, name=topic.name, segment_id=0, offset=0, max_bytes=10_000, max_batches=9
     )
     assert len(wanted().batches) == len(wanted(incarnation=topic.incarnation).batches) == 1
     with pytest.raises(TopicDeleted):
@@ -156,16 +158,16 @@ def test_a_producer_learns_its_highest_sequence_across_segments() -> None:
     topic = make_topic(segments=2)
     append(topic, 0, batch(4))
     append(topic, 1, batch(9))
-    assert messages.producer_state(name=topic.name, producer="p").last_sequence == 9
-    assert messages.producer_state(name=topic.name, producer="q").last_sequence == -1
-    assert messages.producer_state(name=topic.name, producer=None).incarnation == topic.incarnation
+    assert streams.producer_state(name=topic.name, producer="p").last_sequence == 9
+    assert streams.producer_state(name=topic.name, producer="q").last_sequence == -1
+    assert streams.producer_state(name=topic.name, producer=None).incarnation == topic.incarnation
 
 
 def test_positions_tell_where_each_segment_ends() -> None:
     topic = make_topic(segments=2)
     append(topic, 0, batch(count=3))
     drive(request(OperationKind.SPLIT, topic))
-    body = messages.positions(name=topic.name).to_json()
+    body = streams.positions(name=topic.name).to_json()
     assert (body["incarnation"], body["epoch"]) == (topic.incarnation, 1)
     assert body["segments"]["0"] == {
         "startOffset": 0,

@@ -12,8 +12,9 @@ from django.db import connection, transaction
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.topics.watch import KEPT_SECONDS
-from scalable.services import namespace_watching, namespaces, topics
-from scalable.services.namespace_watching import Changes, Position, TopicList
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces, watch
+from scalable.services.topics.watch import Changes, Position, TopicList
 
 ACTOR = "test"
 SPACE = "lists"
@@ -28,11 +29,11 @@ def space(db: None) -> str:
 
 
 def listed(**filters: str) -> TopicList:
-    return namespace_watching.topic_list(tenant="public", namespace=SPACE, filters=filters)
+    return watch.topic_list(tenant="public", namespace=SPACE, filters=filters)
 
 
 def changed(since: Position) -> Changes:
-    found = namespace_watching.changes_since(position=since)
+    found = watch.changes_since(position=since)
     assert found is not None
     return found
 
@@ -138,13 +139,13 @@ def test_what_is_rolled_back_was_no_change(space: str) -> None:
 def test_when_the_changes_can_no_longer_be_told(space: str) -> None:
     position = listed().position
     half = timedelta(seconds=KEPT_SECONDS / 2 + 1)
-    assert namespace_watching.changes_since(position=replace(position, at=position.at - half)) is None
+    assert watch.changes_since(position=replace(position, at=position.at - half)) is None
     ahead = replace(position, snapshot="1000000000:1000000000:")  # as after a restore of an older state
-    assert namespace_watching.changes_since(position=ahead) is None
+    assert watch.changes_since(position=ahead) is None
     namespaces.delete_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
-    assert namespace_watching.changes_since(position=position) is None
+    assert watch.changes_since(position=position) is None
     namespaces.create_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
-    assert namespace_watching.changes_since(position=position) is None
+    assert watch.changes_since(position=position) is None
 
 
 def test_old_changes_are_forgotten_and_young_ones_kept(space: str) -> None:
@@ -155,11 +156,11 @@ def test_old_changes_are_forgotten_and_young_ones_kept(space: str) -> None:
             [KEPT_SECONDS],
         )
     create("young")
-    assert namespace_watching.trim_changes() > 0
+    assert watch.trim_changes() > 0
     with connection.cursor() as cursor:
         cursor.execute("SELECT name FROM scalable_topicchange")
         assert cursor.fetchall() == [("young",)]
-    assert namespace_watching.trim_changes() == 0
+    assert watch.trim_changes() == 0
 
 
 def test_filters_have_an_index(space: str) -> None:

@@ -7,9 +7,11 @@ import pytest
 from scalable.domain.autoscale.policy import MAX_SECONDS, TIMES, resolve, violations
 from scalable.domain.errors import PolicyInvalid
 from scalable.models import Evaluation, Topic
-from scalable.services import autoscaling, sampling, topics
-from scalable.services.autoscaling import evaluate_due_topics, preview_decision
-from scalable.services.topics import TopicView
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
+from scalable.services.messaging import load_samples
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.test_autoscaling import COLD, due_in_seconds, let_time_come, report, ruled, rules
 from tests.services.test_autoscaling_options import report_minutes
 from tests.topology import ACTOR, make_topic
@@ -61,10 +63,10 @@ def test_a_node_samples_all_topics_whatever_their_times_are() -> None:
         for seconds in EXTREMES:
             made[field, seconds] = make_topic(f"{field} {seconds}", segments=1)
             store(made[field, seconds], {field: seconds})
-    found = {new.topic.incarnation for new in sampling.new_segments(above=0)}
+    found = {new.topic.incarnation for new in load_samples.new_segments(above=0)}
     assert found == {each.incarnation for each in (well, *made.values())}
     for ill in made.values():
-        sampled = sampling.topic_sampling(incarnation=ill.incarnation)
+        sampled = load_samples.topic_sampling(incarnation=ill.incarnation)
         assert sampled is not None
         assert 100 <= sampled.interval_ms <= AN_HOUR * 1000
         assert 100 <= sampled.window_ms <= 24 * AN_HOUR * 1000
@@ -77,7 +79,7 @@ def test_a_node_samples_all_topics_whatever_their_times_are() -> None:
 def test_a_policy_that_cannot_be_read_keeps_no_node_from_other_topics(broken: object) -> None:
     ill, well = make_topic("ill"), make_topic("well")
     store(ill, broken)
-    found = {new.topic.incarnation: new.topic for new in sampling.new_segments(above=0)}
+    found = {new.topic.incarnation: new.topic for new in load_samples.new_segments(above=0)}
     assert {ill.incarnation, well.incarnation} <= found.keys()
     assert found[ill.incarnation].window_ms == found[well.incarnation].window_ms
 
@@ -97,4 +99,4 @@ def test_what_is_shown_of_a_policy_can_be_sent_back() -> None:
         shown = topics.get_topic(name=topic.name).auto_scale_policy
         topics.set_auto_scale_policy(name=topic.name, override=shown, actor=ACTOR)
         assert topics.get_topic(name=topic.name).auto_scale_policy == shown
-        autoscaling.evaluate_topic(incarnation=topic.incarnation)
+        autoscaler.evaluate_topic(incarnation=topic.incarnation)

@@ -12,8 +12,15 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.metadata.topics import retention
 from scalable.models import Assignment, LoadTile, Namespace, PrunedSegment, SegmentLoad
-from scalable.services import loads, messages, pruning, scaling, subscriptions, sweeping, topics, watching
-from scalable.services.driver import Moment
+from scalable.services import retention as pruning
+from scalable.services.load import reports as load_reports
+from scalable.services.messaging import streams
+from scalable.services.operations import recovery
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.executor import Moment
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import watch
 from scalable.storage.base import CursorBacklog, SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.registry import use_port
@@ -46,7 +53,7 @@ def prune(topic: topics.TopicView) -> tuple[int, ...]:
 def test_vector_81_a_retention_of_a_minute_counts_from_sealing(port: SegmentPort) -> None:
     topic = split_topic()
     keep(topic, 60)
-    loads.report_loads(reporter="r", watermark_ms=1, loads=[])
+    load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
     SegmentLoad.objects.create(
         topic_id=topic.incarnation,
         segment_id=0,
@@ -265,7 +272,7 @@ def test_a_store_that_outlives_its_segment_is_swept(external: MemorySegments) ->
     swept = MemorySegments()
     swept._stores = stubborn._stores
     with use_port(swept):
-        orphans, _ = sweeping.sweep_stores()
+        orphans, _ = recovery.sweep_stores()
         assert SegmentKey(topic.incarnation, 0) in orphans
         assert store_ids(topic) == {1, 2}
 
@@ -275,12 +282,12 @@ def test_a_store_that_outlives_its_segment_is_swept(external: MemorySegments) ->
 
 def test_watchers_are_told_what_was_removed(port: SegmentPort) -> None:
     topic = split_topic()
-    before = watching.topology(incarnation=topic.incarnation)
+    before = watch.topology(incarnation=topic.incarnation)
     assert before is not None
     prune(topic)
-    after = watching.topology(incarnation=topic.incarnation, known=before)
+    after = watch.topology(incarnation=topic.incarnation, known=before)
     assert after is not None
-    told = watching.delta(before, after)
+    told = watch.delta(before, after)
     assert told.removed == [0]
     assert {segment.segmentId: segment.parentIds for segment in told.segments} == {1: [], 2: []}
     assert after.revision > before.revision
@@ -319,7 +326,7 @@ def test_tiles_are_the_past_and_stay(port: SegmentPort) -> None:
     topic = split_topic()
     minute = topic.created_at_ms // 60_000 * 60_000
     tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
-    loads.report_tiles(tiles=[{**tile, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}])
+    load_reports.report_tiles(tiles=[{**tile, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}])
     before = set(LoadTile.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True))
     assert before
     assert prune(topic) == (0,)
@@ -337,7 +344,7 @@ def test_a_new_subscription_begins_at_the_oldest_that_is_kept(port: SegmentPort)
     group.join("consumer")
     assert set(group.owned("consumer")) == {1, 2}
     with pytest.raises(SegmentNotFound):
-        messages.read(
+        streams.read(
             name=topic.name,
             incarnation=topic.incarnation,
             segment_id=0,
@@ -355,7 +362,7 @@ def test_a_late_acknowledgement_of_a_pruned_segment_is_refused(port: SegmentPort
     acknowledge(topic, 3)
     prune(topic)
     with pytest.raises((SegmentNotFound, SegmentStoreMissing)):
-        messages.acknowledge(subscription=group.subscription, segment_id=0, generation=0, position=3)
+        streams.acknowledge(subscription=group.subscription, segment_id=0, generation=0, position=3)
 
 
 def test_policy_retention_and_properties_outlive_every_change() -> None:
@@ -365,7 +372,7 @@ def test_policy_retention_and_properties_outlive_every_change() -> None:
     operation = request(OperationKind.SPLIT, topic)
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
     drive(operation)
-    drive(scaling.request_merge(name=topic.name, segment_ids=[1, 3], actor=ACTOR))
+    drive(operation_requests.request_merge(name=topic.name, segment_ids=[1, 3], actor=ACTOR))
     assert set(prune(topic)) == {0, 1, 3}
     after = topics.get_topic(name=topic.name)
     assert (after.properties, after.auto_scale_policy) == ({"owner": "me"}, {"maxSegments": 9})
@@ -389,10 +396,10 @@ def test_a_topic_that_changes_for_ever_does_not_grow(short_memory: int) -> None:
         (active,) = topics.get_topic(name=topic.name).layout.active
         split(topic, active.segment_id)
         halves = [segment.segment_id for segment in topics.get_topic(name=topic.name).layout.active]
-        drive(scaling.request_merge(name=topic.name, segment_ids=halves, actor=ACTOR))
+        drive(operation_requests.request_merge(name=topic.name, segment_ids=halves, actor=ACTOR))
         pruning.sweep_topic(incarnation=topic.incarnation)
     layout = topics.get_topic(name=topic.name).layout
     assert (len(layout.segments), layout.next_segment_id) == (1, 91)
     assert store_ids(topic) == set(layout.segments)
     assert PrunedSegment.objects.filter(topic_id=topic.incarnation).count() == short_memory
-    assert len(scaling.list_operations(name=topic.name, limit=100)) == 12
+    assert len(operation_requests.list_operations(name=topic.name, limit=100)) == 12

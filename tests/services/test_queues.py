@@ -18,9 +18,14 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import pruning, queues, scaling, seeking, subscriptions, topics
-from scalable.services.positions import AtTime
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.messaging import queues
+from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.positions import AtTime
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
@@ -127,7 +132,7 @@ def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentPo
     append(topic, 0, "before")
     drive(request(OperationKind.SPLIT, topic))
     expected |= append_everywhere(topic, "after one split")
-    drive(scaling.request_split(name=topic.name, segment_id=1, actor=ACTOR))
+    drive(operation_requests.request_split(name=topic.name, segment_id=1, actor=ACTOR))
     expected |= append_everywhere(topic, "after two splits")
     worker = Worker(topic, queue_of(topic))
     claimed = [worker.claim(segment_id) for segment_id in sorted(layout_of(topic).segments)]
@@ -146,7 +151,7 @@ def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_w
     worker.claim()
     drive(request(OperationKind.SPLIT, topic))
     worker.acknowledge(0)
-    assert pruning.prune_topic(incarnation=topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     worker.acknowledge(0)
     never_was = layout_of(topic).next_segment_id
     for segment_id in (never_was, 99, 2**31, 2**63 - 1):
@@ -168,17 +173,17 @@ def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned(port: Segm
     first = worker.claim()
     assert (values(first), first.at_end, first.drained) == ({"prompt"}, True, False)
     worker.acknowledge(1)
-    assert pruning.prune_topic(incarnation=topic.incarnation) == ()
+    assert retention.prune_topic(incarnation=topic.incarnation) == ()
     waiting = worker.claim()
     assert (waiting.batches, waiting.drained) == ((), False)
     assert waiting.next_due_seconds is not None
     assert 0 < waiting.next_due_seconds <= 1.5
     time.sleep(waiting.next_due_seconds)
     assert values(worker.claim()) == {"late"}
-    assert pruning.prune_topic(incarnation=topic.incarnation) == ()
+    assert retention.prune_topic(incarnation=topic.incarnation) == ()
     worker.acknowledge(0)
     assert worker.claim().drained
-    assert pruning.prune_topic(incarnation=topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     # Whoever comes late finds nothing to do, and no fault of its own.
     worker.acknowledge(0)
     worker.give_back()
@@ -247,7 +252,7 @@ def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: Seg
     worker.acknowledge(0, 1, 2, incarnation=before.incarnation)
     assert worker.claim().drained
     assert queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0]) == []
-    seeking.seek(name=topic.name, subscription="q", start=AtTime(0))
+    seek.seek(name=topic.name, subscription="q", start=AtTime(0))
     assert queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0, 1]) == [0]
     again = worker.claim()
     assert offsets(again) == [0, 1, 2]

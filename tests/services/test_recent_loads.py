@@ -13,10 +13,12 @@ from scalable.domain.autoscale.evaluate import Decision, Snapshot
 from scalable.domain.autoscale.policy import LONGEST_PEAK_SECONDS
 from scalable.metadata.clock import milliseconds, moment
 from scalable.models import LoadTile, Topic
-from scalable.services import loads, pruning, topics
-from scalable.services.autoscaling import preview_decision
-from scalable.services.evaluation_inputs import read_inputs
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.autoscale.evaluate import preview_decision
+from scalable.services.autoscale.snapshot import read_inputs
+from scalable.services.load import reports as load_reports
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.ageing import split
 from tests.services.test_autoscaling import COLD, report, ruled
 from tests.topology import layout_of
@@ -58,7 +60,7 @@ def report_minute(
         }
         for segment_id, rate in rates.items()
     ]
-    return loads.report_tiles(tiles=tiles).written
+    return load_reports.report_tiles(tiles=tiles).written
 
 
 def report_rates(topic: TopicView, rates: Mapping[int, float]) -> None:
@@ -107,7 +109,7 @@ def test_peaks_and_trends_of_a_segment_go_back_to_before_its_parent_was_pruned(n
         report_minute(topic, {0: rate}, newest_ms - back * MINUTE_MS)
     split(topic, 0)
     split(topic, 1)
-    assert sorted(pruning.prune_topic(incarnation=topic.incarnation)) == [0, 1]
+    assert sorted(retention.prune_topic(incarnation=topic.incarnation)) == [0, 1]
     assert set(layout_of(topic).segments) == {2, 3, 4}
     report_rates(topic, {2: 400, 3: 200, 4: 200})
     snapshot = read(topic)
@@ -122,7 +124,7 @@ def test_peaks_and_trends_of_a_segment_go_back_to_before_its_parent_was_pruned(n
 def test_the_last_minute_of_a_segment_is_told_also_after_it_was_pruned(newest_ms: int) -> None:
     topic = ruled(segments=1, **MERGES)
     split(topic, 0)
-    assert pruning.prune_topic(incarnation=topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     assert report_minute(topic, {0: 600.0}, newest_ms - MINUTE_MS) == 1
     assert report_minute(topic, {999: 600.0}, newest_ms - MINUTE_MS) == 0
     assert highest(read(topic)) == {1: 300, 2: 300}

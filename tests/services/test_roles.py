@@ -11,8 +11,10 @@ from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import InvalidName, Unauthenticated
 from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent
-from scalable.services import access, grants, idempotency, namespaces, roles, tenants, tokens
-from scalable.services.rules import rules
+from scalable.services.access import authorization, grants, roles, tenants, tokens
+from scalable.services.access.acl_cache import rules
+from scalable.services.audit import idempotency
+from scalable.services.topics import namespaces
 
 pytestmark = pytest.mark.django_db
 
@@ -103,9 +105,9 @@ def test_nothing_of_a_role_waits_for_the_next_one_of_its_name(leave: Callable[[]
     assert tables_with(LEAVER) == OUTLIVES
     assert has(LEAVER) == {}
     with pytest.raises(Unauthenticated, match="revoked"):
-        access.authenticate(token=issued.token)
+        authorization.authenticate(token=issued.token)
     assert has(OTHER) == before
-    assert access.authenticate(token=others.token).role == OTHER
+    assert authorization.authenticate(token=others.token).role == OTHER
 
 
 def test_a_new_name_has_what_the_former_one_had_beside_its_own() -> None:
@@ -113,7 +115,7 @@ def test_a_new_name_has_what_the_former_one_had_beside_its_own() -> None:
     rename()
     assert has(HEIR) == {**had, TOPIC: {Right.PRODUCE, Right.CONSUME}}
     assert tenants.get_tenant(tenant="acme").admin_roles == tuple(sorted((HEIR, OTHER)))
-    assert access.may(subject=Subject(HEIR), right=Right.ADMIN, scope=Scope("bolt"))
+    assert authorization.may(subject=Subject(HEIR), right=Right.ADMIN, scope=Scope("bolt"))
 
 
 @pytest.mark.parametrize("leave", [forget, rename])

@@ -11,7 +11,7 @@ import pytest
 from django.db import OperationalError
 
 from scalable.metadata.access.grants import Rules
-from scalable.services.rules import RuleCache
+from scalable.services.access.acl_cache import RuleCache
 from tests.faults.waiting import until
 
 WAIT_SECONDS = 60.0

@@ -20,10 +20,12 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.metadata import clock
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Segment
-from scalable.services import pruning, seeking, subscriptions
-from scalable.services.positions import AtPositions, AtTime, Start
-from scalable.services.seeking import Moved
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import seek as seeking
+from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
+from scalable.services.subscriptions.seek import Moved
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import CursorState, SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
@@ -130,7 +132,7 @@ def test_a_pruned_position_is_refused(port: SegmentPort) -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     drive(request(OperationKind.SPLIT, topic))
-    assert pruning.prune_topic(incarnation=topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     with pytest.raises(SegmentNotFound):
         seek(topic, AtPositions({0: 0}))
     assert backlog(topic) == {1: 0, 2: 0}

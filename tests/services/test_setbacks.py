@@ -11,10 +11,11 @@ from scalable.domain.autoscale.backoff import Setback
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.topics import operations as rows
 from scalable.models import Evaluation, Operation, Subscription
-from scalable.services import autoscaling, scaling
-from scalable.services.autoscaling import evaluate_due_topics
-from scalable.services.scaling import OperationView
-from scalable.services.topics import TopicView
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.autoscale.evaluate import evaluate_due_topics
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.requests import OperationView
+from scalable.services.topics.lifecycle import TopicView
 from tests.services.test_autoscaling import (
     COLD,
     HOT,
@@ -36,7 +37,7 @@ FIRST_WAITS = {Outcome.FAILED: 60, Outcome.ABORTED: 600}
 
 def abort(operation: OperationView) -> None:
     """Let an operator end it."""
-    scaling.abort_operation(name=operation.topic, operation_id=operation.operation_id, actor=ACTOR)
+    operation_requests.abort_operation(name=operation.topic, operation_id=operation.operation_id, actor=ACTOR)
 
 
 def fail(operation: OperationView) -> None:
@@ -82,7 +83,7 @@ def unfinished(topic: TopicView) -> OperationView:
     """Evaluate, and give the one operation that came of it."""
     let_time_come(topic)
     evaluate_due_topics()
-    (operation,) = scaling.list_operations(name=topic.name, limit=9, unfinished_only=True)
+    (operation,) = operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True)
     return operation
 
 
@@ -123,7 +124,7 @@ def test_the_guard_tells_what_ended_how_often_and_until_when(outcome: Outcome) -
     topic = hot()
     ENDS[outcome](unfinished(topic))
     tick(topic, 1)
-    told = autoscaling.list_decisions(name=topic.name, limit=1)[0]
+    told = autoscaler.list_decisions(name=topic.name, limit=1)[0]
     (guard,) = told.explanation["heldBy"]
     assert (guard["guard"], guard["segmentIds"]) == (f"OPERATION_{outcome}", [0])
     assert guard["threshold"] == FIRST_WAITS[outcome]
@@ -138,7 +139,7 @@ def test_it_has_the_topic_looked_at_in_its_rhythm_alone(outcome: Outcome) -> Non
     ENDS[outcome](unfinished(topic))
     assert evaluate_due_topics() == []
     Evaluation.objects.update(not_before="2000-01-01T00:00:00Z")
-    manual = scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR)
+    manual = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     abort(manual)
     assert evaluate_due_topics() == [topic.incarnation]
 
@@ -172,7 +173,7 @@ def test_the_consumers_get_another_segment() -> None:
 
 def test_what_somebody_else_asked_for_holds_nothing_back() -> None:
     topic = hot()
-    abort(scaling.request_split(name=topic.name, segment_id=0, actor=ACTOR))
+    abort(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     assert unfinished(topic).actor == "autoscaler"
 
 

@@ -7,8 +7,10 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.services import controller, seeking, settling, subscriptions
-from scalable.services.controller import Leader
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.sessions import Leader
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import reconcile, seek
 from tests.services.group import leader_of
 from tests.topology import append, drive, layout_of, make_topic, request
 
@@ -30,7 +32,7 @@ def owners(subscription_id: int) -> dict[BucketKey, str]:
 
 @pytest.mark.parametrize("together", [1, 2, 200])
 def test_each_subscription_gets_its_own(monkeypatch: pytest.MonkeyPatch, together: int) -> None:
-    monkeypatch.setattr(settling, "SETTLED_TOGETHER", together)
+    monkeypatch.setattr(reconcile, "SETTLED_TOGETHER", together)
     topic = make_topic(segments=1)
     leader = leader_of(topic)
     append(topic, 0, "unread by one")
@@ -40,7 +42,7 @@ def test_each_subscription_gets_its_own(monkeypatch: pytest.MonkeyPatch, togethe
     nobody = subscribe(leader, "nobody")
     subscriptions.create_subscription(name=topic.name, subscription="queue", kind=SubscriptionType.QUEUE)
     for name in ("b", "cd", "e", "shared", "nobody"):
-        seeking.clear_backlog(name=topic.name, subscription=name)
+        seek.clear_backlog(name=topic.name, subscription=name)
     before = {key: metadata.lock(key).generation for key in (behind, *done.values(), shared, nobody)}
     drive(request(OperationKind.SPLIT, topic))
     children = [segment.segment_id for segment in layout_of(topic).active]
@@ -67,6 +69,6 @@ def test_a_crowd_of_subscriptions_costs_what_one_does(acknowledged: bool) -> Non
             append(topic, 0, "unread")
         drive(request(OperationKind.SPLIT, topic))
         with CaptureQueriesContext(connection) as queries:
-            settling.settle_topic(topic_id=topic.incarnation)
+            reconcile.settle_topic(topic_id=topic.incarnation)
         costs.append(len(queries))
     assert costs[0] == costs[1]

@@ -6,10 +6,11 @@ import pytest
 
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.services import seeking, segment_admin
-from scalable.services.backlogs import Backlog, backlog_of
-from scalable.services.positions import AtTime
-from scalable.services.topics import TopicView
+from scalable.services import segment_admin
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.backlog import Backlog, backlog_of
+from scalable.services.subscriptions.positions import AtTime
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
 from tests.services.test_seeking import positions
@@ -29,12 +30,12 @@ def skip_segment(topic: TopicView) -> None:
 
 
 SKIPS: dict[str, Callable[[TopicView], object]] = {
-    "all": lambda topic: seeking.clear_backlog(name=topic.name, subscription="s"),
-    "more than there are": lambda topic: seeking.skip(name=topic.name, subscription="s", count=100),
-    "as many as there are": lambda topic: seeking.skip(name=topic.name, subscription="s", count=10),
-    "some": lambda topic: seeking.skip(name=topic.name, subscription="s", count=3),
-    "to the latest": lambda topic: seeking.seek(name=topic.name, subscription="s", start="latest"),
-    "to a time to come": lambda topic: seeking.seek(name=topic.name, subscription="s", start=TO_COME),
+    "all": lambda topic: seek.clear_backlog(name=topic.name, subscription="s"),
+    "more than there are": lambda topic: seek.skip(name=topic.name, subscription="s", count=100),
+    "as many as there are": lambda topic: seek.skip(name=topic.name, subscription="s", count=10),
+    "some": lambda topic: seek.skip(name=topic.name, subscription="s", count=3),
+    "to the latest": lambda topic: seek.seek(name=topic.name, subscription="s", start="latest"),
+    "to a time to come": lambda topic: seek.seek(name=topic.name, subscription="s", start=TO_COME),
     "one segment": skip_segment,
 }
 KINDS = {"stream": (STREAM, False), "shared by key": (STREAM, True), "queue": (QUEUE, False)}
@@ -70,7 +71,7 @@ def test_no_acknowledgement_is_taken_back(
         acknowledge_all(topic)
         return found
 
-    monkeypatch.setattr(seeking, "backlog_of", read_then_overtaken)
+    monkeypatch.setattr(seek, "backlog_of", read_then_overtaken)
     skip(topic)
     assert {at for each in positions(topic).values() for at in each} == {15}
     assert backlog(topic) == {0: 0}
@@ -95,7 +96,7 @@ def test_what_comes_meanwhile_is_not_skipped(
         append(topic, 0, "meanwhile")
         return found
 
-    monkeypatch.setattr(seeking, "backlog_of", read_then_more)
+    monkeypatch.setattr(seek, "backlog_of", read_then_more)
     skip(topic)
     monkeypatch.undo()
     assert backlog(topic) == {0: 1}

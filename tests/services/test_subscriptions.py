@@ -15,10 +15,12 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.models import Subscription
-from scalable.services import peeking, subscription_stats, subscriptions
-from scalable.services.membership import membership
-from scalable.services.positions import AtPositions, Start
-from scalable.services.topics import TopicView
+from scalable.services.controller.membership import membership
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import peek
+from scalable.services.subscriptions.positions import AtPositions, Start
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
@@ -84,9 +86,7 @@ def test_one_made_after_a_split_receives_everything(
     grow(topic)
     create(topic, kind=kind, key_shared=key_shared)
     assert backlog(topic) == {0: 10, 1: 5, 2: 5}
-    seen = [
-        each.value.decode() for each in peeking.peek(name=topic.name, subscription="s", count=100).messages
-    ]
+    seen = [each.value.decode() for each in peek.peek(name=topic.name, subscription="s", count=100).messages]
     assert seen[:10] == [f"first {number}" for number in range(10)]
     assert len(set(seen)) == 20
 
@@ -291,7 +291,7 @@ def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one(p
     segment_port().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(2, 4), (9, 10)])
     assert waits(topic) == {}
     assert backlog(topic) == {0: 7, 1: 5, 2: 5}
-    peeked = peeking.peek(name=topic.name, subscription="s", count=100).messages
+    peeked = peek.peek(name=topic.name, subscription="s", count=100).messages
     assert [each.offset for each in peeked if each.segment_id == 0] == [0, 1, 4, 5, 6, 7, 8]
 
 
@@ -311,13 +311,13 @@ def test_a_look_moves_nothing_and_cuts_large_values(port: SegmentPort) -> None:
     create(topic)
     append(topic, 0, "x" * 100_000)
     append(topic, 0, "small")
-    large, small = peeking.peek(name=topic.name, subscription="s", count=10).messages
-    assert (large.size_bytes, large.truncated, len(large.value)) == (100_000, True, peeking.VALUE_BYTES)
+    large, small = peek.peek(name=topic.name, subscription="s", count=10).messages
+    assert (large.size_bytes, large.truncated, len(large.value)) == (100_000, True, peek.VALUE_BYTES)
     assert (small.value, small.truncated, small.offset) == (b"small", False, 1)
     assert backlog(topic) == {0: 2}
-    assert peeking.peek(name=topic.name, subscription="s", count=1).messages == (large,)
+    assert peek.peek(name=topic.name, subscription="s", count=1).messages == (large,)
     with pytest.raises(SubscriptionNotFound):
-        peeking.peek(name=topic.name, subscription="unknown", count=1)
+        peek.peek(name=topic.name, subscription="unknown", count=1)
 
 
 # Deletion.

@@ -8,7 +8,8 @@ from pytest_django import Settings
 from scalable.metadata.clock import database_now, milliseconds, moment
 from scalable.metadata.topics import retention
 from scalable.models import Topic
-from scalable.services import pruning, topics
+from scalable.services import retention as pruning
+from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.registry import segment_port
 from tests.services.ageing import acknowledge, keep, split, subscribe

@@ -23,7 +23,10 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
-from scalable.services import messages, sweeping, topics, watching
+from scalable.services.messaging import streams
+from scalable.services.operations import recovery
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import watch
 from scalable.storage.base import Fence, NewStore, SegmentKey
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres.backend import EmbeddedSegments
@@ -126,7 +129,7 @@ def test_a_half_created_topic_is_healed_by_the_sweep() -> None:
         topic = topics.get_topic(name=topic_name("half"))
         assert store_ids(topic) == {0}
         port.allowed = 100
-        orphans, healed = sweeping.sweep_stores()
+        orphans, healed = recovery.sweep_stores()
         assert (orphans, store_ids(topic)) == ([], {0, 1, 2})
         assert {key.segment_id for key in healed if key.incarnation == topic.incarnation} == {1, 2}
         append_everywhere(topic, "written after healing")
@@ -153,7 +156,7 @@ def test_an_orphaned_store_is_swept_and_a_planned_one_is_not(memory: MemorySegme
         )
     gone = SegmentKey(topic.incarnation + 1_000, 0)
     memory.create(gone, hash_range=HashRange(0, 1), subscriptions=[], fence=None)
-    orphans, _ = sweeping.sweep_stores()
+    orphans, _ = recovery.sweep_stores()
     assert orphans == [SegmentKey(topic.incarnation, 77), gone]
     assert store_ids(topic) == {0, 1, *operation.plan.child_ids}
 
@@ -295,11 +298,11 @@ def test_a_half_created_topic_is_healed_by_its_first_producer() -> None:
             make_topic("half", segments=3)
         topic = topics.get_topic(name=topic_name("half"))
         port.allowed = 100
-        assert messages.producer_state(name=topic.name, producer="p").last_sequence == -1
+        assert streams.producer_state(name=topic.name, producer="p").last_sequence == -1
         assert store_ids(topic) == {0, 1, 2}
         port.delete(SegmentKey(topic.incarnation, 1))
         batch = encode_batch([Record(None, b"healed", 0, 0)], published_at_ms=0)
-        messages.append(
+        streams.append(
             name=topic.name, incarnation=topic.incarnation, segment_id=1, batches=[batch], producer=None
         )
         assert read_all(topic) == ["healed"]
@@ -308,18 +311,18 @@ def test_a_half_created_topic_is_healed_by_its_first_producer() -> None:
 def test_topics_are_made_on_demand_where_that_is_wanted(settings: Settings) -> None:
     name = topic_name("wanted")
     with pytest.raises(TopicNotFound):
-        watching.find_incarnation(name=name)
+        watch.find_incarnation(name=name)
     settings.SCALABLE_AUTO_CREATE_TOPICS = settings.SCALABLE_READ_ONLY = True
     with pytest.raises(TopicNotFound):
-        watching.find_incarnation(name=name)
+        watch.find_incarnation(name=name)
     settings.SCALABLE_READ_ONLY = False
-    incarnation = watching.find_incarnation(name=name)
+    incarnation = watch.find_incarnation(name=name)
     topic = topics.get_topic(name=name)
     assert (topic.incarnation, store_ids(topic)) == (incarnation, {0})
     with pytest.raises(TopicNotFound):
-        watching.find_incarnation(name=TopicName("system", "load", "more"))
+        watch.find_incarnation(name=TopicName("system", "load", "more"))
     with pytest.raises(NamespaceNotFound):
-        watching.find_incarnation(name=TopicName("no", "where", "wanted"))
+        watch.find_incarnation(name=TopicName("no", "where", "wanted"))
 
 
 @pytest.mark.django_db(transaction=True)
@@ -328,7 +331,7 @@ def test_of_twenty_first_look_ups_all_find_one_topic(settings: Settings) -> None
 
     def look_up(_: int) -> int:
         try:
-            return watching.find_incarnation(name=topic_name("raced"))
+            return watch.find_incarnation(name=topic_name("raced"))
         finally:
             connection.close()
 

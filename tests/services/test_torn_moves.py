@@ -16,9 +16,12 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.metadata import moves as notes
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
 from scalable.models import CursorMove
-from scalable.services import auditing, moves, seeking, settling, subscriptions
-from scalable.services.positions import AtPositions, Start
-from scalable.services.topics import TopicView
+from scalable.services.audit import log as audit_log
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import moves, reconcile
+from scalable.services.subscriptions import seek as seeking
+from scalable.services.subscriptions.positions import AtPositions, Start
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import segment_port, use_port
 from tests.services.group import Group
@@ -128,7 +131,7 @@ def test_who_dies_before_the_commit_strands_nobody(
     def end(*_: object, **__: object) -> None:
         raise Crash
 
-    monkeypatch.setattr(auditing, "record", end)
+    monkeypatch.setattr(audit_log, "record", end)
     with pytest.raises(Crash):
         MOVES[move](group.topic)
     let_it_age()
@@ -149,7 +152,7 @@ def test_a_move_that_fails_leaves_its_owners_able_to_acknowledge(
         raise ConnectionError
 
     with monkeypatch.context() as patched:
-        patched.setattr(auditing, "record", end)
+        patched.setattr(audit_log, "record", end)
         with pytest.raises(ConnectionError):
             MOVES[move](group.topic)
     assert not is_noted()
@@ -297,7 +300,7 @@ def test_one_subscription_that_cannot_be_settled_holds_up_no_other(
     for each in (group, other):
         notes.note(each.subscription_id)
     let_it_age()
-    settle = settling.sought
+    settle = reconcile.sought
 
     def sought(locked: SubscriptionView, **how: Any) -> None:
         if locked.subscription_id == group.subscription_id:

@@ -8,9 +8,12 @@ from django.db import connection
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.retention import Resolved, SettingSource
-from scalable.services import lifetimes, messages, pruning, topics
-from scalable.services.sampling import SAMPLES_TOPIC
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.messaging import streams
+from scalable.services.messaging.load_samples import SAMPLES_TOPIC
+from scalable.services.policies import retention as retention_policies
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.storage.memory import MemorySegments
 from scalable.storage.registry import segment_port, use_port
@@ -33,7 +36,7 @@ def filled(*, batches: int = 10) -> TopicView:
 
 def start_of(topic: TopicView, segment_id: int = 0) -> int:
     """Sweep, and give the first offset that is left."""
-    pruning.trim_topic(incarnation=topic.incarnation)
+    retention.trim_topic(incarnation=topic.incarnation)
     return segment_port().stats(SegmentKey(topic.incarnation, segment_id)).start_offset
 
 
@@ -113,7 +116,7 @@ def test_a_sealed_segment_is_trimmed_before_it_goes(port: SegmentPort) -> None:
     acknowledge(topic, 2)
     assert start_of(topic) == 2
     acknowledge(topic, 3)
-    pruning.sweep_topic(incarnation=topic.incarnation)
+    retention.sweep_topic(incarnation=topic.incarnation)
     assert kept(topic) == {1, 2}
 
 
@@ -122,7 +125,7 @@ def test_readers_of_what_was_trimmed_go_on_at_the_start(port: SegmentPort) -> No
     subscribe(topic, "fast")
     acknowledge(topic, 6, cursor="fast")
     assert start_of(topic) == 6
-    page = messages.read_by_name(name=topic.name, segment_id=0, offset=2, max_bytes=10_000, max_batches=99)
+    page = streams.read_by_name(name=topic.name, segment_id=0, offset=2, max_bytes=10_000, max_batches=99)
     assert (page.batches[0].base_offset, page.next_offset) == (6, 10)
     group = Group(topic)
     group.join("consumer")
@@ -134,7 +137,7 @@ def test_readers_of_what_was_trimmed_go_on_at_the_start(port: SegmentPort) -> No
 
 def test_samples_of_the_load_are_kept_for_an_hour() -> None:
     samples = topics.get_topic(name=SAMPLES_TOPIC)
-    effective = lifetimes.effective_lifetimes(name=SAMPLES_TOPIC)
+    effective = retention_policies.effective_lifetimes(name=SAMPLES_TOPIC)
     assert effective.retention_seconds == Resolved(HOUR, SettingSource.NAMESPACE)
     for number in range(5):
         append(samples, 0, f"sample {number}")
@@ -143,7 +146,7 @@ def test_samples_of_the_load_are_kept_for_an_hour() -> None:
         cursor.execute(
             "UPDATE segment_batch SET appended_at = appended_at - interval '61 minutes' WHERE base_offset < 3"
         )
-    assert samples.incarnation in pruning.sweep_due_topics()
+    assert samples.incarnation in retention.sweep_due_topics()
     assert segment_port().stats(SegmentKey(samples.incarnation, 0)).start_offset == 3
 
 
@@ -164,12 +167,12 @@ def test_a_time_holds_what_is_acknowledged(port: SegmentPort) -> None:
 
 
 def test_a_large_backlog_goes_in_bounded_rounds(monkeypatch: pytest.MonkeyPatch, port: SegmentPort) -> None:
-    monkeypatch.setattr(pruning, "BATCHES_PER_ROUND", 2)
-    monkeypatch.setattr(pruning, "ROUNDS_PER_SWEEP", 3)
+    monkeypatch.setattr(retention, "BATCHES_PER_ROUND", 2)
+    monkeypatch.setattr(retention, "ROUNDS_PER_SWEEP", 3)
     topic = filled()
     subscribe(topic)
     acknowledge(topic, 9)
-    pruning.sweep_topic(incarnation=topic.incarnation)
+    retention.sweep_topic(incarnation=topic.incarnation)
     assert port.stats(SegmentKey(topic.incarnation, 0)).start_offset == 6
-    assert topic.incarnation in pruning.sweep_due_topics()  # the rest is due at once
+    assert topic.incarnation in retention.sweep_due_topics()  # the rest is due at once
     assert port.stats(SegmentKey(topic.incarnation, 0)).start_offset == 9

@@ -8,8 +8,8 @@ from crc32c import crc32c
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.operations import OperationKind
-from scalable.services import peeking, seeking
-from scalable.services.topics import TopicView
+from scalable.services.subscriptions import peek, seek
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey, SegmentPort
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.services.test_subscriptions import backlog, create
@@ -43,7 +43,7 @@ def topic_with_one(port: SegmentPort, segment_id: int, topic: TopicView) -> Segm
 
 
 def peeked(topic: TopicView) -> list[str]:
-    found = peeking.peek(name=topic.name, subscription="s", count=100)
+    found = peek.peek(name=topic.name, subscription="s", count=100)
     assert not found.complete
     return [each.value.decode() for each in found.messages]
 
@@ -54,7 +54,7 @@ def test_a_look_passes_over_it_and_a_skip_counts_it(port: SegmentPort) -> None:
     topic_with_one(port, 0, topic)
     assert backlog(topic) == {0: MESSAGES + 2}
     assert peeked(topic) == ["before", "behind"]
-    seeking.skip(name=topic.name, subscription="s", count=2)
+    seek.skip(name=topic.name, subscription="s", count=2)
     assert backlog(topic) == {0: MESSAGES}
     assert peeked(topic) == ["behind"]
 
@@ -69,5 +69,5 @@ def test_entry_buckets_count_it_until_the_last_of_them_has_acknowledged_it(port:
     for name in names[1:]:
         port.acknowledge(key, subscription=name, generation=0, position=MESSAGES + 2)
     assert MESSAGES <= backlog(topic)[segment.segment_id] <= MESSAGES + 2
-    seeking.skip(name=topic.name, subscription="s", count=100)
+    seek.skip(name=topic.name, subscription="s", count=100)
     assert backlog(topic)[segment.segment_id] == 0

@@ -10,8 +10,10 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import MAX_PARTS
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.topics import topics as metadata
-from scalable.services import scaling, topics, watching
-from scalable.services.watching import Topology
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import watch
+from scalable.services.topics.watch import Topology
 from tests.topology import make_topic
 
 STEPS = 60
@@ -34,7 +36,7 @@ def reshaped(layout: Layout, dice: random.Random) -> Layout:
 
 
 def read(incarnation: int, known: Topology | None = None, *, detail: bool = False) -> Topology:
-    state = watching.topology(incarnation=incarnation, known=known, detail=detail)
+    state = watch.topology(incarnation=incarnation, known=known, detail=detail)
     assert state is not None
     return state
 
@@ -63,15 +65,15 @@ def test_a_deleted_topic_has_no_state() -> None:
     topic = make_topic()
     known = read(topic.incarnation)
     topics.delete_topic(name=topic.name, actor="test")
-    assert watching.topology(incarnation=topic.incarnation, known=known) is None
-    assert watching.topology(incarnation=topic.incarnation, detail=True) is None
+    assert watch.topology(incarnation=topic.incarnation, known=known) is None
+    assert watch.topology(incarnation=topic.incarnation, detail=True) is None
 
 
 @pytest.mark.django_db(transaction=True)
 def test_details_stay_small_whatever_the_operations_do() -> None:
     topic = make_topic(segments=1)
     boundaries = range(1, MAX_PARTS)
-    scaling.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor="test")
+    operation_requests.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor="test")
     detail = read(topic.incarnation, detail=True).detail
     assert detail is not None
     assert len(msgspec.json.encode(detail)) < 10_000

@@ -11,8 +11,8 @@ from scalable.api.sample_feed import SampleFeed
 from scalable.api.sampler import Sampler
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.services import sampling
-from scalable.services.sampling import NewSegment, TopicSampling
+from scalable.services.messaging import load_samples
+from scalable.services.messaging.load_samples import NewSegment, TopicSampling
 from scalable.wire.frames.control import Publish
 from scalable.wire.records.batch import Record, decode_batch, decode_header, encode_batch
 from tests.spark.oracle import Message
@@ -88,9 +88,9 @@ class Node:
         return stored
 
     async def _call(self, function: Callable[..., Any], **given: Any) -> Any:
-        if function is sampling.topic_sampling:
+        if function is load_samples.topic_sampling:
             return self._rows.topics.get(given["incarnation"])
-        if function is sampling.new_segments:
+        if function is load_samples.new_segments:
             return [new for new in self._rows.segments if new.row_id > given["above"]]
         self._stored += [json.loads(record.value) for record in decode_batch(given["batch"])]
         return None

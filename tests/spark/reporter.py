@@ -18,8 +18,8 @@ from launch.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.load.rates import METRICS, SegmentRates
 from scalable.domain.names import TopicName
-from scalable.services import topics
-from scalable.services.topics import TopicView
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, encode_batch

@@ -16,8 +16,8 @@ from pyspark.sql import SparkSession
 from launch.services import web_spec
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.load.rates import SegmentRates, is_material
-from scalable.services import autoscaling
-from scalable.services.topics import TopicView
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.topics.lifecycle import TopicView
 from tests.processes import LiveNode, ProcessFactory
 from tests.spark.cluster import Cluster
 from tests.spark.oracle import Message, Oracle, expected_watermark, make_messages, with_repeats
@@ -100,9 +100,7 @@ def test_loads_and_tiles_are_the_oracles(session: SparkSession, reporter: Report
 
 def unknown_load(topic: TopicView, *, window_seconds: float) -> str | None:
     """What the autoscaler says of loads that it does not know; None when it knows them."""
-    decision, _ = autoscaling.preview_decision(
-        name=topic.name, override={"rateWindowSeconds": window_seconds}
-    )
+    decision, _ = autoscaler.preview_decision(name=topic.name, override={"rateWindowSeconds": window_seconds})
     return next((guard.detail for guard in decision.held_by if guard.code is GuardCode.LOAD_UNKNOWN), None)
 
 

@@ -21,7 +21,7 @@ from pyspark.sql.types import StructType, _parse_datatype_string
 
 from scalable.client import ConnectionLost
 from scalable.domain.topics.operations import OperationKind
-from scalable.services.topics import TopicView
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.registry import segment_port
 from spark.options import sink_options
 from spark.sink import PART, Place, _send, by_key

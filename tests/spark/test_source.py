@@ -16,8 +16,9 @@ from pyspark.sql.types import StructType
 from scalable.domain.errors import InvalidParameter, ScalableError
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
-from scalable.services import pruning, topics
-from scalable.services.topics import TopicView
+from scalable.services import retention
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Codec, Record, encode_batch
@@ -172,7 +173,7 @@ def test_what_was_trimmed_or_pruned_is_skipped_and_its_children_are_read(
     drive(request(OperationKind.SPLIT, topic))
     low, _ = (segment.segment_id for segment in layout_of(topic).active)
     append(topic, "child", segment_id=low)
-    assert pruning.prune_topic(incarnation=topic.incarnation) == (0,)
+    assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     assert [batch for part in planned for batch in reader.read(part)] == []
     assert stream.values() == ["child"]
 

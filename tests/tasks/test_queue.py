@@ -20,8 +20,11 @@ from scalable.metadata.autoscale import evaluations
 from scalable.metadata.topics import topics as metadata
 from scalable.metadata.topics.operations import read
 from scalable.models import Namespace
-from scalable.services import autoscaling, namespaces, scaling, topics
-from scalable.services.topics import TopicView
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.operations import requests as operation_requests
+from scalable.services.topics import lifecycle as topics
+from scalable.services.topics import namespaces
+from scalable.services.topics.lifecycle import TopicView
 from tasks import jobs
 from tasks.app import app
 from tests.faults.waiting import until
@@ -75,7 +78,7 @@ def test_requests_are_driven_to_their_end_by_a_worker(celery_worker_process: Man
     split = request(OperationKind.SPLIT, topic)
     until(partial(succeeded, split.operation_id), what="the split")
     everything = [segment.segment_id for segment in layout_of(topic).active]
-    merge = scaling.request_merge(name=topic.name, segment_ids=everything, actor=ACTOR)
+    merge = operation_requests.request_merge(name=topic.name, segment_ids=everything, actor=ACTOR)
     until(partial(succeeded, merge.operation_id), what="the merge")
     assert [segment.segment_id for segment in layout_of(topic).active] == list(merge.plan.child_ids)
     assert sorted(read_all(topic)) == sorted(messages)
@@ -91,7 +94,7 @@ def test_a_changed_group_of_consumers_is_evaluated_by_a_worker(
 
 
 def _decided(topic: TopicView) -> bool:
-    return bool(autoscaling.list_decisions(name=topic.name, limit=1))
+    return bool(autoscaler.list_decisions(name=topic.name, limit=1))
 
 
 def test_a_broker_that_is_down_fails_no_request_and_the_sweep_heals_it(
@@ -132,7 +135,9 @@ def test_a_worker_outlasts_a_broker_that_dies_while_it_works(
     until(partial(succeeded, operation_id), what="the split, by who had begun it")
     processes.run(broker.spec)
     everything = [segment.segment_id for segment in layout_of(topic).active]
-    merge = scaling.request_merge(name=topic.name, segment_ids=everything, actor=ACTOR).operation_id
+    merge = operation_requests.request_merge(
+        name=topic.name, segment_ids=everything, actor=ACTOR
+    ).operation_id
     _queue(broker.url, merge)
     until(partial(succeeded, merge), what="the merge, by the same worker")
     assert worker.returncode is None

@@ -23,7 +23,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import messages, subscriptions
+from scalable.services.messaging import streams
+from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames.control import Ack, Acked, Frame
 
 GATHERING_SECONDS = 0.003
@@ -100,7 +101,7 @@ class Acknowledgements:
         try:
             await self._check_owner(ack)
             state = await node.call(
-                messages.acknowledge,
+                streams.acknowledge,
                 subscription=self._subscription,
                 segment_id=ack.segment_id,
                 generation=ack.generation,

@@ -29,7 +29,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import subscriptions
+from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames.control import (
     Ack,
     Attach,

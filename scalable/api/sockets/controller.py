@@ -26,11 +26,12 @@ from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import checkpoints, controller
-from scalable.services.assignment import AssignmentView, OwnedSegment, Release
-from scalable.services.checkpoints import Held
-from scalable.services.controller import Leader
-from scalable.services.positions import AtPositions, AtTime, Start
+from scalable.services.controller import checkpoints
+from scalable.services.controller import sessions as controller
+from scalable.services.controller.assignment import AssignmentView, OwnedSegment, Release
+from scalable.services.controller.checkpoints import Held
+from scalable.services.controller.sessions import Leader
+from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
 from scalable.wire.frames.control import (
     AssignedSegment,
     Assignment,

@@ -19,8 +19,8 @@ from scalable.domain.access import Right, Subject
 from scalable.domain.access import Scope as Reach
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
-from scalable.services import access
-from scalable.services.rules import rules
+from scalable.services.access import authorization
+from scalable.services.access.acl_cache import rules
 from scalable.wire.frames.control import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
 Scope = Mapping[str, Any]
@@ -37,7 +37,7 @@ async def pass_of(scope: Scope, *, right: Right) -> Pass:
     reach = Reach.of_path(scope["url_route"]["kwargs"])
     token = token_of(scope)
     if token is not None:
-        shown = Pass(access.read_token(token=token), right, reach)
+        shown = Pass(authorization.read_token(token=token), right, reach)
     else:
         shown = await _pass_of_session(scope, right, reach)
     check_origin(scope, shown.subject)
@@ -60,10 +60,12 @@ async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
 async def _read_rules(shown: Pass) -> None:
     """Have the rules at hand; a refusal compares them first, for the grant may be of a moment ago."""
     subject, right = shown.subject, shown.right
-    depends = access.needs_rules(subject, right)
+    depends = authorization.needs_rules(subject, right)
     if rules.fresh is None and (subject.token_id or depends):
         await node.call(rules.current)
-    elif depends and not access.may(subject=subject, right=right, scope=shown.scope, known=rules.latest):
+    elif depends and not authorization.may(
+        subject=subject, right=right, scope=shown.scope, known=rules.latest
+    ):
         await node.call(rules.refresh)
 
 

@@ -26,7 +26,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
-from scalable.services import messages
+from scalable.services.messaging import streams
 from scalable.storage.base import AppendResult
 from scalable.wire.frames.control import (
     Hello,
@@ -65,7 +65,7 @@ class ProduceSocket(FollowingSocket):
         """Tell the producer its name, last sequence and permits; raises TopicNotFound, TopicDeleted."""
         if hello.producer is not None:
             validate_part(hello.producer, "producer")
-        state = await node.call(messages.producer_state, name=self.topic, producer=hello.producer)
+        state = await node.call(streams.producer_state, name=self.topic, producer=hello.producer)
         if hello.incarnation not in {None, state.incarnation}:
             raise TopicDeleted(topic=str(self.topic))
         self.producer = hello.producer or f"producer-{uuid.uuid4().hex}"
@@ -123,7 +123,7 @@ class ProduceSocket(FollowingSocket):
     async def _append(self, stream: SegmentStream, group: list[Pending]) -> None:
         try:
             results = await node.call(
-                messages.append,
+                streams.append,
                 name=self.topic,
                 incarnation=self.incarnation,
                 segment_id=stream.segment_id,

@@ -33,7 +33,8 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import queues, subscriptions
+from scalable.services.messaging import queues
+from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames.control import (
     MAX_ATTACHED,
     MAX_RANGES,

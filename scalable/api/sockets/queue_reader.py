@@ -17,7 +17,7 @@ from scalable.api.sockets.queue_gate import SegmentGate, Turn, gates
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import queues
+from scalable.services.messaging import queues
 from scalable.storage.base import ClaimedBatch, ClaimedRange, ClaimResult
 from scalable.wire.frames.control import DeliveredRange, QueueDelivery, encode_queue_delivery
 

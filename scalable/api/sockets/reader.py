@@ -13,8 +13,9 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.services import messages, subscriptions
-from scalable.services.subscriptions import ReadingRight
+from scalable.services.messaging import streams
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions.lifecycle import ReadingRight
 from scalable.storage.base import ReadResult, StoredBatch
 from scalable.wire.frames.control import (
     Acked,
@@ -159,7 +160,7 @@ class SegmentReader:
 
     async def _read(self) -> ReadResult:
         return await node.call(
-            messages.read,
+            streams.read,
             name=self._context.topic,
             incarnation=self._context.subscription.incarnation,
             segment_id=self.key.segment_id,

@@ -8,7 +8,7 @@ from scalable.api.audit_bodies import AuditBody, AuditQuery, audit_body
 from scalable.api.doors import Door
 from scalable.api.views.base import DoorView
 from scalable.domain.access import Right
-from scalable.services import auditing
+from scalable.services.audit import log as audit_log
 
 
 class AuditView(DoorView):
@@ -26,5 +26,5 @@ class AuditView(DoorView):
 
     def get(self, request: Request) -> Response:
         query = self.query(AuditQuery)
-        events = auditing.list_events(wanted=query.wanted(), limit=query.limit)
+        events = audit_log.list_events(wanted=query.wanted(), limit=query.limit)
         return Response(msgspec.to_builtins(audit_body(events, limit=query.limit)))

@@ -17,7 +17,8 @@ from scalable.api.serializers import (
 from scalable.api.views.base import DoorView, body_of, topic_of
 from scalable.domain.access import Right
 from scalable.domain.errors import EpochMoved, PolicyInvalid, PolicyUnreadable, SegmentsFixed, TopicNotFound
-from scalable.services import autoscaling, topics
+from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.topics import lifecycle as topics
 
 AS_IT_IS: dict[str, Any] = {}
 """Stands for no body: the topic's own policy counts."""
@@ -39,7 +40,7 @@ class DecisionsView(DoorView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListDecisionsQuery)
-        found = autoscaling.list_decisions(name=topic_of(path), limit=query.limit, before=query.before)
+        found = autoscaler.list_decisions(name=topic_of(path), limit=query.limit, before=query.before)
         following = found[-1].decision_id if len(found) == query.limit else None
         return Response({"decisions": [each.to_json() for each in found], "next": following})
 
@@ -64,7 +65,7 @@ class DecisionPreviewView(DoorView):
     def post(self, request: Request, **path: str) -> Response:
         sent = body_of(request, dict[str, Any], default=AS_IT_IS)
         override = None if sent is AS_IT_IS else sent
-        decision, effective = autoscaling.preview_decision(name=topic_of(path), override=override)
+        decision, effective = autoscaler.preview_decision(name=topic_of(path), override=override)
         return Response({"decision": decision.explanation, "policy": effective.to_json()})
 
 

@@ -22,7 +22,7 @@ from scalable.api.serializers import MAX_BIGINT, Query, read_body, read_query
 from scalable.api.views import idempotent
 from scalable.domain.errors import InvalidParameter, ReadOnly, UnreadableBody
 from scalable.domain.names import TopicName, validate_part
-from scalable.services import auditing
+from scalable.services.audit import log as audit_log
 from scalable.utils import log_context
 
 _Shape = TypeVar("_Shape")
@@ -94,7 +94,7 @@ class DoorView(APIView):
         if door is None or not door.changes(method, self._query) or not log_context.current().actor:
             return
         match = self.request._request.resolver_match
-        auditing.record_refusal(
+        audit_log.record_refusal(
             action=f"{method} {match.url_name if match else ''}",
             target=self.request.path,
             outcome=str((response.data or {}).get("code", response.status_code)),

@@ -13,7 +13,7 @@ from rest_framework.utils.encoders import JSONEncoder
 from scalable.api.authentication import subject_of
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.metadata.audit.idempotency import KeptRequest
-from scalable.services import idempotency
+from scalable.services.audit import idempotency
 
 logger = logging.getLogger(__name__)
 

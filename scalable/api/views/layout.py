@@ -20,7 +20,7 @@ from scalable.api.views.base import DoorView, topic_of
 from scalable.domain.access import Right
 from scalable.domain.errors import InvalidParameter, TopicNotFound
 from scalable.domain.keyspace import key_hash
-from scalable.services import locating
+from scalable.services.stats import key_lookup
 
 
 class LocateView(DoorView):
@@ -40,7 +40,7 @@ class LocateView(DoorView):
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LocateQuery)
         at_time_ms = None if query.at_time is UNSET else query.at_time
-        found = locating.locate(name=topic_of(path), hash32=_hash(query), at_time_ms=at_time_ms)
+        found = key_lookup.locate(name=topic_of(path), hash32=_hash(query), at_time_ms=at_time_ms)
         return Response(located_body(found, at_time_ms))
 
 
@@ -60,7 +60,7 @@ class LineageView(DoorView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LineageQuery)
-        found = locating.lineage(
+        found = key_lookup.lineage(
             name=topic_of(path), pruned_limit=query.pruned, pruned_offset=query.pruned_offset
         )
         return Response(lineage_body(found))
@@ -82,7 +82,7 @@ class HistoryView(DoorView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(HistoryQuery)
-        found, total = locating.pruned_segments(name=topic_of(path), limit=query.limit, offset=query.offset)
+        found, total = key_lookup.pruned_segments(name=topic_of(path), limit=query.limit, offset=query.offset)
         return Response({"segments": [node_body(each) for each in found], "total": total})
 
 

@@ -23,8 +23,10 @@ from scalable.domain.errors import (
     TopicsSwitchedOff,
 )
 from scalable.domain.topics.retention import Resolved
-from scalable.services import lifetimes, namespace_policies, namespaces
-from scalable.services.lifetimes import LONGEST_SECONDS, EffectiveLifetimes, Lifetimes
+from scalable.services.policies import namespace as namespace_policies
+from scalable.services.policies import retention as retention_policies
+from scalable.services.policies.retention import LONGEST_SECONDS, EffectiveLifetimes, Lifetimes
+from scalable.services.topics import namespaces
 
 RetentionSeconds = Annotated[int, Meta(ge=-1, le=LONGEST_SECONDS)]
 GraceSeconds = Annotated[float, Meta(ge=0, le=LONGEST_SECONDS)]
@@ -83,15 +85,17 @@ class TopicLifetimesView(DoorView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(_shown(lifetimes.effective_lifetimes(name=topic_of(path))))
+        return Response(_shown(retention_policies.effective_lifetimes(name=topic_of(path))))
 
     def post(self, request: Request, **path: str) -> Response:
         given = _given(request)
-        lifetimes.set_topic_lifetimes(name=topic_of(path), lifetimes=given, actor=actor_of(request))
+        retention_policies.set_topic_lifetimes(name=topic_of(path), lifetimes=given, actor=actor_of(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        lifetimes.set_topic_lifetimes(name=topic_of(path), lifetimes=Lifetimes(), actor=actor_of(request))
+        retention_policies.set_topic_lifetimes(
+            name=topic_of(path), lifetimes=Lifetimes(), actor=actor_of(request)
+        )
         return Response(status=204)
 
 
@@ -122,15 +126,17 @@ class NamespaceLifetimesView(DoorView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(_shown(lifetimes.effective_namespace_lifetimes(**namespace_of(path))))
+        return Response(_shown(retention_policies.effective_namespace_lifetimes(**namespace_of(path))))
 
     def post(self, request: Request, **path: str) -> Response:
         given = _given(request)
-        lifetimes.set_namespace_lifetimes(**namespace_of(path), lifetimes=given, actor=actor_of(request))
+        retention_policies.set_namespace_lifetimes(
+            **namespace_of(path), lifetimes=given, actor=actor_of(request)
+        )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        lifetimes.set_namespace_lifetimes(
+        retention_policies.set_namespace_lifetimes(
             **namespace_of(path), lifetimes=Lifetimes(), actor=actor_of(request)
         )
         return Response(status=204)

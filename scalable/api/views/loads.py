@@ -16,7 +16,7 @@ from scalable.api.views.base import DoorView, body_of, topic_of
 from scalable.domain.access import Right
 from scalable.domain.errors import LoadReportUnreadable, TopicNotFound
 from scalable.metadata.load.reports import Tile
-from scalable.services import loads
+from scalable.services.load import reports as load_reports
 
 
 class LoadsView(DoorView):
@@ -33,7 +33,7 @@ class LoadsView(DoorView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(loads.topic_loads(name=topic_of(path)).to_json())
+        return Response(load_reports.topic_loads(name=topic_of(path)).to_json())
 
 
 class TilesView(DoorView):
@@ -52,7 +52,7 @@ class TilesView(DoorView):
 
     def get(self, request: Request, **path: str) -> Response:
         span = self.query(TilesQuery)
-        tiles = loads.tiles(name=topic_of(path), from_ms=span.from_ms, to_ms=span.to_ms)
+        tiles = load_reports.tiles(name=topic_of(path), from_ms=span.from_ms, to_ms=span.to_ms)
         return Response({"tiles": [tile_body(tile) for tile in tiles]})
 
 
@@ -73,7 +73,7 @@ class LoadReportView(DoorView):
 
     def post(self, request: Request) -> Response:
         report = body_of(request, LoadReportBody)
-        outcome = loads.report_loads(
+        outcome = load_reports.report_loads(
             reporter=report.reporter, watermark_ms=report.watermark_ms, loads=report.loads
         )
         return Response(outcome.to_json())
@@ -95,7 +95,7 @@ class TileReportView(DoorView):
     }
 
     def post(self, request: Request) -> Response:
-        outcome = loads.report_tiles(tiles=body_of(request, TileReportBody).tiles)
+        outcome = load_reports.report_tiles(tiles=body_of(request, TileReportBody).tiles)
         return Response(outcome.to_json())
 
 

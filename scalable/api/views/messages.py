@@ -21,7 +21,7 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
-from scalable.services import messages
+from scalable.services.messaging import streams
 from scalable.storage.base import StoredBatch
 
 MAX_BATCHES = 1_000
@@ -45,7 +45,7 @@ class PositionsView(DoorView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(messages.positions(name=topic_of(path)).to_json())
+        return Response(streams.positions(name=topic_of(path)).to_json())
 
 
 class BatchesView(DoorView):
@@ -69,7 +69,7 @@ class BatchesView(DoorView):
 
     def get(self, request: Request, **path: str) -> HttpResponse:
         query = self.query(BatchesQuery)
-        page = messages.read_by_name(
+        page = streams.read_by_name(
             name=topic_of(path),
             incarnation=query.incarnation,
             segment_id=segment_id_of(path),

@@ -11,7 +11,7 @@ from scalable.api.serializers import EffectivePolicyBody
 from scalable.api.views.base import DoorView, body_of, namespace_of
 from scalable.domain.access import Right
 from scalable.domain.errors import NamespaceNotFound, PolicyInvalid, PolicyUnreadable
-from scalable.services import namespace_policies
+from scalable.services.policies import namespace as namespace_policies
 
 
 class NamespacePolicyView(DoorView):

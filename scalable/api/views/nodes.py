@@ -8,7 +8,7 @@ from scalable.api.node_bodies import LedTopicsBody, NodesBody, PageQuery, led_to
 from scalable.api.views.base import DoorView
 from scalable.domain.access import Right
 from scalable.domain.errors import NodeNotFound
-from scalable.services import nodes
+from scalable.services.controller import nodes
 
 
 class NodesView(DoorView):

@@ -20,7 +20,7 @@ from scalable.domain.errors import (
     TenantNotFound,
 )
 from scalable.domain.names import validate_part
-from scalable.services import grants
+from scalable.services.access import grants
 
 _MISSING: Mapping[Level, tuple[type[ScalableError], ...]] = {
     Level.TENANT: (TenantNotFound,),

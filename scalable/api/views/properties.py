@@ -9,7 +9,7 @@ from scalable.api.serializers import EpochQuery, Properties
 from scalable.api.views.base import DoorView, body_of, topic_of
 from scalable.domain.access import Right
 from scalable.domain.errors import EpochMoved, TopicNotFound
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 
 
 class PropertiesView(DoorView):

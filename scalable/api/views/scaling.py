@@ -43,9 +43,10 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
-from scalable.services import previewing, scaling
-from scalable.services.previewing import Preview
-from scalable.services.scaling import OperationView as StoredOperation
+from scalable.services.operations import preview
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.preview import Preview
+from scalable.services.operations.requests import OperationView as StoredOperation
 
 RESHAPE_ANSWERS: dict[int, Any] = {204: None, 202: OperationBody, 200: PreviewBody}
 RESHAPE_HEADERS = {"Location": "with 202, the address of the operation"}
@@ -81,7 +82,7 @@ class ReshapeView(DoorView):
     def merge(self, request: Request, path: dict[str, str], segment_ids: list[int]) -> Response:
         """Merge and answer."""
         what = {"name": topic_of(path), "segment_ids": segment_ids}
-        return self.reshape(request, scaling.request_merge, previewing.preview_merge, **what)
+        return self.reshape(request, operation_requests.request_merge, preview.preview_merge, **what)
 
 
 class SplitView(ReshapeView):
@@ -103,8 +104,8 @@ class SplitView(ReshapeView):
     def post(self, request: Request, **path: str) -> Response:
         return self.reshape(
             request,
-            scaling.request_split,
-            previewing.preview_split,
+            operation_requests.request_split,
+            preview.preview_split,
             name=topic_of(path),
             segment_id=segment_id_of(path),
             boundaries=body_of(request, SplitBody, default=SplitBody()).boundaries,
@@ -166,8 +167,8 @@ class RebucketView(ReshapeView):
     def post(self, request: Request, **path: str) -> Response:
         return self.reshape(
             request,
-            scaling.request_rebucket,
-            previewing.preview_rebucket,
+            operation_requests.request_rebucket,
+            preview.preview_rebucket,
             name=topic_of(path),
             segment_id=segment_id_of(path),
             bucket_count=self.query(RebucketQuery).bucket_count,
@@ -190,7 +191,7 @@ class OperationsView(DoorView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListOperationsQuery)
-        operations = scaling.list_operations(
+        operations = operation_requests.list_operations(
             name=topic_of(path), limit=query.limit, unfinished_only=query.unfinished
         )
         return Response({"operations": [operation.to_json() for operation in operations]})
@@ -210,7 +211,7 @@ class OperationView(DoorView):
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        operation = scaling.get_operation(name=topic_of(path), operation_id=path["operation_id"])
+        operation = operation_requests.get_operation(name=topic_of(path), operation_id=path["operation_id"])
         return Response(operation.to_json())
 
 
@@ -228,7 +229,7 @@ class AbortView(DoorView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        operation = scaling.abort_operation(
+        operation = operation_requests.abort_operation(
             name=topic_of(path), operation_id=path["operation_id"], actor=actor_of(request)
         )
         return Response(operation.to_json())
@@ -261,7 +262,7 @@ class RetryView(DoorView):
 
     def post(self, request: Request, **path: str) -> Response:
         start = partial(
-            scaling.retry_operation,
+            operation_requests.retry_operation,
             name=topic_of(path),
             operation_id=path["operation_id"],
             actor=actor_of(request),

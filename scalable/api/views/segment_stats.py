@@ -8,7 +8,7 @@ from scalable.api.segment_bodies import SegmentStatsBody, segment_stats_body
 from scalable.api.views.base import DoorView, segment_id_of, topic_of
 from scalable.domain.access import Right
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, TopicNotFound
-from scalable.services import segment_stats
+from scalable.services.stats import segments as segment_stats
 
 
 class SegmentStatsView(DoorView):

@@ -45,9 +45,13 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView as StoredSubscription
-from scalable.services import loads, peeking, seeking, subscription_stats, subscriptions, topics
-from scalable.services.positions import AtPositions, AtTime, Start
-from scalable.services.seeking import Moved
+from scalable.services.load import reports as load_reports
+from scalable.services.stats import subscriptions as subscription_stats
+from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions import peek, seek
+from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
+from scalable.services.subscriptions.seek import Moved
+from scalable.services.topics import lifecycle as topics
 
 POSITION_ERRORS: tuple[type[ScalableError], ...] = (SegmentNotFound, PositionInvalid, SegmentStoreMissing)
 MOVE_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch)
@@ -164,7 +168,7 @@ class SeekView(DoorView):
                 parameter="timestamp", value=None, problem="give it, or positions in the body"
             )
         return answer_move(
-            seeking.seek(
+            seek.seek(
                 name=topic_of(path), subscription=path["subscription"], start=start, preview=query.preview
             )
         )
@@ -187,7 +191,7 @@ class SkipAllView(DoorView):
     def post(self, request: Request, **path: str) -> Response:
         preview = self.query(PreviewQuery).preview
         return answer_move(
-            seeking.clear_backlog(name=topic_of(path), subscription=path["subscription"], preview=preview)
+            seek.clear_backlog(name=topic_of(path), subscription=path["subscription"], preview=preview)
         )
 
 
@@ -208,7 +212,7 @@ class SkipView(DoorView):
     def post(self, request: Request, **path: str) -> Response:
         query = self.query(SkipQuery)
         return answer_move(
-            seeking.skip(
+            seek.skip(
                 name=topic_of(path),
                 subscription=path["subscription"],
                 count=query.count,
@@ -233,7 +237,7 @@ class PeekView(DoorView):
 
     def get(self, request: Request, **path: str) -> Response:
         count = self.query(PeekQuery).count
-        peeked = peeking.peek(name=topic_of(path), subscription=path["subscription"], count=count)
+        peeked = peek.peek(name=topic_of(path), subscription=path["subscription"], count=count)
         return Response(peeked_body(peeked))
 
 
@@ -256,7 +260,7 @@ class TopicStatsView(DoorView):
         told = answer_of_leader(request, stats.leader_url)
         if told is not None:
             return told
-        extension = extension_of(loads.topic_loads(name=name), topics.effective_policy(name=name))
+        extension = extension_of(load_reports.topic_loads(name=name), topics.effective_policy(name=name))
         return Response(topic_stats_body(stats, sessions_of) | extension)
 
 

@@ -17,7 +17,7 @@ from scalable.domain.errors import (
     TenantNotFound,
 )
 from scalable.domain.names import validate_part
-from scalable.services import tenants
+from scalable.services.access import tenants
 
 TOTAL = {TOTAL_HEADER: "how many there are, of which a page is answered"}
 

@@ -11,7 +11,7 @@ from scalable.api.serializers import Query
 from scalable.api.views.base import DoorView, body_of
 from scalable.domain.access import Right
 from scalable.domain.errors import AccessFull, TokenNotFound
-from scalable.services import tokens
+from scalable.services.access import tokens
 
 NEVER_STORED = {"Cache-Control": "no-store"}
 

@@ -35,7 +35,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import validate_part
-from scalable.services import topics
+from scalable.services.topics import lifecycle as topics
 
 TOTAL_HEADER = "X-Scalable-Total"
 

@@ -23,8 +23,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
-from scalable.services import scaling
-from scalable.services.scaling import OperationView
+from scalable.services.operations import requests as operation_requests
+from scalable.services.operations.requests import OperationView
 
 WAITING_REQUESTS_MAX = 64
 RETRY_AFTER_SECONDS = 1.0
@@ -85,7 +85,7 @@ def when_unclaimed(request: Request, name: TopicName, act: Callable[[], object])
 
 def _ended(name: TopicName, operation_id: str) -> bool | None:
     try:
-        operation = scaling.get_operation(name=name, operation_id=operation_id)
+        operation = operation_requests.get_operation(name=name, operation_id=operation_id)
     except OperationNotFound:  # gone with its topic
         return True
     finally:
@@ -111,11 +111,11 @@ def _await_end(started: OperationView) -> OperationView:
         timeout_seconds=settings.SCALABLE_OPERATION_WAIT_SECONDS,
         predicate=partial(_finished, started),
     )
-    return finished or scaling.get_operation(name=started.topic, operation_id=started.operation_id)
+    return finished or operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
 
 
 def _finished(started: OperationView) -> OperationView | None:
-    operation = scaling.get_operation(name=started.topic, operation_id=started.operation_id)
+    operation = operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
     connections.close_all()
     return operation if operation.outcome is not None else None
 

@@ -9,7 +9,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from scalable.services import access, tokens
+from scalable.services.access import authorization, tokens
 
 ACTOR = "manage.py mint_token"
 
@@ -28,5 +28,5 @@ class Command(BaseCommand):
             raise CommandError("SCALABLE_TOKEN_SECRET is not set: no node would accept the token")
         role, ttl_seconds = options["role"], options["ttl_seconds"]
         if not settings.SCALABLE_DATABASE_GIVEN:
-            return access.mint_token(role=role, ttl_seconds=ttl_seconds)
+            return authorization.mint_token(role=role, ttl_seconds=ttl_seconds)
         return tokens.issue_token(role=role, ttl_seconds=ttl_seconds, actor=ACTOR).token
