@@ -37,7 +37,7 @@ def server_argv(application: str, *, port: int, tls: Tls | None = None, host: st
 def node_argv(*, port: int, tls: Tls | None = None, host: str = HOST) -> tuple[str, ...]:
     """Give the command line of a web node, which lets no request be begun without an end."""
     server = server_argv("scalable.asgi:application", port=port, tls=tls, host=host)
-    return (*server, "--http", "scalable.api.http_protocol:BoundedHttp")
+    return (*server, "--http", "scalable.api.server.http:BoundedHttp")
 
 
 def web_spec(

@@ -3,8 +3,8 @@
 from django.apps import AppConfig
 from django.core.checks import Tags, register
 
-from scalable import events
-from scalable.api import bus, deployment
+from scalable import checks, events
+from scalable.node import pubsub
 
 
 class ScalableConfig(AppConfig):
@@ -14,13 +14,13 @@ class ScalableConfig(AppConfig):
     verbose_name = "Scalable Topics"
 
     def ready(self) -> None:
-        from scalable.api import refused_logins  # models can be loaded only now
+        from scalable.api.middleware import login_throttle  # models can be loaded only now
         from scalable.services.access import acl_cache
 
-        register(deployment.check_secrets, Tags.security, deploy=True)
-        register(deployment.check_lengths, Tags.security, deploy=True)
-        register(deployment.check_encryption, Tags.security, deploy=True)
-        register(deployment.check_names, Tags.security)
+        register(checks.check_secrets, Tags.security, deploy=True)
+        register(checks.check_lengths, Tags.security, deploy=True)
+        register(checks.check_encryption, Tags.security, deploy=True)
+        register(checks.check_names, Tags.security)
         events.listen(acl_cache.hear)
-        events.listen(bus.publish)
-        refused_logins.listen()
+        events.listen(pubsub.publish)
+        login_throttle.listen()

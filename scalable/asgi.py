@@ -17,14 +17,13 @@ from channels.routing import URLRouter  # noqa: E402
 from django.conf import settings  # noqa: E402
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware  # noqa: E402
 
-from scalable.api.answers import FreeAnswers  # noqa: E402
-from scalable.api.limits import LimitedBodies  # noqa: E402
-from scalable.api.node import node  # noqa: E402
-from scalable.api.observing import Observed  # noqa: E402
-from scalable.api.requests import Utf8Request  # noqa: E402
-from scalable.api.sockets.routing import websocket_urlpatterns  # noqa: E402
+from scalable.api.core.access_log import Observed  # noqa: E402
+from scalable.api.core.request import Utf8Request  # noqa: E402
+from scalable.api.middleware.body_limits import FreeAnswers, LimitedBodies  # noqa: E402
+from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
+from scalable.node.runtime import node  # noqa: E402
 
-HTTP_PROTOCOL = "scalable.api.http_protocol"
+HTTP_PROTOCOL = "scalable.api.server.http"
 logger = logging.getLogger(__name__)
 
 Scope = dict[str, Any]

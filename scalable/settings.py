@@ -183,14 +183,14 @@ INSTALLED_APPS = [
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",
-    "scalable.api.headers.SafeHeaders",
-    "scalable.api.hosts.NamedHost",
+    "scalable.api.middleware.security.SafeHeaders",
+    "scalable.api.middleware.security.NamedHost",
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
-    "scalable.api.logins.LimitedLogins",
+    "scalable.api.middleware.login_throttle.LimitedLogins",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
-    "scalable.api.pages.GuardedPages",
+    "scalable.api.middleware.page_permissions.GuardedPages",
     "django.contrib.messages.middleware.MessageMiddleware",
     "django_htmx.middleware.HtmxMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
@@ -238,7 +238,7 @@ AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.CommonPasswordValidator"},
 ]
 
-SESSION_ENGINE = "scalable.api.sessions"
+SESSION_ENGINE = "scalable.api.core.sessions"
 # Cookies know no port: two instances on one host would log each other's users out if the name were the same.
 SESSION_COOKIE_NAME = f"scalable_session_{_node.port or _node.scheme}"
 SESSION_COOKIE_HTTPONLY = True
@@ -261,14 +261,14 @@ DATA_UPLOAD_MAX_MEMORY_SIZE = SCALABLE_MAX_FRAME_BYTES
 
 REST_FRAMEWORK = {
     "DEFAULT_AUTHENTICATION_CLASSES": [
-        "scalable.api.authentication.BearerAuthentication",
+        "scalable.api.core.authentication.BearerAuthentication",
         "rest_framework.authentication.SessionAuthentication",
     ],
     "DEFAULT_PERMISSION_CLASSES": ["rest_framework.permissions.IsAuthenticated"],
     "DEFAULT_RENDERER_CLASSES": ["rest_framework.renderers.JSONRenderer"],
     "DEFAULT_PARSER_CLASSES": ["rest_framework.parsers.JSONParser"],
     "DEFAULT_SCHEMA_CLASS": "drf_spectacular.openapi.AutoSchema",
-    "EXCEPTION_HANDLER": "scalable.api.errors.exception_handler",
+    "EXCEPTION_HANDLER": "scalable.api.core.errors.exception_handler",
 }
 REST_TAGS = (
     *("Topics", "Split and merge", "Autoscaler", "Subscriptions", "Messages", "Load", "Nodes", "Jobs"),

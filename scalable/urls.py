@@ -9,10 +9,12 @@ from django.urls import URLPattern, URLResolver, include, path
 from django.views.decorators.csrf import csrf_exempt
 
 from scalable.admin.access import site
-from scalable.api import bus, errors, pages
-from scalable.api.node import node
-from scalable.api.urls import is_of_topics
-from scalable.api.urls import urlpatterns as api_urlpatterns
+from scalable.api.core import errors
+from scalable.api.middleware import page_permissions
+from scalable.api.rest.urls import is_of_topics
+from scalable.api.rest.urls import urlpatterns as api_urlpatterns
+from scalable.node import pubsub
+from scalable.node.runtime import node
 
 READS = ("GET", "HEAD")
 
@@ -41,7 +43,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
     Without notices a node works on: what others did it sees a few seconds later.
     """
     trouble = node.trouble
-    parts = {"database": trouble, "notices": bus.hearing.trouble}
+    parts = {"database": trouble, "notices": pubsub.hearing.trouble}
     lines = ["ready" if trouble is None else f"not ready: {trouble}"]
     lines += [f"{part}: {state or 'ok'}" for part, state in parts.items()]
     body = "\n".join(lines) + "\n"
@@ -53,8 +55,8 @@ def readyz(request: HttpRequest) -> HttpResponse:
 
 handler400 = errors.bad_request
 handler403 = "webui.views.forbidden"
-handler404 = pages.unknown
-handler500 = pages.failed
+handler404 = page_permissions.unknown
+handler500 = page_permissions.failed
 urlpatterns: list[URLPattern | URLResolver] = [
     path("livez", livez, name="livez"),
     path("readyz", readyz, name="readyz"),

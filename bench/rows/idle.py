@@ -11,7 +11,7 @@ from bench.harness import Bench, Comparison, bench_row
 from bench.rows.split import SplitTopic
 from launch.process import ProcessSpec
 from scalable import events
-from scalable.api.bus import channel
+from scalable.node.pubsub import channel
 from scalable.services.operations import executor
 from tasks.apps import enqueue
 

@@ -51,7 +51,7 @@ services:
       - --no-access-log
       - --no-proxy-headers
       - --ws-per-message-deflate=false
-      - --http=scalable.api.http_protocol:BoundedHttp
+      - --http=scalable.api.server.http:BoundedHttp
     ports: ["127.0.0.1:8080:8080"]
     depends_on: *prepared
   worker:

@@ -12,9 +12,9 @@ from django.db import DataError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 
-from scalable.api import pages
-from scalable.api.errors import answer_of
-from scalable.api.views.base import UNNOTED
+from scalable.api.core.errors import answer_of
+from scalable.api.middleware import page_permissions
+from scalable.api.rest.views.base import UNNOTED
 from scalable.domain.access import role_of_user
 from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
 from scalable.services.audit import log as audit_log
@@ -92,7 +92,7 @@ class SuperuserSite(admin.AdminSite):
                     self._check(request)
                     response = guarded(request, *arguments, **path)
             except ScalableError as error:  # its transaction is rolled back by now
-                response = pages.refused(request, error)
+                response = page_permissions.refused(request, error)
             response["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
             return response
 

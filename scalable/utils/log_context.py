@@ -1,6 +1,6 @@
 """What a log line and an entry of the audit are about: the request, the operation, whoever asks.
 
-Held per task or thread; whatever runs a function on another thread copies the context (`api/executor.py`).
+Held per task or thread; whatever runs a function on another thread copies the context (`node/executor.py`).
 """
 
 from __future__ import annotations

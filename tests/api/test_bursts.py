@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from launch.sandbox import LiveNode
-from scalable.api.sockets.acknowledging import MAX_WAITING_ACKS
-from scalable.api.sockets.controller import MAX_WAITING_FRAMES
+from scalable.api.ws.controller import MAX_WAITING_FRAMES
+from scalable.api.ws.stream.acks import MAX_WAITING_ACKS
 from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (
     Ack,

@@ -16,9 +16,9 @@ import redis
 from pytest_django.fixtures import Settings
 
 from scalable import events
-from scalable.api import bus
-from scalable.api.bus import Publisher
-from scalable.api.hub import hub
+from scalable.node import pubsub
+from scalable.node.notifier import hub
+from scalable.node.pubsub import Publisher
 from tests.processes import Sandbox
 
 SOON_SECONDS = 10.0
@@ -28,9 +28,9 @@ SOON_SECONDS = 10.0
 async def following(redis_url: str) -> AsyncIterator[None]:
     """This process follows the others."""
     with redis.Redis.from_url(redis_url) as server, hub.watch("any") as watch:
-        task = asyncio.create_task(bus.run())
+        task = asyncio.create_task(pubsub.run())
         await asyncio.wait_for(watch.wait(), SOON_SECONDS)  # everybody wakes when the link is up
-        assert server.pubsub_numsub(bus.channel()) == [(bus.channel().encode(), 1)]
+        assert server.pubsub_numsub(pubsub.channel()) == [(pubsub.channel().encode(), 1)]
         yield
         task.cancel()
         with suppress(asyncio.CancelledError):
@@ -39,7 +39,7 @@ async def following(redis_url: str) -> AsyncIterator[None]:
 
 def publish(redis_url: str, origin: str, *keys: str) -> None:
     with redis.Redis.from_url(redis_url) as server:
-        server.publish(bus.channel(), json.dumps({"origin": origin, "keys": keys}))
+        server.publish(pubsub.channel(), json.dumps({"origin": origin, "keys": keys}))
 
 
 async def test_what_others_publish_wakes_waiters_here(following: None, redis_url: str) -> None:
@@ -51,7 +51,7 @@ async def test_what_others_publish_wakes_waiters_here(following: None, redis_url
 @pytest.mark.parametrize("strange", ["{", "[]", '{"origin": "x", "keys": [], "more": ' + "[" * 60_000])
 async def test_what_cannot_be_read_is_passed_over(following: None, redis_url: str, strange: str) -> None:
     with hub.watch("topic:1", "any") as watch, redis.Redis.from_url(redis_url) as server:
-        server.publish(bus.channel(), strange)
+        server.publish(pubsub.channel(), strange)
         await asyncio.to_thread(publish, redis_url, "another process", "topic:1")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
@@ -75,7 +75,7 @@ async def test_another_process_is_heard(following: None, sandbox: Sandbox) -> No
 async def test_a_message_nobody_understands_does_no_harm(following: None, redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as server, hub.watch("topic:1") as watch:
         for odd in (b"\xff", b"[]", b'{"origin":"x"}', b'{"origin":"x","keys":7}'):
-            server.publish(bus.channel(), odd)
+            server.publish(pubsub.channel(), odd)
         await asyncio.to_thread(publish, redis_url, "x", "topic:1")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
@@ -97,8 +97,8 @@ def test_nobody_waits_for_a_server_that_is_not_there(
 def test_what_waits_to_be_published_is_bounded(settings: Settings) -> None:
     settings.SCALABLE_REDIS_URL = "redis://127.0.0.1:1/0"
     publisher = Publisher()
-    publisher.offer(f"topic:{number}" for number in range(bus.PENDING_KEYS_MAX * 2))
-    assert publisher.pending <= bus.PENDING_KEYS_MAX
+    publisher.offer(f"topic:{number}" for number in range(pubsub.PENDING_KEYS_MAX * 2))
+    assert publisher.pending <= pubsub.PENDING_KEYS_MAX
     publisher.close()
 
 
@@ -117,6 +117,6 @@ def test_a_commit_wakes_this_process_without_any_server(settings: Settings) -> N
     )
     waiter.start()
     asked.wait(SOON_SECONDS)
-    bus.publish(events.TopicChanged(9, "topic://a/b/c", 1))
+    pubsub.publish(events.TopicChanged(9, "topic://a/b/c", 1))
     waiter.join(SOON_SECONDS)
     assert woken == [True]

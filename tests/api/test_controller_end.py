@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from scalable.api.errors import ANSWERS
-from scalable.api.node import node
-from scalable.api.sockets.controller import ControllerSocket
-from scalable.api.sockets.outbox import Ending
+from scalable.api.core.errors import ANSWERS
+from scalable.api.ws.controller import ControllerSocket
+from scalable.api.ws.core.send_queue import Ending
 from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.node.runtime import node
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     CheckpointBody,

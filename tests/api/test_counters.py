@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.api.counters import MAX_SPANS, SegmentCounts
 from scalable.domain.keyspace import FULL_RANGE, HashRange
+from scalable.node.sampling.sampler import MAX_SPANS, SegmentCounts
 from scalable.wire.frames.control import PARTS
 
 

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 from pytest_django.fixtures import Settings
 
-from scalable.api import namespace_feeds as module
-from scalable.api.namespace_feeds import NamespaceFeeds
 from scalable.domain.errors import TooManyRequests
+from scalable.node.watch import namespaces as module
+from scalable.node.watch.namespaces import NamespaceFeeds
 from scalable.services.topics import watch
 from scalable.wire.frames.control import Hello, WatchTopics, encode
 from tests.api.list_watchers import create

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from scalable.api.crowds import MAX_GATHERED, Gathered, SharedReads
+from scalable.node.coalescing import MAX_GATHERED, Gathered, SharedReads
 
 pytestmark = pytest.mark.asyncio
 

@@ -9,10 +9,10 @@ from pytest_django.fixtures import Settings
 from uvicorn.config import Config
 from uvicorn.server import ServerState
 
-from scalable.api.http_protocol import BoundedHttp
-from scalable.api.socket_protocol import CUT, BoundedSocket
-from scalable.api.sockets import base
-from scalable.api.sockets.base import Socket
+from scalable.api.server.http import BoundedHttp
+from scalable.api.server.websocket import CUT, BoundedSocket
+from scalable.api.ws.core import consumer
+from scalable.api.ws.core.consumer import Socket
 from scalable.domain.errors import ReaderTooSlow, Unauthenticated
 from tests.api.rough import CONTINUATION, PING, TEXT, piece
 from tests.api.test_hosts import UPGRADE, request
@@ -26,7 +26,7 @@ async def test_a_revocation_cuts_a_socket_that_was_dropped_before(
     monkeypatch: pytest.MonkeyPatch, settings: Settings
 ) -> None:
     settings.SCALABLE_SOCKET_SEND_SECONDS = LONG
-    monkeypatch.setattr(base, "TURN_OUT_SECONDS", 0.01)
+    monkeypatch.setattr(consumer, "TURN_OUT_SECONDS", 0.01)
     socket, is_cut = Socket(), asyncio.Event()
     socket.scope = {"extensions": {CUT: is_cut.set}}
     socket.drop(ReaderTooSlow(limit=1))
@@ -37,7 +37,7 @@ async def test_a_revocation_cuts_a_socket_that_was_dropped_before(
 
 async def test_who_is_turned_out_while_it_ends_ends_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a socket does at its end, such as to give back what was claimed, is not broken off."""
-    monkeypatch.setattr(base, "TURN_OUT_SECONDS", 0.01)
+    monkeypatch.setattr(consumer, "TURN_OUT_SECONDS", 0.01)
     is_cut, ended = asyncio.Event(), []
 
     class Slow(Socket):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from scalable.api.hub import Hub
 from scalable.domain.names import TopicName
+from scalable.node.notifier import Hub
 from scalable.services.topics import lifecycle as topics
 from tests.api.rest import NAMESPACE, Rest
 

@@ -10,13 +10,13 @@ from django.db import transaction
 from django.test import Client
 from django.urls import URLPattern, URLResolver, get_resolver
 
-from scalable.api.doors import Door
-from scalable.api.node import node
-from scalable.api.sockets.base import Socket
-from scalable.api.sockets.routing import doors as socket_doors
-from scalable.api.views.base import DoorView
+from scalable.api.core.endpoint import Door
+from scalable.api.rest.views.base import DoorView
+from scalable.api.ws.core.consumer import Socket
+from scalable.api.ws.routing import doors as socket_doors
 from scalable.asgi import socket_application
 from scalable.domain.access import GRANTABLE, Right
+from scalable.node.runtime import node
 from scalable.services.access.acl_cache import rules
 from scalable.services.access.authorization import mint_token
 from tests.api.callers import INVALID, MAY_ENTER, VALID, make_callers, may_enter

@@ -6,7 +6,7 @@ import pytest
 from django.db import InternalError
 from psycopg.errors import IdleInTransactionSessionTimeout
 
-from scalable.api.errors import ANSWERS, answer_of, failure, internal_error
+from scalable.api.core.errors import ANSWERS, answer_of, failure, internal_error
 from scalable.domain.errors import BY_CODE, Forbidden, Internal, Unavailable
 
 

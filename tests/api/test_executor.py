@@ -9,9 +9,9 @@ import pytest
 import pytest_asyncio
 from django.db import DatabaseError, connection
 
-from scalable.api import executor as module
-from scalable.api.executor import ServiceExecutor
 from scalable.domain.errors import TooManyRequests
+from scalable.node import executor as module
+from scalable.node.executor import ServiceExecutor
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

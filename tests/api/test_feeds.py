@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from pytest_django.fixtures import Settings
 
-from scalable.api.feeds import Feeds, feeds
-from scalable.api.hub import hub
-from scalable.api.node import node
 from scalable.client.topology import Topology, apply_delta, from_snapshot
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
+from scalable.node.notifier import hub
+from scalable.node.runtime import node
+from scalable.node.watch.topics import Feeds, feeds
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
 from scalable.wire.frames.control import Delta, ServerFrame, Snapshot, decode, decoder

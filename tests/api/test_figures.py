@@ -9,12 +9,12 @@ import pytest
 import yaml
 from django.test import override_settings
 
-from scalable.api import metrics
-from scalable.api.figures import COUNTED, FigureCollector
 from scalable.domain.topics.operations import OperationKind, Outcome
 from scalable.metadata import clock
 from scalable.metadata.topics import operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
+from scalable.node import metrics
+from scalable.node.metrics import COUNTED, FigureCollector
 from scalable.services import retention as pruning
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import sessions as controller

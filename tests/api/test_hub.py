@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from scalable import events
-from scalable.api.bus import keys_of
-from scalable.api.hub import RECHECK_SECONDS, Hub
+from scalable.node.notifier import RECHECK_SECONDS, Hub
+from scalable.node.pubsub import keys_of
 
 SOON_SECONDS = 5.0
 FOR_WORKERS = {events.OperationRequested, events.ConsumersChanged, events.JobRequested}

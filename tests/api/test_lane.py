@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from scalable.api.sockets.lane import Lane
+from scalable.api.ws.core.send_queue import Lane
 
 SOON_SECONDS = 5.0
 

@@ -8,11 +8,11 @@ import pytest
 import pytest_asyncio
 from pytest_django import Settings
 
-from scalable.api.executor import ServiceExecutor
-from scalable.api.leader import LeaderMemory, SessionState
 from scalable.domain.errors import NotLeader
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Namespace, Topic
+from scalable.node.executor import ServiceExecutor
+from scalable.node.leader import LeaderMemory, SessionState
 from scalable.services.controller import sessions as controller
 from scalable.services.topics import lifecycle as topics
 from tests.services.group import Group, leader_of, new_node

@@ -16,9 +16,9 @@ from pytest_django.fixtures import Settings
 
 from launch.embedded.service import kept_secret
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.api import deployment
-from scalable.api.pages import OPEN, RIGHTS
-from scalable.api.rates import CALLERS_MAX, Rates, counted_address, rates
+from scalable import checks
+from scalable.api.core.throttling import CALLERS_MAX, Rates, counted_address, rates
+from scalable.api.middleware.page_permissions import OPEN, RIGHTS
 from scalable.domain.access import Scope
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
@@ -301,12 +301,10 @@ def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
 def test_the_deployment_check_names_what_is_missing(settings: Settings) -> None:
     settings.SCALABLE_SECRET_KEY_GIVEN = settings.SCALABLE_TOKEN_SECRET_GIVEN = False
     settings.SCALABLE_NODE_URL = "http://topics.example.com"
-    found = [*deployment.check_secrets(None), *deployment.check_encryption(None)]
+    found = [*checks.check_secrets(None), *checks.check_encryption(None)]
     assert [each.id for each in found] == ["scalable.W001", "scalable.W002", "scalable.W003"]
     registered = registry.registry.get_checks(include_deployment_checks=True)
-    assert {deployment.check_secrets, deployment.check_lengths, deployment.check_encryption} <= set(
-        registered
-    )
+    assert {checks.check_secrets, checks.check_lengths, checks.check_encryption} <= set(registered)
 
 
 @pytest.mark.parametrize(("length", "found"), [(1, ["scalable.W005"]), (31, ["scalable.W005"]), (32, [])])
@@ -314,7 +312,7 @@ def test_the_deployment_check_names_a_secret_that_can_be_guessed(
     settings: Settings, length: int, found: list[str]
 ) -> None:
     settings.SCALABLE_TOKEN_SECRET = "x" * length
-    assert [each.id for each in deployment.check_lengths(None)] == found
+    assert [each.id for each in checks.check_lengths(None)] == found
 
 
 def test_a_secret_in_a_file_that_others_can_read_is_refused(tmp_path: Path) -> None:

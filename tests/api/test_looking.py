@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.api.counters import SegmentCounts
-from scalable.api.looking import MOST_RECORDS, RECORDS_PER_SECOND, Looker
+from scalable.node.sampling.hot_keys import MOST_RECORDS, RECORDS_PER_SECOND, Looker
+from scalable.node.sampling.sampler import SegmentCounts
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=5)

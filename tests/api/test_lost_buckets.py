@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from scalable.api.node import node
-from scalable.api.sockets.consume import ConsumeSocket
+from scalable.api.ws.stream.consumer import ConsumeSocket
 from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.node.runtime import node
 
 MANY = 2_000
 

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 from pytest_django.fixtures import Settings
 
-from scalable.api import namespace_feeds as module
-from scalable.api.hub import hub
-from scalable.api.namespace_feeds import Feed, NamespaceFeeds, Numbered, namespace_feeds
-from scalable.api.node import node
 from scalable.asgi import socket_application
 from scalable.client.namespace_watch import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import hash_of
+from scalable.node.notifier import hub
+from scalable.node.runtime import node
+from scalable.node.watch import namespaces as module
+from scalable.node.watch.namespaces import NamespaceFeed, NamespaceFeeds, Numbered, namespace_feeds
 from scalable.services.access.authorization import mint_token
 from scalable.services.topics import namespaces, watch
 from scalable.wire.frames.control import (
@@ -81,7 +81,7 @@ class Listener:
         return self.error
 
 
-def join(registry: NamespaceFeeds, listener: Listener, known_hash: str | None = None, **filters: str) -> Feed:
+def join(registry: NamespaceFeeds, listener: Listener, known_hash: str | None = None, **filters: str) -> NamespaceFeed:
     return registry.join(listener, name=NAME, filters=filters, known_hash=known_hash)
 
 

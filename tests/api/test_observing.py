@@ -16,11 +16,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from pythonjsonlogger.json import JsonFormatter
 
 from launch.process import ManagedProcess
-from scalable.api.executor import ServiceExecutor
-from scalable.api.observing import SOCKETS, Observed, request_id_of, shown
-from scalable.api.sockets.routing import doors
+from scalable.api.core.access_log import SOCKETS, Observed, request_id_of, shown
+from scalable.api.ws.routing import doors
 from scalable.client import Admin, Endpoint, Producer, TopologyWatch
 from scalable.domain.names import TopicName
+from scalable.node.executor import ServiceExecutor
 from scalable.utils import log_context
 from tests.faults.waiting import until
 from tests.processes import LiveNode, ProcessFactory

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from django.contrib.staticfiles import finders
 
-from scalable.api.errors import ANSWERS
-from scalable.api.serializers import Body
-from scalable.api.urls import urlpatterns
-from scalable.api.views.base import DoorView
-from scalable.api.views.description import description
+from scalable.api.core.errors import ANSWERS
+from scalable.api.core.parsing import Body
+from scalable.api.rest.urls import urlpatterns
+from scalable.api.rest.views.base import DoorView
+from scalable.api.rest.views.docs import description
 from tests.api.peers import rest as call
 from tests.api.rest import Rest
 from tests.processes import ProcessFactory

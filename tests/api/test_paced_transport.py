@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.api.paced_transport import SLICE_BYTES, PacedTransport
+from scalable.api.server.transport import SLICE_BYTES, PacedTransport
 
 
 class Network(asyncio.Transport):

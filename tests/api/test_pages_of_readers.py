@@ -2,7 +2,7 @@
 
 import asyncio
 
-from scalable.api.sockets.pages import Pages
+from scalable.api.ws.queue.dispatcher import Pages
 
 READERS = 3_000
 

@@ -7,7 +7,7 @@ import pytest
 from uvicorn.config import Config
 from uvicorn.server import ServerState
 
-from scalable.api.socket_protocol import BoundedSocket
+from scalable.api.server.websocket import BoundedSocket
 from tests.api.rough import CLOSE, PING, piece
 from tests.api.test_hosts import UPGRADE, request
 from tests.api.test_paced_transport import Network

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from scalable.api.errors import ANSWERS
+from scalable.api.core.errors import ANSWERS
 from scalable.domain.errors import ScalableError
 
 PAGE = Path(__file__).parents[2] / "docs" / "protocol.md"

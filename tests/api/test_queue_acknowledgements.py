@@ -7,7 +7,7 @@ import pytest
 from django.db import connection, transaction
 
 from launch.sandbox import LiveNode
-from scalable.api.sockets.queue import MAX_WAITING_RANGES
+from scalable.api.ws.queue.consumer import MAX_WAITING_RANGES
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics

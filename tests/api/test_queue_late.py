@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from launch.sandbox import LiveNode
-from scalable.api.node import node
-from scalable.api.sockets import outbox, queue_reader
+from scalable.api.ws.core import send_queue
+from scalable.api.ws.queue import dispatcher
+from scalable.node.runtime import node
 from scalable.services.messaging import queues
 from scalable.storage.base import ClaimResult
 from scalable.wire.frames.control import QueueAttach, Renew, decode_queue_delivery
@@ -80,7 +81,7 @@ async def test_what_is_late_comes_again_at_once_and_counts_no_delivery(
 ) -> None:
     lags_seconds = [LONG_MS / 1_000] * times
     monkeypatch.setattr(
-        outbox, "monotonic", lambda: time.monotonic() + (lags_seconds.pop() if lags_seconds else 0.0)
+        send_queue, "monotonic", lambda: time.monotonic() + (lags_seconds.pop() if lags_seconds else 0.0)
     )
     await publish(await ask(make_queue), batch(any_keys(3)))
     member.flowing.set()
@@ -115,7 +116,7 @@ async def test_what_is_late_comes_back_to_an_idle_member_and_stays_with_it(
 ) -> None:
     """More than half of an hour passes in front of the socket, while the member waits for more."""
     waited_seconds, claims, topic = 0.0, note_claims(monkeypatch), await ask(make_queue)
-    for module in (outbox, queue_reader):
+    for module in (send_queue, dispatcher):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + waited_seconds)
     await publish(topic, batch(any_keys(3)))
     await stall(member)
@@ -145,7 +146,7 @@ async def test_time_in_line_is_no_time_of_a_claim(
 ) -> None:
     """An hour passes while the member waits for something to be there, which is claimed once."""
     waited_seconds, claims, topic = 0.0, note_claims(monkeypatch), await ask(make_queue)
-    for module in (outbox, queue_reader):
+    for module in (send_queue, dispatcher):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + waited_seconds)
     member.flowing.set()
     await member.open(consumer="a")

@@ -9,12 +9,12 @@ from django.conf import settings
 from django.db import connection, transaction
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.api.executor import WAITING_PER_THREAD
-from scalable.api.hub import hub, queue_key
-from scalable.api.sockets.queue_gate import RECHECKS_PER_SECOND, Gates, SegmentGate
-from scalable.api.sockets.some_at_once import CALLS_AT_ONCE
+from scalable.api.ws.core.concurrency import CALLS_AT_ONCE
+from scalable.api.ws.queue.dispatcher import RECHECKS_PER_SECOND, Gates, SegmentGate
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.node.executor import WAITING_PER_THREAD
+from scalable.node.notifier import hub, queue_key
 from scalable.storage.base import ClaimResult
 from scalable.wire.frames.control import Detached, QueueDetach
 from tests.api.peers import any_keys, ask, batch

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from scalable.api.errors import AUTHENTICATE_HEADER
-from scalable.api.sockets.handshake import deny
+from scalable.api.core.errors import AUTHENTICATE_HEADER
+from scalable.api.ws.core.handshake import deny
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests, Unauthenticated, Unavailable
 
 REFUSALS = [

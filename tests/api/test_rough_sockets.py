@@ -7,7 +7,7 @@ import socket
 import httpx
 import pytest
 
-from scalable.api.socket_protocol import CONTROLS_PER_SECOND_MAX, FRAGMENTS_MAX
+from scalable.api.server.websocket import CONTROLS_PER_SECOND_MAX, FRAGMENTS_MAX
 from scalable.domain.names import TopicName
 from tests.api import peers
 from tests.api.peers import ask

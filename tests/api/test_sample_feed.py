@@ -1,9 +1,8 @@
 """Messages of load samples: what is said of many segments is told in several, each of which can be stored."""
 
-from scalable.api.counters import SegmentCounts
-from scalable.api.sample_feed import MAX_SAMPLES, KeyCounts, Sample, SampleFeed
-from scalable.api.sampler import MOST_KEYS
 from scalable.domain.load.hot_keys import LONGEST_KEY, shown
+from scalable.node.sampling.publisher import MAX_SAMPLES, KeyCounts, Sample, SampleFeed
+from scalable.node.sampling.sampler import MOST_KEYS, SegmentCounts
 from scalable.wire.records.batch import decode_header
 
 LONGEST_NAME = "\U0001f600" * 255

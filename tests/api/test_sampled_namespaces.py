@@ -8,12 +8,12 @@ from typing import Any, cast
 import pytest
 
 from launch.sandbox import LiveNode
-from scalable.api import sampler as module
-from scalable.api.executor import Call
-from scalable.api.hub import hub
-from scalable.api.sample_feed import SampleFeed
-from scalable.api.sampler import Sampler
 from scalable.domain.names import TopicName
+from scalable.node.executor import Call
+from scalable.node.notifier import hub
+from scalable.node.sampling import sampler as module
+from scalable.node.sampling.publisher import SampleFeed
+from scalable.node.sampling.sampler import Sampler
 from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import TopicSampling
 from scalable.services.policies import namespace as namespace_policies

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from scalable.api.sampler import FORGET_AFTER_MS, IDLE_INTERVAL_MS, LONGEST_SAMPLE_MS
+from scalable.node.sampling.sampler import FORGET_AFTER_MS, IDLE_INTERVAL_MS, LONGEST_SAMPLE_MS
 from tests.spark.nodes import START_MS, Node, Rows, sampled
 from tests.spark.oracle import Message
 

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 import pytest
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.api.leader import SessionState
-from scalable.api.node import node as this_node
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.node.leader import SessionState
+from scalable.node.runtime import node as this_node
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import (

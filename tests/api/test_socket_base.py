@@ -10,9 +10,9 @@ import pytest
 from pytest_django import Settings
 
 from launch.sandbox import token
-from scalable.api.sockets import outbox
-from scalable.api.sockets.base import Socket
-from scalable.api.sockets.outbox import Ending, Outbox, Perishable
+from scalable.api.ws.core import send_queue
+from scalable.api.ws.core.consumer import Socket
+from scalable.api.ws.core.send_queue import Ending, Outbox, Perishable
 from scalable.domain.errors import ReaderTooSlow
 from scalable.wire.frames.control import PROTOCOL_VERSION, Frame, Gone, Hello, encode
 
@@ -111,7 +111,7 @@ async def test_a_frame_that_is_late_when_its_turn_comes_is_not_sent_and_its_make
 ) -> None:
     """It waits in the lane, behind a frame that the server does not take."""
     now, told = time.monotonic(), asyncio.Event()
-    monkeypatch.setattr(outbox, "monotonic", lambda: now)
+    monkeypatch.setattr(send_queue, "monotonic", lambda: now)
     async with connection() as (server, socket, _):
         server.flowing.clear()
         socket.push("stuck")

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from scalable.api.sockets.some_at_once import CALLS_AT_ONCE, some_at_once
+from scalable.api.ws.core.concurrency import CALLS_AT_ONCE, some_at_once
 
 CALLS = 5_000
 

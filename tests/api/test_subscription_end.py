@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.api.errors import ANSWERS
+from scalable.api.core.errors import ANSWERS
 from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
 from tests.api.members import CONSUME, CONTROL
 from tests.api.peers import rest, socket

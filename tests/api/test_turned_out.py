@@ -14,12 +14,12 @@ from pytest_django.fixtures import DjangoAssertNumQueries
 from websockets.asyncio.client import connect
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.api.doorkeeper import Doorkeeper, Pass
 from scalable.client import Producer, StreamConsumer
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.models.access import Grant
+from scalable.node.connections import Doorkeeper, Pass
 from scalable.services.access import authorization, grants, tenants, tokens
 from scalable.services.access.acl_cache import rules
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome

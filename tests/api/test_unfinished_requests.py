@@ -150,7 +150,7 @@ def test_a_server_without_the_limits_says_so(
     port = free_port()
     spec = web_spec(port=port, environment=service_environment)
     bare = replace(spec, argv=server_argv("scalable.asgi:application", port=port))
-    told = "start the server with --http scalable.api.http_protocol:BoundedHttp"
+    told = "start the server with --http scalable.api.server.http:BoundedHttp"
     assert told in processes.run(bare).log.tail()
     assert told not in processes.node().process.log.tail()
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.api.feeds import Shared, session_field
 from scalable.client.topology import Topology as Held
 from scalable.client.topology import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics.layout import Layout
+from scalable.node.watch.topics import Shared, session_field
 from scalable.services.topics.watch import Topology, delta, segment_frame, snapshot
 from scalable.wire.frames.control import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from django.http import QueryDict
 
-from scalable.api.serializers import Query, read_query
-from scalable.api.urls import urlpatterns
+from scalable.api.core.parsing import Query, read_query
+from scalable.api.rest.urls import urlpatterns
 from scalable.domain.errors import InvalidParameter
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from scalable.api.views.description import description
+from scalable.api.rest.views.docs import description
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import InvalidName
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from scalable.api.sockets.base import error_frame
+from scalable.api.ws.core.consumer import error_frame
 from scalable.client import CheckpointConsumer
 from scalable.client.consume_link import ConsumeLink
 from scalable.client.inbox import Inbox

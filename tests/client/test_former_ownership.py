@@ -12,7 +12,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from scalable.api.sockets.base import error_frame
+from scalable.api.ws.core.consumer import error_frame
 from scalable.client.bucket_inbox import OwnedBucket
 from scalable.client.checkpoint_consumer import CheckpointSegment
 from scalable.client.connection import Endpoint

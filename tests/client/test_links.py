@@ -12,7 +12,7 @@ import pytest
 from websockets.asyncio.server import Server, ServerConnection, serve
 from websockets.typing import Subprotocol
 
-from scalable.api.sockets.base import error_frame
+from scalable.api.ws.core.consumer import error_frame
 from scalable.client.bucket_inbox import OwnedBucket
 from scalable.client.connection import Endpoint
 from scalable.client.consume_link import ConsumeLink

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import msgspec
 import pytest
 
-from scalable.api.sockets.base import error_frame
+from scalable.api.ws.core.consumer import error_frame
 from scalable.client.bucket_inbox import OwnedBucket
 from scalable.client.checkpoint_consumer import CheckpointSegment
 from scalable.client.connection import Endpoint

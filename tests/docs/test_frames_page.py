@@ -8,7 +8,8 @@ import msgspec
 import pytest
 from django.conf import settings
 
-from scalable.api.sockets import acknowledging, controller, produce
+from scalable.api.ws import controller, produce
+from scalable.api.ws.stream import acks
 from scalable.client import connection
 from scalable.services.messaging import streams
 from scalable.wire.frames import consume, queue
@@ -162,7 +163,7 @@ def test_what_comes_too_fast_and_too_large_is_told() -> None:
     text = " ".join(section(PAGE, "Every socket").split())
     for sentence in (
         f"{controller.MAX_WAITING_FRAMES:,} frames of a controller session",
-        f"acknowledgements of {acknowledging.MAX_WAITING_ACKS:,} segments or buckets",
+        f"acknowledgements of {acks.MAX_WAITING_ACKS:,} segments or buckets",
         f"batches of {produce.MAX_QUEUED_BYTES >> 20} MiB",
         f"a delivery is a batch and {delivery} bytes",
         f"a batch, {one - range_bytes} bytes and {range_bytes} for each range",

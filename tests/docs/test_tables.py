@@ -18,7 +18,7 @@ import pytest
 from packaging.requirements import Requirement
 
 import scalable.api
-from scalable.api.serializers import MAX_BATCHES_BYTES, MAX_NAMES_PAGE, MAX_PAGE, BatchesQuery, Query
+from scalable.api.core.parsing import MAX_BATCHES_BYTES, MAX_NAMES_PAGE, MAX_PAGE, BatchesQuery, Query
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import DEFAULTS, PROFILES

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from scalable.api.leader import SessionState
-from scalable.api.subscription_answers import assignments_body, stats_body
+from scalable.api.rest.schemas.subscriptions import assignments_body, stats_body
 from scalable.domain import keyspace
 from scalable.domain.errors import TooManyBuckets
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics import buckets
 from scalable.metadata.subscriptions import assignments as assigned
+from scalable.node.leader import SessionState
 from scalable.services.operations import requests as operation_requests
 from scalable.services.stats.subscriptions import assignments, subscription_stats
 from scalable.services.subscriptions import reconcile

@@ -5,12 +5,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
-from scalable.api.executor import Call
-from scalable.api.hub import hub
-from scalable.api.sample_feed import SampleFeed
-from scalable.api.sampler import Sampler
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
+from scalable.node.executor import Call
+from scalable.node.notifier import hub
+from scalable.node.sampling.publisher import SampleFeed
+from scalable.node.sampling.sampler import Sampler
 from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import NewSegment, TopicSampling
 from scalable.wire.frames.control import Publish

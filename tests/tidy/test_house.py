@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from scalable.api.errors import ANSWERS
+from scalable.api.core.errors import ANSWERS
 from scalable.domain.errors import BY_CODE
 from tests.tidy import rules
 from tests.tidy.sources import ROOT, Source, documents, paths, python_files

@@ -1,1 +1,0 @@
-"""The REST doors: each view parses, calls one service, answers."""
