@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 from launch.soak.journal import Did, Journal, JournalReader
 from launch.soak.plan import KEYS_PER_PRODUCER, QUEUE_ACK_TIMEOUT_SECONDS, TOPIC, Role
 from scalable.client import MessageId, Producer, StreamConsumer
-from scalable.client.checkpoint_consumer import CheckpointConsumer
-from scalable.client.queue_consumer import QueueConsumer
+from scalable.client.consumer.queue.consumer import QueueConsumer
+from scalable.client.consumer.stream.checkpoint import CheckpointConsumer
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_json
 
 BATCH_MESSAGES = 200

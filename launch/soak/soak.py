@@ -19,7 +19,7 @@ from launch.soak.journal import Journal
 from launch.soak.plan import CONSUMERS, DRAIN_SECONDS, STALL_SECONDS, TOPIC, Role, SoakPlan
 from launch.soak.verdict import Name, Verdict
 from scalable.client import Admin
-from scalable.client.subscription_admin import Kind
+from scalable.client.admin.subscriptions import Kind
 
 MEND_SECONDS = 0.2
 SETTLE_SECONDS = 60.0

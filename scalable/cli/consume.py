@@ -27,8 +27,8 @@ from scalable.client import (
     QueueMessage,
     StreamConsumer,
 )
+from scalable.client._utils import time_limit
 from scalable.client.connection import RETRIABLE_ERRORS
-from scalable.client.time_limit import time_limit
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
 

@@ -10,7 +10,7 @@ from scalable.cli.session import Session, with_admin
 from scalable.cli.topics import property_option
 from scalable.cli.values import NAMESPACE, properties_of
 from scalable.client import Admin
-from scalable.client.tenant_admin import Sort, TopicState
+from scalable.client.admin.tenants import Sort, TopicState
 
 COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
 

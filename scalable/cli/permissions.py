@@ -9,7 +9,7 @@ import click
 from scalable.cli.session import Session, with_admin
 from scalable.cli.values import SCOPE
 from scalable.client import Admin
-from scalable.client.access_admin import Action, Permissions
+from scalable.client.admin.access import Action, Permissions
 from scalable.domain.names import NamespaceName, TopicName
 
 Scope = TopicName | NamespaceName | str

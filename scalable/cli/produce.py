@@ -20,7 +20,7 @@ from scalable.cli.session import Session
 from scalable.cli.topics import property_option, topic_argument
 from scalable.cli.values import is_text, properties_of
 from scalable.client import MessageId, Producer
-from scalable.client.batches import properties_size, utf8_size
+from scalable.client.producer.batches import properties_size, utf8_size
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json
 

@@ -15,7 +15,7 @@ import click
 
 from scalable.cli.output import Output
 from scalable.client import Admin
-from scalable.client.endpoint import Endpoint
+from scalable.client.connection import Endpoint
 
 DEFAULT_URL = "http://127.0.0.1:8080"
 KNOWN = frozenset({"url", "token", "token_file"})

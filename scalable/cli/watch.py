@@ -16,7 +16,7 @@ from scalable.cli.topics import topic_argument
 from scalable.cli.tree import draw
 from scalable.cli.values import SPAN
 from scalable.client import Endpoint, Topology, TopologyWatch
-from scalable.client.time_limit import time_limit
+from scalable.client._utils import time_limit
 from scalable.domain.names import TopicName
 
 

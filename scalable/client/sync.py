@@ -1,4 +1,7 @@
-"""The synchronous faces of producer and consumers, for programs without an event loop of their own."""
+"""The synchronous faces of producer and consumers, for programs without an event loop of their own.
+
+The synchronous faces of the multi-topic consumers.
+"""
 
 from __future__ import annotations
 
@@ -9,19 +12,26 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
-from scalable.client.batches import MessageId
-from scalable.client.checkpoint_consumer import CheckpointConsumer
 from scalable.client.connection import ConnectionLost, Urls
-from scalable.client.consumer import Positions, StreamConsumer
-from scalable.client.inbox import Message
-from scalable.client.key_shared_consumer import KeySharedConsumer
-from scalable.client.member import Member
-from scalable.client.producer import Producer
-from scalable.client.queue_consumer import QueueConsumer
-from scalable.client.queue_inbox import QueueMessage
-from scalable.client.receiver import MessageKind, Receiver
-from scalable.client.topology import Topology
-from scalable.domain.names import TopicName
+from scalable.client.consumer.base import MessageKind, Receiver
+from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
+from scalable.client.consumer.multi_topic.queue import MultiTopicQueueConsumer, MultiTopicQueueMessage
+from scalable.client.consumer.multi_topic.stream import (
+    MultiTopicMessage,
+    MultiTopicStreamConsumer,
+    PositionVector,
+)
+from scalable.client.consumer.queue.consumer import QueueConsumer
+from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.stream.checkpoint import CheckpointConsumer
+from scalable.client.consumer.stream.consumer import Positions, StreamConsumer
+from scalable.client.consumer.stream.group_member import Member
+from scalable.client.consumer.stream.key_shared import KeySharedConsumer
+from scalable.client.consumer.stream.receive_queue import Message
+from scalable.client.producer.batches import MessageId
+from scalable.client.producer.producer import Producer
+from scalable.client.watch.topology import Topology
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 
@@ -336,3 +346,83 @@ def _copy(done: asyncio.Future[MessageId], durable: Future[MessageId]) -> None:
         durable.set_exception(error)
     else:
         durable.set_result(done.result())
+
+
+class _SyncMultiTopic(SyncReceiver[MessageKind]):
+    """What both share."""
+
+    _consumer: MultiTopicReceiver[MessageKind, Any]
+
+    @property
+    def namespace(self) -> NamespaceName:
+        """Give the namespace whose topics are read."""
+        return self._consumer.namespace
+
+    @property
+    def topics(self) -> frozenset[TopicName]:
+        """Give the topics that are read, or to be read as soon as that works."""
+        return self._loop.run(lambda: self._consumer.topics)
+
+    @property
+    def troubles(self) -> Mapping[TopicName, Exception]:
+        """Give the topics that cannot be read just now, with what is wrong; each is tried again."""
+        return self._loop.run(lambda: self._consumer.troubles)
+
+    def flush(self) -> None:
+        """Wait until all acknowledgements are durable."""
+        self._loop.call(self._consumer.flush())
+
+
+class SyncMultiTopicStreamConsumer(_SyncMultiTopic[MultiTopicMessage]):
+    """A `MultiTopicStreamConsumer` (see there for the options) for synchronous code; iterate for messages."""
+
+    _consumer: MultiTopicStreamConsumer
+
+    def __init__(
+        self, url: Urls, namespace: NamespaceName | str, subscription: str, token: str, **options: Any
+    ) -> None:
+        self._consumer = self._open(MultiTopicStreamConsumer, url, namespace, subscription, token, **options)
+
+    def acknowledge(self, message: MultiTopicMessage) -> bool:
+        """Acknowledge a message and all before it in its segment; False when another owns the segment."""
+        return self._loop.run(self._consumer.acknowledge, message)
+
+    def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
+        """Acknowledge a message and all that were received here before it, of whatever topic."""
+        return self._loop.run(self._consumer.acknowledge_cumulative, message)
+
+    def positions(self) -> PositionVector:
+        """Give, by topic and segment, the position behind the last message that was received here."""
+        return self._loop.run(self._consumer.positions)
+
+    def acknowledge_positions(self, positions: PositionVector) -> None:
+        """Acknowledge everything below a vector of positions; what others own by now is left out."""
+        self._loop.run(self._consumer.acknowledge_positions, positions)
+
+    def acknowledge_all(self) -> None:
+        """Acknowledge every message that was received here."""
+        self._loop.run(self._consumer.acknowledge_all)
+
+    @property
+    def owned_segments(self) -> dict[TopicName, tuple[int, ...]]:
+        """Give the ids of the segments that this consumer owns now, by topic."""
+        return self._loop.run(lambda: self._consumer.owned_segments)
+
+
+class SyncMultiTopicQueueConsumer(_SyncMultiTopic[MultiTopicQueueMessage]):
+    """A `MultiTopicQueueConsumer` (see there for the options) for synchronous code; iterate for messages."""
+
+    _consumer: MultiTopicQueueConsumer
+
+    def __init__(
+        self, url: Urls, namespace: NamespaceName | str, subscription: str, token: str, **options: Any
+    ) -> None:
+        self._consumer = self._open(MultiTopicQueueConsumer, url, namespace, subscription, token, **options)
+
+    def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
+        """Acknowledge this message alone; False when its topic was left since."""
+        return self._loop.run(self._consumer.acknowledge, message)
+
+    def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
+        """Give a message back, to be delivered again after a rest; False when its topic was left since."""
+        return self._loop.run(self._consumer.negative_acknowledge, message)

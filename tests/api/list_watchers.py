@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from launch.sandbox import LiveNode
-from scalable.client.namespace_watch import TopicsFeed
+from scalable.client.watch.namespace import TopicsFeed
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames.control import (

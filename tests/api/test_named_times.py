@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from launch.sandbox import LiveNode
-from scalable.client.starts import registration
+from scalable.client.consumer.base import registration
 from scalable.domain.errors import FrameInvalid, InvalidParameter
 from scalable.wire.frames import control as frames
 from scalable.wire.frames.control import (

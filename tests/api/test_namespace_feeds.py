@@ -9,7 +9,7 @@ import pytest
 from pytest_django.fixtures import Settings
 
 from scalable.asgi import socket_application
-from scalable.client.namespace_watch import TopicsFeed
+from scalable.client.watch.namespace import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import hash_of
@@ -81,7 +81,9 @@ class Listener:
         return self.error
 
 
-def join(registry: NamespaceFeeds, listener: Listener, known_hash: str | None = None, **filters: str) -> NamespaceFeed:
+def join(
+    registry: NamespaceFeeds, listener: Listener, known_hash: str | None = None, **filters: str
+) -> NamespaceFeed:
     return registry.join(listener, name=NAME, filters=filters, known_hash=known_hash)
 
 

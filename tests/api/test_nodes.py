@@ -12,7 +12,7 @@ import pytest
 from django.db import connection, connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-from scalable.client.inbox import Inbox
+from scalable.client.consumer.stream.receive_queue import Inbox
 from scalable.metadata.controller import leases
 from scalable.services.topics.lifecycle import TopicView
 from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome

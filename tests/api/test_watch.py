@@ -10,7 +10,7 @@ from pytest_django.fixtures import Settings
 
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.client import Producer
-from scalable.client.topology import Topology
+from scalable.client.watch.topology import Topology
 from scalable.domain.names import TopicName
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests

@@ -5,8 +5,8 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.topology import Topology as Held
-from scalable.client.topology import apply_delta, from_snapshot
+from scalable.client.watch.topology import Topology as Held
+from scalable.client.watch.topology import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics.layout import Layout
 from scalable.node.watch.topics import Shared, session_field

@@ -8,7 +8,7 @@ from typing import Literal
 from django.db import transaction
 
 from launch.sandbox import LiveNode
-from scalable.client.topology import Topology, apply_delta, from_snapshot
+from scalable.client.watch.topology import Topology, apply_delta, from_snapshot
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.clock import database_now, milliseconds

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from scalable.client.batches import Batch
-from scalable.client.topology import Topology
+from scalable.client.producer.batches import Batch
+from scalable.client.watch.topology import Topology
 from scalable.domain.errors import (
     BatchPartlyDuplicate,
     BatchTooLarge,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from scalable.client.branch import Branch
-from scalable.client.queue_consumer import QueueConsumer
+from scalable.client.consumer.multi_topic.base import Branch
+from scalable.client.consumer.queue.consumer import QueueConsumer
 from scalable.domain.names import TopicName
 
 TOPIC = TopicName.parse("topic://public/default/restless")

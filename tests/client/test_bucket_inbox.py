@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from scalable.client.bucket_inbox import OwnedBucket
-from scalable.client.inbox import Inbox, Message
+from scalable.client.consumer.stream.receive_queue import Inbox, Message, OwnedBucket
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges

@@ -10,7 +10,7 @@ import pytest
 
 from launch.process import ManagedProcess
 from scalable.client import Admin, CheckpointConsumer
-from scalable.client.starts import Start
+from scalable.client.consumer.base import Start
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName

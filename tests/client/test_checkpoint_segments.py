@@ -9,9 +9,9 @@ import pytest
 
 from scalable.api.ws.core.consumer import error_frame
 from scalable.client import CheckpointConsumer
-from scalable.client.consume_link import ConsumeLink
-from scalable.client.inbox import Inbox
-from scalable.client.prefetch import Prefetch
+from scalable.client.consumer.base import Prefetch
+from scalable.client.consumer.stream.fetcher import ConsumeLink
+from scalable.client.consumer.stream.receive_queue import Inbox
 from scalable.domain.errors import GenerationSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from scalable.client import Admin, Producer, QueueConsumer
-from scalable.client.batches import MessageId
-from scalable.client.dead_letters import DeadLetters, default_topic
-from scalable.client.queue_inbox import QueueMessage
+from scalable.client.consumer.queue.dead_letter import DeadLetters, default_topic
+from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.producer.batches import MessageId
 from scalable.domain.errors import Forbidden, InvalidName
 from scalable.domain.names import TopicName
 from tests.client.proxy import Relay

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.handed_out import HandedOut, Place
-from scalable.client.inbox import OwnedSegment
-from scalable.client.prefetch import Prefetch, SharedPrefetch
-from scalable.client.queue_inbox import QueueSegment
+from scalable.client.consumer.base import Prefetch, SharedPrefetch
+from scalable.client.consumer.multi_topic.stream import HandedOut, Place
+from scalable.client.consumer.queue.receive_queue import QueueSegment
+from scalable.client.consumer.stream.receive_queue import OwnedSegment
 from scalable.wire.frames.control import AssignedSegment
 
 A, B = Place(1, 0, 7), Place(2, 0, 7)

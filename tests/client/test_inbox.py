@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from scalable.client.checkpoint_consumer import CheckpointSegment
-from scalable.client.inbox import Inbox, Message, OwnedSegment
+from scalable.client.consumer.stream.checkpoint import CheckpointSegment
+from scalable.client.consumer.stream.receive_queue import Inbox, Message, OwnedSegment
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped

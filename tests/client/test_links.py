@@ -13,15 +13,13 @@ from websockets.asyncio.server import Server, ServerConnection, serve
 from websockets.typing import Subprotocol
 
 from scalable.api.ws.core.consumer import error_frame
-from scalable.client.bucket_inbox import OwnedBucket
 from scalable.client.connection import Endpoint
-from scalable.client.consume_link import ConsumeLink
-from scalable.client.consumer import StreamConsumer
-from scalable.client.inbox import Inbox, OwnedSegment
-from scalable.client.membership import Membership
-from scalable.client.prefetch import Prefetch
-from scalable.client.queue_inbox import QueueInbox
-from scalable.client.queue_link import QueueLink
+from scalable.client.consumer.base import Membership, Prefetch
+from scalable.client.consumer.queue.fetcher import QueueLink
+from scalable.client.consumer.queue.receive_queue import QueueInbox
+from scalable.client.consumer.stream.consumer import StreamConsumer
+from scalable.client.consumer.stream.fetcher import ConsumeLink
+from scalable.client.consumer.stream.receive_queue import Inbox, OwnedBucket, OwnedSegment
 from scalable.domain.errors import (
     GenerationSuperseded,
     Internal,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from scalable.client import Admin, Producer
-from scalable.client.outgoing import MessageOptions
+from scalable.client.producer.validation import MessageOptions
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from tests.processes import LiveNode
 

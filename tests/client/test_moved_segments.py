@@ -10,13 +10,11 @@ import msgspec
 import pytest
 
 from scalable.api.ws.core.consumer import error_frame
-from scalable.client.bucket_inbox import OwnedBucket
-from scalable.client.checkpoint_consumer import CheckpointSegment
 from scalable.client.connection import Endpoint
-from scalable.client.consume_link import ConsumeLink
-from scalable.client.inbox import Inbox, OwnedSegment
-from scalable.client.membership import Membership
-from scalable.client.prefetch import Prefetch
+from scalable.client.consumer.base import Membership, Prefetch
+from scalable.client.consumer.stream.checkpoint import CheckpointSegment
+from scalable.client.consumer.stream.fetcher import ConsumeLink
+from scalable.client.consumer.stream.receive_queue import Inbox, OwnedBucket, OwnedSegment
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames.control import (

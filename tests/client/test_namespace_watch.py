@@ -10,7 +10,7 @@ import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
 from scalable.client import Admin, Endpoint, NamespaceWatch, TopicsChange
-from scalable.client.namespace_watch import GenerationGap, TopicsFeed
+from scalable.client.watch.namespace import GenerationGap, TopicsFeed
 from scalable.domain.errors import Forbidden, InvalidName, NamespaceNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.topic_list import hash_of

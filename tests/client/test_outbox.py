@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.client.batches import Batch, BatchLimits, Entry, MessageId
-from scalable.client.outbox import Outbox, Settled
-from scalable.client.outgoing import MessageLimits, make_entry
-from scalable.client.topology import Topology, with_successors
+from scalable.client.producer.accumulator import Outbox, Settled
+from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId
+from scalable.client.producer.validation import MessageLimits, make_entry
+from scalable.client.watch.topology import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.topics.operations import OperationKind

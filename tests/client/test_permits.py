@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.prefetch import permits_due
+from scalable.client.consumer.base import permits_due
 
 PREFETCH = st.integers(1, 10_000)
 

@@ -3,7 +3,7 @@
 import copy
 import pickle
 
-from scalable.client.consumer import Positions
+from scalable.client.consumer.stream.consumer import Positions
 
 OLD_ROWS = [(0, 1, 10), (1, 1, 20)]
 OLD = Positions(OLD_ROWS)

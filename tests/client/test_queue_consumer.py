@@ -14,7 +14,8 @@ import psutil
 import pytest
 
 from launch.process import ManagedProcess
-from scalable.client import Admin, QueueConsumer, QueueMessage, SyncProducer, SyncQueueConsumer, queue_inbox
+from scalable.client import Admin, QueueConsumer, QueueMessage, SyncProducer, SyncQueueConsumer
+from scalable.client.consumer.queue import receive_queue
 from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
@@ -79,7 +80,7 @@ async def until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("per_socket", [queue_inbox.SEGMENTS_PER_SOCKET, 1])
+@pytest.mark.parametrize("per_socket", [receive_queue.SEGMENTS_PER_SOCKET, 1])
 async def test_members_share_every_segment_and_each_message_goes_to_one(
     live_node: LiveNode,
     admin: Admin,
@@ -88,7 +89,7 @@ async def test_members_share_every_segment_and_each_message_goes_to_one(
     monkeypatch: pytest.MonkeyPatch,
     per_socket: int,
 ) -> None:
-    monkeypatch.setattr(queue_inbox, "SEGMENTS_PER_SOCKET", per_socket)
+    monkeypatch.setattr(receive_queue, "SEGMENTS_PER_SOCKET", per_socket)
     group = Group()
     options = {"prefetch_messages": 20}
     async with (

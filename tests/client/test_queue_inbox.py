@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.membership import Membership
-from scalable.client.queue_inbox import SEGMENTS_PER_SOCKET, QueueInbox, QueueMessage
+from scalable.client.consumer.base import Membership
+from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET, QueueInbox, QueueMessage
 from scalable.domain.names import TopicName
 from scalable.wire.frames.control import (
     MAX_ATTACHED,

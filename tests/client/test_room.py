@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from scalable.client.room import Room
+from scalable.client.producer.memory_limit import Room
 
 
 async def test_waiters_are_served_in_the_order_in_which_they_came() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scalable.client import Admin, StreamConsumer
-from scalable.client.starts import Start
+from scalable.client.consumer.base import Start
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from tests.client.test_consumer import fill, read

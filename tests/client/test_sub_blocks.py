@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scalable.client.batches import sub_block_starts
+from scalable.client.producer.batches import sub_block_starts
 from scalable.domain.topics.buckets import equal_splits
 
 FOUR = equal_splits(4)

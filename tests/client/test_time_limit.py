@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from scalable.client.time_limit import time_limit
+from scalable.client._utils import time_limit
 
 SHORT_SECONDS = 0.01
 

@@ -28,7 +28,7 @@ def test_clients_bound_their_waits_in_clean_ups_too(python: list[Source]) -> Non
         f"{source.path}: asyncio.timeout in place of time_limit"
         for source in python
         if source.path.startswith(("scalable/client/", "scalable/cli/")) and "asyncio.timeout(" in source.text
-        if not source.path.endswith("/time_limit.py")
+        if not source.path.endswith("/_utils.py")
     )
 
 
