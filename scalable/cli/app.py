@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 
-from scalable.cli.statuses import INTERRUPTED
+from scalable.cli.exit_codes import INTERRUPTED
 
 
 def main() -> None:
@@ -15,7 +15,7 @@ def main() -> None:
     interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if interruptible:
         signal.signal(signal.SIGINT, _leave)
-    from scalable.cli.command import run  # takes a while, in which there is nothing to end in order
+    from scalable.cli.root import run  # takes a while, in which there is nothing to end in order
     from scalable.cli.streams import drop_unwritten, watch_streams
 
     watch_streams()

@@ -1,18 +1,21 @@
-"""What the command prints: tables for people, JSON for scripts; errors on stderr in the same form."""
+"""What the command prints: tables for people, JSON for scripts; errors on stderr in the same form.
+
+Lists that come in pages, put together.
+"""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
 
 import click
 from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from scalable.cli.statuses import NO_ACCESS, REFUSED, UNREACHABLE
+from scalable.cli.exit_codes import NO_ACCESS, REFUSED, UNREACHABLE
 from scalable.client import ConnectionLost
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
 
@@ -163,3 +166,23 @@ def _scalar(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.3f}".rstrip("0").rstrip(".")
     return str(value)
+
+
+PAGE = 1_000
+"""The most that a node gives at once."""
+
+T = TypeVar("T")
+
+limit_option = click.option("--limit", type=click.IntRange(1), help="No more than so many.")
+
+
+def gather(page: Callable[[int, int], list[T]], limit: int | None) -> list[T]:
+    """Read page after page; `page` takes how many and behind how many."""
+    found: list[T] = []
+    while limit is None or len(found) < limit:
+        size = PAGE if limit is None else min(PAGE, limit - len(found))
+        got = page(size, len(found))
+        found += got
+        if len(got) < size:
+            break
+    return found

@@ -15,7 +15,7 @@ from django.utils.html import escape
 from pytest_django.fixtures import Settings
 
 from scalable.admin.access import site
-from scalable.cli import command as command_line
+from scalable.cli import root as command_line
 from scalable.domain.access import Right, Scope, Subject
 from scalable.domain.errors import Unauthenticated
 from scalable.models.access import Grant, ServiceToken, Tenant

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from launch.process import ManagedProcess
-from scalable.cli import statuses
+from scalable.cli import exit_codes
 from tests.cli.conftest import Command
 from tests.cli.shell import ID, PAGE, block_of, run_block
 from tests.processes import LiveNode
@@ -49,15 +49,15 @@ def test_the_commands_for_tokens_can_be_pasted(
 
 def test_the_page_names_every_exit_status() -> None:
     named = {int(status) for status in re.findall(r"^\| (\d+) \|", PAGE.read_text(), re.MULTILINE)}
-    assert named == {0, *(value for value in vars(statuses).values() if isinstance(value, int))}
+    assert named == {0, *(value for value in vars(exit_codes).values() if isinstance(value, int))}
 
 
 def test_an_exit_status_can_be_had_before_anything_is_loaded() -> None:
-    program = "import sys; had = {*sys.modules}; import scalable.cli.statuses; print(*{*sys.modules} - had)"
+    program = "import sys; had = {*sys.modules}; import scalable.cli.exit_codes; print(*{*sys.modules} - had)"
     loaded = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60, check=True
     )
-    assert set(loaded.stdout.split()) == {"scalable", "scalable.cli", "scalable.cli.statuses"}
+    assert set(loaded.stdout.split()) == {"scalable", "scalable.cli", "scalable.cli.exit_codes"}
 
 
 def test_no_id_on_the_page_is_made_up() -> None:

@@ -142,7 +142,7 @@ main()
 
 
 @pytest.mark.parametrize(
-    "name", ["click", "scalable.client", "websockets", "rich.live", "scalable.cli.watch"]
+    "name", ["click", "scalable.client", "websockets", "rich.live", "scalable.cli.commands.watch"]
 )
 def test_ctrl_c_while_it_is_being_imported_ends_it_without_a_word(name: str) -> None:
     program = INTERRUPTED_AT_AN_IMPORT.format(name=name, handler="default_int_handler")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scalable.cli.produce import WINDOW, WINDOW_BYTES, Outgoing, _window
+from scalable.cli.commands.produce import WINDOW, WINDOW_BYTES, Outgoing, _window
 from tests.cli.conftest import Command
 from tests.cli.test_commands import ROOT
 

@@ -9,48 +9,39 @@ from pathlib import Path
 
 import click
 
-from scalable.cli import (
+from scalable.cli.commands import (
     audit,
+    autoscale,
     consume,
-    decisions,
-    find,
     jobs,
     layout,
-    lifetimes,
     namespaces,
     nodes,
     operations,
     permissions,
-    policies,
     produce,
-    properties,
-    reshape,
+    retention,
     subscriptions,
     tenants,
     tokens,
     topics,
     watch,
-    watch_topics,
 )
+from scalable.cli.exit_codes import INTERRUPTED
 from scalable.cli.output import Output, report, report_mistake
+from scalable.cli.params import TIMEOUT, is_text
 from scalable.cli.session import DEFAULT_URL, Session, default_config_file, find_token, read_config
-from scalable.cli.statuses import INTERRUPTED
 from scalable.cli.streams import OutputFailed
-from scalable.cli.values import TIMEOUT, is_text
 from scalable.client import ConnectionLost
 from scalable.domain.errors import ScalableError
 
 PROGRAM = "scalable-topics"
 MODULES = (
     topics,
-    find,
-    properties,
     layout,
-    reshape,
     operations,
-    decisions,
-    policies,
-    lifetimes,
+    autoscale,
+    retention,
     subscriptions,
     tenants,
     namespaces,
@@ -62,7 +53,6 @@ MODULES = (
     produce,
     consume,
     watch,
-    watch_topics,
 )
 
 

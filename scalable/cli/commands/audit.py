@@ -13,10 +13,9 @@ import click
 from rich.console import Console
 
 from scalable.cli.files import private_file
-from scalable.cli.moments import as_text
-from scalable.cli.paging import PAGE
+from scalable.cli.output import PAGE
+from scalable.cli.params import MOMENT, as_text
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import MOMENT
 from scalable.client import Admin
 
 COLUMNS = ("at", "actor", "action", "target", "outcome")

@@ -10,10 +10,9 @@ from typing import Any
 import click
 
 from scalable.cli.files import private_file, replace_private_file
-from scalable.cli.moments import as_text
-from scalable.cli.paging import gather, limit_option
+from scalable.cli.output import gather, limit_option
+from scalable.cli.params import SPAN, as_text
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import SPAN
 from scalable.client import Admin
 from scalable.domain.errors import TokenNotFound
 from scalable.domain.strict_json import load_json

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import click
 
-from scalable.cli.places import Place, named, place_argument
+from scalable.cli.params import SPAN, Place, named, place_argument
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import SPAN
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 

@@ -16,9 +16,9 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from scalable.cli.commands.topics import property_option, topic_argument
+from scalable.cli.params import is_text, properties_of
 from scalable.cli.session import Session
-from scalable.cli.topics import property_option, topic_argument
-from scalable.cli.values import is_text, properties_of
 from scalable.client import MessageId, Producer
 from scalable.client.producer.batches import properties_size, utf8_size
 from scalable.domain.names import TopicName

@@ -12,9 +12,8 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from scalable.cli.moments import as_text
+from scalable.cli.params import DAY, NAMESPACE, as_text, read_json
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import DAY, NAMESPACE, read_json
 from scalable.client import Admin
 from scalable.domain.jobs import UNFINISHED, JobKind, JobState
 

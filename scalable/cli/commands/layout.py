@@ -7,11 +7,10 @@ from typing import Any
 
 import click
 
-from scalable.cli.moments import as_text
-from scalable.cli.paging import gather, limit_option
+from scalable.cli.commands.topics import range_text, topic_argument
+from scalable.cli.output import gather, limit_option
+from scalable.cli.params import MOMENT, SEGMENT_PLACE, SPAN, OrdinaryTopicType, as_text
 from scalable.cli.session import Session, with_admin
-from scalable.cli.topics import range_text, topic_argument
-from scalable.cli.values import MOMENT, SEGMENT_PLACE, SPAN, OrdinaryTopicType
 from scalable.client import Admin
 from scalable.domain.errors import SegmentNotFound
 from scalable.domain.names import SegmentName, TopicName

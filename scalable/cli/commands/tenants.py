@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from scalable.cli.paging import gather, limit_option
+from scalable.cli.output import gather, limit_option
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 

@@ -1,4 +1,9 @@
-"""What is typed at the command line: names, properties, spans of time, points in time, starts."""
+"""What is typed at the command line: names, properties, spans of time, points in time, starts.
+
+Points in time as people read them.
+
+What is set for a topic, or for a namespace and so for its topics.
+"""
 
 from __future__ import annotations
 
@@ -237,3 +242,20 @@ def _finite(text: str) -> float:
     if not math.isfinite(number):
         raise ValueError(f"{text} is no finite number")
     return number
+
+
+def as_text(milliseconds: int | None) -> str | None:
+    """Write milliseconds since 1970 by ISO 8601, to the second; None stays."""
+    if milliseconds is None:
+        return None
+    return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
+
+
+Place = TopicName | NamespaceName
+
+place_argument = click.argument("place", type=PLACE, metavar="TOPIC|NAMESPACE")
+
+
+def named(place: Place) -> dict[str, str]:
+    """Name the place in an answer for scripts."""
+    return {"topic" if isinstance(place, TopicName) else "namespace": str(place)}

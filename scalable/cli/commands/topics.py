@@ -1,15 +1,21 @@
-"""Topics: list, create, look at, delete."""
+"""Topics: list, create, look at, delete.
+
+Topics of a namespace with their figures, searched and sorted by the server.
+
+Properties of topics, by which watches and consumers of a namespace choose.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import click
 
-from scalable.cli.paging import gather, limit_option
+from scalable.cli.output import gather, limit_option
+from scalable.cli.params import NAMESPACE, PAIR, TOPIC, properties_of
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import NAMESPACE, PAIR, TOPIC, properties_of
 from scalable.client import Admin
+from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.names import TopicName
 
 property_option = click.option(
@@ -139,4 +145,82 @@ def delete(
     session.output.done(f"deleted {topic}", topic=str(topic))
 
 
-COMMANDS = (list_topics, create, get_metadata, stats, delete)
+COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
+
+
+@click.command()
+@click.argument("namespace", type=NAMESPACE)
+@click.option("--search", default="", help="Part of the name.")
+@property_option
+@click.option("--state", type=click.Choice(get_args(TopicState), case_sensitive=False))
+@click.option("--sort", type=click.Choice(get_args(Sort)), default="name", show_default=True)
+@click.option("--descending", is_flag=True)
+@click.option("--limit", type=click.IntRange(1, 1_000), default=50, show_default=True)
+@click.option("--offset", type=click.IntRange(0), default=0)
+@with_admin
+def find(
+    session: Session,
+    admin: Admin,
+    namespace: str,
+    search: str,
+    properties: tuple[tuple[str, str], ...],
+    state: TopicState | None,
+    sort: Sort,
+    descending: bool,
+    limit: int,
+    offset: int,
+) -> None:
+    """Show a page of the topics of a namespace with segments, state and rate."""
+    page: dict[str, Any] = admin.topics_page(
+        namespace,
+        search=search,
+        properties=properties_of(properties),
+        state=state,
+        sort=sort,
+        descending=descending,
+        limit=limit,
+        offset=offset,
+    )
+    if session.output.as_json:
+        session.output.document(page)
+        return
+    session.output.rows(page["topics"], COLUMNS, empty="no topics")
+    session.output.note(f"{len(page['topics'])} of {page['total']}")
+
+
+@click.group()
+def properties() -> None:
+    """Properties of a topic: get, set."""
+
+
+@properties.command()
+@topic_argument
+@with_admin
+def get(session: Session, admin: Admin, topic: TopicName) -> None:
+    """Show a topic's properties."""
+    session.output.document(admin.properties(topic))
+
+
+@properties.command("set")
+@topic_argument
+@click.argument("pairs", type=PAIR, nargs=-1, metavar="[KEY=VALUE]...")
+@click.option("--clear", is_flag=True, help="Take all away.")
+@epoch_option
+@with_admin
+def set_properties(
+    session: Session,
+    admin: Admin,
+    topic: TopicName,
+    pairs: tuple[tuple[str, str], ...],
+    clear: bool,
+    expected_epoch: int | None,
+) -> None:
+    """Replace all properties of a topic."""
+    if bool(pairs) == clear:
+        raise click.UsageError("give either KEY=VALUE or --clear")
+    wanted = properties_of(pairs)
+    admin.set_properties(topic, wanted, expected_epoch=expected_epoch)
+    session.output.done(f"set the properties of {topic}", topic=str(topic), properties=wanted)
+
+
+COMMANDS = (list_topics, create, get_metadata, stats, delete, find, properties)

@@ -6,8 +6,8 @@ from typing import get_args
 
 import click
 
+from scalable.cli.params import SCOPE
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import SCOPE
 from scalable.client import Admin
 from scalable.client.admin.access import Action, Permissions
 from scalable.domain.names import NamespaceName, TopicName

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
+from scalable.cli.commands.topics import topic_argument
+from scalable.cli.params import MOMENT, START
 from scalable.cli.session import Session, with_admin
-from scalable.cli.topics import topic_argument
-from scalable.cli.values import MOMENT, START
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from scalable.cli.paging import gather, limit_option
+from scalable.cli.output import gather, limit_option
+from scalable.cli.params import NAMESPACE
 from scalable.cli.session import Session, with_admin
-from scalable.cli.values import NAMESPACE
 from scalable.client import Admin
 
 namespace_argument = click.argument("namespace", type=NAMESPACE)

@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
+from scalable.cli.commands.topics import property_option
+from scalable.cli.params import NAMESPACE, SPAN, START, TOPIC, properties_of
 from scalable.cli.session import Session
-from scalable.cli.topics import property_option
-from scalable.cli.values import NAMESPACE, SPAN, START, TOPIC, properties_of
 from scalable.client import (
     Checkpoint,
     CheckpointConsumer,
