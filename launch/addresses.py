@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from django.core.exceptions import ImproperlyConfigured
 
 from launch.ports import HOST, is_free
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from launch.tls import LOOPBACK, Tls
 from scalable.utils.env import check_site
 

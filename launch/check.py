@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from launch.process import ROOT
+from launch.processes.process import ROOT
 
 TOOLS = Path(sys.executable).parent
 # `makemigrations` warns that it cannot compare with a database: none runs here, and none is needed.

@@ -16,10 +16,10 @@ from launch.data_directory import DataDirectory, RunningServices
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.prepare import PASSWORD_FILE, SUPERUSER
-from launch.process import ROOT, LaunchError
+from launch.processes.process import ROOT, LaunchError
 from launch.supervisor import Report
 from launch.tls import Tls
-from replay import command
+from scalable.replay import command
 
 FAST_TESTS = ("tests/domain", "tests/wire", "tests/store", "tests/services")
 DEFAULT_DATA = ROOT / ".data"

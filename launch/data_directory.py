@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from launch.embedded.service import kept_secret, private_file
-from launch.guard import has_ended
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
+from launch.processes.watchdog import has_ended
 
 CLEAN_UP_SECONDS = 90
 LOCK_POLL_SECONDS = 0.1

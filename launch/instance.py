@@ -9,12 +9,12 @@ from typing import Self
 
 from launch import prepare
 from launch.addresses import HERE, Addresses
+from launch.config import given_settings, reach_databases, reach_redis
 from launch.data_directory import DataDirectory, RunningServices
 from launch.embedded import embedded_postgres, embedded_valkey
-from launch.given import given_settings, reach_databases, reach_redis
 from launch.java import java_environment
 from launch.ports import HeldPorts, free_port
-from launch.process import LaunchError, ManagedProcess, ProcessSpec
+from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
 from launch.services import SETTINGS, beat_spec, reporter_spec, web_spec, worker_spec
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls

@@ -11,9 +11,9 @@ import jwt
 import redis
 
 from launch.embedded import embedded_postgres, embedded_valkey, postgres_url, remove_postgres, valkey_url
-from launch.logs import RotatingLog
 from launch.ports import free_port
-from launch.process import Guard, LaunchError, ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import Guard, LaunchError, ManagedProcess, ProcessSpec
 from launch.services import beat_spec, web_spec, worker_spec
 
 LAST_LINES = 60

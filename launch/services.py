@@ -11,9 +11,9 @@ from redis import RedisError
 
 from launch.addresses import HERE, Addresses
 from launch.ports import HOST
-from launch.process import ProcessSpec
+from launch.processes.process import ProcessSpec
 from launch.tls import Tls
-from spark.withheld import WITHHELD
+from spark.env import WITHHELD
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "scalable.settings", "PYTHONUNBUFFERED": "1"}
 QUIET = ("--quiet",)
@@ -116,7 +116,7 @@ def reporter_spec(
     return ProcessSpec(
         name="spark",
         argv=(
-            *(sys.executable, "-m", "spark.load_report", "--url", ",".join(urls)),
+            *(sys.executable, "-m", "spark.streaming.load_report", "--url", ",".join(urls)),
             *("--token-file", str(directory / "system-token")),
             *("--directory", str(directory / "spark" / "load-report")),
         ),

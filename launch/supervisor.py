@@ -1,4 +1,7 @@
-"""Starts the processes of one instance in order, restarts what dies, and stops all of it in reverse order."""
+"""Starts the processes of one instance in order, restarts what dies, and stops all of it in reverse order.
+
+When a process that died is started again.
+"""
 
 import queue
 import threading
@@ -7,10 +10,30 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from launch.data_directory import DataDirectory
-from launch.leftovers import notes, stop_leftovers
-from launch.logs import RotatingLog
-from launch.process import Guard, LaunchError, ManagedProcess, ProcessSpec
-from launch.restarts import Backoff
+from launch.processes.logs import RotatingLog
+from launch.processes.orphans import notes, stop_leftovers
+from launch.processes.process import Guard, LaunchError, ManagedProcess, ProcessSpec
+
+FIRST_DELAY_SECONDS = 0.5
+LONGEST_DELAY_SECONDS = 30.0
+STEADY_SECONDS = 60.0
+
+
+@dataclass(frozen=True)
+class Backoff:
+    """Delays that double with each failure in a row; a run of `STEADY_SECONDS` starts over."""
+
+    failures: int = 0
+
+    def after_run(self, seconds: float) -> "Backoff":
+        """Return the state after a run that ended by itself."""
+        return Backoff(1 if seconds >= STEADY_SECONDS else self.failures + 1)
+
+    @property
+    def delay_seconds(self) -> float:
+        doublings = max(0, self.failures - 1)
+        return min(LONGEST_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** min(doublings, 16))
+
 
 Report = Callable[[str], None]
 

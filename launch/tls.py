@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography import x509
 
 from launch.ports import HOST
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from scalable.wire.tls import client_context
 
 LOCAL_NAME = "localhost"

@@ -32,7 +32,7 @@ from pyspark.sql import functions as sf
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
-from spark.rest import NodeClient, NodeRefused, NodeUnavailable
+from spark.connector.client import NodeClient, NodeRefused, NodeUnavailable
 
 logger = logging.getLogger("spark.history")
 

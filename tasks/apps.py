@@ -5,7 +5,7 @@ from django.apps import AppConfig
 from scalable import events
 from scalable.events import ConsumersChanged, JobRequested, Notice, OperationRequested
 from tasks.app import app
-from tasks.nudges import nudges
+from tasks.enqueue import nudges
 
 
 class TasksConfig(AppConfig):

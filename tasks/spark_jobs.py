@@ -27,7 +27,7 @@ from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.metadata.jobs import JobView
 from scalable.services import jobs
 from scalable.services.jobs import Go
-from spark.withheld import WITHHELD
+from spark.env import WITHHELD
 from tasks.runner import runner_name
 
 logger = logging.getLogger("tasks.spark_jobs")
@@ -216,7 +216,7 @@ def start(job: str, *arguments: str) -> Process:
     log = directory / f"{job}.log"
     with log.open("wb") as out:
         process = Process(
-            [sys.executable, "-m", f"spark.{job}", "--with-parent", *arguments],
+            [sys.executable, "-m", f"spark.batch.{job}", "--with-parent", *arguments],
             cwd=settings.BASE_DIR,
             env={**environment, "SCALABLE_DATA_DIR": str(settings.SCALABLE_DATA_DIR)},
             stdin=subprocess.PIPE,

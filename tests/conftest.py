@@ -16,7 +16,7 @@ from django.test import TransactionTestCase
 from pytest_django import DjangoDbBlocker
 from xdist.remote import Producer
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from tests.databases import external_database, external_port
 from tests.order import LongOnesFirst, long_ones_first
 from tests.processes import LiveNode, ProcessFactory, Sandbox

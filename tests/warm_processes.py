@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import IO
 
-from launch.logs import RotatingLog
-from launch.process import ROOT, Guard, ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import ROOT, Guard, ManagedProcess, ProcessSpec
 from launch.sandbox import Sandbox
 
 ADOPT = 36

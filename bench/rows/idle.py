@@ -9,7 +9,7 @@ import redis
 
 from bench.harness import Bench, Comparison, bench_row
 from bench.rows.split import SplitTopic
-from launch.process import ProcessSpec
+from launch.processes.process import ProcessSpec
 from scalable import events
 from scalable.node.pubsub import channel
 from scalable.services.operations import executor

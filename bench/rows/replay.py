@@ -8,12 +8,12 @@ from collections.abc import Iterator
 import numpy as np
 
 from bench.harness import Bench, Comparison, bench_row
-from replay import keys, traces
-from replay.measures import Measures
-from replay.run import load_named, replay
-from replay.setup import Setup
 from scalable.domain.autoscale.split_points import balanced_cuts
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.replay import keys, traces
+from scalable.replay.config import Setup
+from scalable.replay.measures import Measures
+from scalable.replay.run import load_named, replay
 
 TRIALS, KEYS, PARTS, SAMPLED = 400, 10_000, 32, 10_000
 LARGEST_KEY = 0.02

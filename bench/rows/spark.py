@@ -20,10 +20,10 @@ from pyspark.sql.functions import spark_partition_id
 
 from bench.harness import Bench, Comparison, bench_row
 from launch.java import java_environment
-from replay.setup import Setup
-from spark.daily_report import SEGMENT_RATE, topic_minutes, topics_of
-from spark.jobs import TASKS_PER_CORE
-from spark.policy_replay import candidates_of, replay_topics
+from scalable.replay.config import Setup
+from spark.batch.daily_report import SEGMENT_RATE, topic_minutes, topics_of
+from spark.batch.policy_replay import candidates_of, replay_topics
+from spark.batch.runner import TASKS_PER_CORE
 from spark.session import make_session
 
 SIZES = (10_000_000, 100_000_000)

@@ -18,7 +18,7 @@ from bench.harness import Bench, Comparison, bench_row
 from bench.hint import CommitAndHint
 from bench.listeners import Crowd
 from launch.ports import HOST, free_port
-from launch.process import ManagedProcess, ProcessSpec
+from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.sandbox import LiveNode
 from launch.services import server_argv, serves
 from scalable import events

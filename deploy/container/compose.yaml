@@ -89,7 +89,7 @@ services:
     depends_on: *prepared
   load-report:
     <<: *product
-    command: [.venv/bin/python, -m, spark.load_report, --url, "http://node:8080"]
+    command: [.venv/bin/python, -m, spark.streaming.load_report, --url, "http://node:8080"]
     depends_on: [node]
 
 volumes:

@@ -14,7 +14,7 @@ from launch.demo.journey import PREPARING, Journey
 from launch.demo.plan import plan_for
 from launch.demo.report import print_json, print_table, problems_of, result_of
 from launch.demo.streams import STREAMS
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from scalable.client import ConnectionLost
 from scalable.domain.errors import ScalableError
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 
 DISTRIBUTION = "nycflights13"
 MISSING = frozenset({"", "NA"})

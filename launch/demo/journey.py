@@ -12,7 +12,7 @@ from launch.demo.audit import Audit
 from launch.demo.events import Event
 from launch.demo.observer import Observer
 from launch.demo.plan import FAST_SHARE, MERGES_WANTED, SPLITS_WANTED, Plan
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from scalable.client import Admin, Endpoint, MessageId, Producer, StreamConsumer
 from scalable.domain.errors import TopicNotFound
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from scalable.client import Admin, Endpoint, Topology, TopologyWatch
 from scalable.domain.names import TopicName
 

@@ -12,7 +12,7 @@ from launch.embedded import placement
 from launch.embedded.placement import Account
 from launch.embedded.service import EmbeddedService, kept_secret, private_file
 from launch.ports import HOST, free_port
-from launch.process import LaunchError, ProcessSpec
+from launch.processes.process import LaunchError, ProcessSpec
 
 USER = "scalable"
 DATABASE = "postgres"

@@ -5,7 +5,7 @@ import secrets
 from dataclasses import dataclass
 from pathlib import Path
 
-from launch.process import ProcessSpec
+from launch.processes.process import ProcessSpec
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from launch.data_directory import RunningServices
-from launch.logs import RotatingLog
-from launch.process import Guard, ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import Guard, ManagedProcess, ProcessSpec
 from launch.soak.journal import JournalReader, Line
 from launch.soak.plan import CONSUMERS, PRODUCERS, Role, SoakPlan
 

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 import psycopg
 
 from launch.instance import Instance
-from launch.restarts import STEADY_SECONDS
 from launch.services import serves
 from launch.soak.journal import Journal
 from launch.soak.plan import NODE_TIMEOUT_SECONDS, SoakPlan
+from launch.supervisor import STEADY_SECONDS
 
 MOST_SESSIONS = 4
 SHORT_PAUSE_SECONDS = (0.2, 2.0)

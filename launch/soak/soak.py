@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from launch.instance import Instance
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from launch.soak import verdict
 from launch.soak.crew import Crew
 from launch.soak.disturbances import Killer, Reshaper

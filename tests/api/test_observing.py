@@ -15,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from pythonjsonlogger.json import JsonFormatter
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.api.core.access_log import SOCKETS, Observed, request_id_of, shown
 from scalable.api.ws.routing import doors
 from scalable.client import Admin, Endpoint, Producer, TopologyWatch

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.cli.root import command as root
 from scalable.cli.session import find_token
 from tests.cli.conftest import Command

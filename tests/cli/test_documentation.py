@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.cli import exit_codes
 from tests.cli.conftest import Command
 from tests.cli.shell import ID, PAGE, block_of, run_block

@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from tests.cli.conftest import Command
 from tests.processes import LiveNode, ProcessFactory, token
 

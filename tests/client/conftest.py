@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin
 from tests.processes import LiveNode
 

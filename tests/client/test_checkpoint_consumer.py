@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, CheckpointConsumer
 from scalable.client.consumer.base import Start
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted

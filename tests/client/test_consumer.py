@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, Message, Producer, StreamConsumer
 from scalable.domain.errors import (
     SessionSuperseded,

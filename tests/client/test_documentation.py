@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from tests.processes import LiveNode
 
 PAGE = Path(__file__).parents[2] / "docs" / "client.md"

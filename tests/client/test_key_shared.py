@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, KeySharedConsumer, Message, Producer
 from scalable.domain.subscriptions.assignment import BucketKey
 from tests.client.test_consumer import fill

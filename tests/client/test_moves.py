@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, KeySharedConsumer, QueueConsumer
 from scalable.domain.errors import SubscriptionNotFound
 from tests.client.test_consumer import fill, member, read

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, MultiTopicQueueConsumer, MultiTopicStreamConsumer, Producer
 from scalable.domain.names import TopicName
 from tests.client.proxy import Relay

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, BatchLimits, Producer
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from tests.client.proxy import Relay

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from bench.rows.rebalance import beside
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import (
     Admin,
     CheckpointConsumer,

@@ -13,7 +13,7 @@ import pytest
 from django.db import connections
 from pytest_django import Settings
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from launch.sandbox import ProcessFactory
 from scalable.client import Admin, BatchLimits, MessageId, Producer
 from scalable.client.connection import ConnectionLost

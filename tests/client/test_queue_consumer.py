@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, QueueConsumer, QueueMessage, SyncProducer, SyncQueueConsumer
 from scalable.client.consumer.queue import receive_queue
 from scalable.domain.errors import (

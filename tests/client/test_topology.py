@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin, Endpoint, TopologyWatch
 from scalable.client.watch.topology import RevisionGap, Topology, apply_delta, with_successors
 from scalable.domain.errors import TopicDeleted

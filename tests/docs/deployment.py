@@ -20,7 +20,7 @@ PROCESSES = {
     "node": "uvicorn",
     "worker": "tasks.app --quiet worker",
     "beat": "tasks.app --quiet beat",
-    "load-report": "spark.load_report",
+    "load-report": "spark.streaming.load_report",
 }
 """The processes of an installation, and by what a command is known to start one."""
 

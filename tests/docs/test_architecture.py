@@ -2,7 +2,7 @@
 
 import re
 
-from launch.process import ROOT
+from launch.processes.process import ROOT
 
 PAGE = (ROOT / "ARCHITECTURE.md").read_text()
 QUALIFIED = re.compile(r"`((?:\w+/)+\w+)\.(?!py`|js`)(\w+)")

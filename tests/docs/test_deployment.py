@@ -19,9 +19,9 @@ import psycopg
 import pytest
 
 from launch.java import java_environment
-from launch.logs import RotatingLog
 from launch.ports import free_port
-from launch.process import ROOT, Guard, ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import ROOT, Guard, ManagedProcess, ProcessSpec
 from launch.services import beat_spec, node_argv, serves, worker_spec
 from launch.tls import Tls
 from scalable.client import Admin, Producer

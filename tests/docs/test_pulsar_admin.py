@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from tests.processes import LiveNode
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "rest.md"

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replay import keys
-from replay.setup import Setup
-from replay.world import World
 from scalable.domain.autoscale.decision import Action, GuardCode, Merge, Rebucket, Split
 from scalable.domain.autoscale.evaluate import decide
 from scalable.domain.autoscale.flapping import merged_for_ms
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment
+from scalable.replay import keys
+from scalable.replay.config import Setup
+from scalable.replay.world import World
 from tests.domain.autoscale_cases import MINUTE_MS, NOW_MS, snapshot
 
 HOUR = {"mergeRepeatSeconds": 3_600, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}

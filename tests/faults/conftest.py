@@ -7,7 +7,7 @@ from urllib.parse import urlsplit, urlunsplit
 import pytest
 import redis
 
-from launch.process import ManagedProcess, ProcessSpec
+from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.services import worker_spec
 from scalable.storage.postgres.backend import EmbeddedSegments
 from scalable.storage.registry import use_port

@@ -13,7 +13,7 @@ import pytest
 from launch.embedded import remove_postgres
 from launch.java import java_environment
 from launch.ports import free_port
-from launch.process import ROOT
+from launch.processes.process import ROOT
 from tests.browser.conftest import CHROMIUM
 from tests.journeys.witness import watch_topic
 from tests.launch.children import environment_of_a_user

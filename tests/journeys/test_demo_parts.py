@@ -20,7 +20,7 @@ from launch.demo.plan import SMALL_RUN_EVENTS, SPLITS_WANTED, plan_for
 from launch.demo.report import result_of
 from launch.demo.streams import STREAMS, Stream
 from launch.demo.weather import TOTAL_OBSERVATIONS, read_weather
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from scalable.client import Admin
 from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound

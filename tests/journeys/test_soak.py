@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from launch.process import ROOT
+from launch.processes.process import ROOT
 from tests.launch.children import environment_of_a_user
 
 LIMIT_SECONDS = 780

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import psutil
 
-from launch.logs import RotatingLog
-from launch.process import Guard, ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import Guard, ManagedProcess, ProcessSpec
 
 MARK = "LAUNCH_TEST_MARK"
 OF_THE_TESTS = frozenset(

@@ -16,11 +16,11 @@ from launch import commands
 from launch.addresses import HERE, Addresses, addresses_of
 from launch.instance import FILES, SECRETS, Instance
 from launch.ports import free_port, is_free
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from launch.services import reporter_spec
 from launch.tls import Tls
 from scalable import settings
-from spark.withheld import WITHHELD
+from spark.env import WITHHELD
 from tests.launch.test_instance import Launched
 from tests.launch.test_tls import LOCAL, Authority
 from tests.processes import Sandbox
@@ -228,5 +228,5 @@ def test_behind_a_proxy_nodes_go_by_their_public_addresses_and_by_the_given_secr
 def test_where_topics_are_switched_off_nothing_measures_their_load(launched: Launched) -> None:
     launched.environment["SCALABLE_TOPICS_ENABLED"] = "false"
     launched.start(without="--workers=1")  # with the demo and Spark, if it could
-    assert launched.children("spark.load_report") == []
+    assert launched.children("spark.streaming.load_report") == []
     assert "error" not in launched.output.read_text().lower()

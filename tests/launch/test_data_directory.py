@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from launch.data_directory import DataDirectory
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 
 
 def test_a_folder_that_cannot_be_used_is_named_with_a_way_out(tmp_path: Path) -> None:

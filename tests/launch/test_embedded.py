@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from launch.embedded import embedded_postgres, embedded_valkey, placement, remove_postgres
-from launch.logs import RotatingLog
-from launch.process import LaunchError, ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as another account")
 

@@ -19,7 +19,7 @@ import pytest
 from launch import commands
 from launch.embedded import remove_postgres
 from launch.ports import HOST, HeldPorts, is_free
-from launch.process import ROOT
+from launch.processes.process import ROOT
 from scalable.client import Admin
 from tests.launch.children import MARK, environment_of_a_user, kill_hard, marked, wait_until
 
@@ -128,7 +128,7 @@ def test_an_instance_serves_and_leaves_nothing_after_sigterm(launched: Launched)
         assert stat.S_IMODE((launched.data / name).stat().st_mode) == 0o600, name
     assert (launched.data / "admin-password").read_text().strip() in launched.output.read_text()
     secrets = {(launched.data / name).read_text().strip() for name in ("secret-key", "token-secret")}
-    reporter = launched.child("spark.load_report").environ()
+    reporter = launched.child("spark.streaming.load_report").environ()
     assert secrets.isdisjoint(reporter.values())
     assert not {"DATABASE_URL", "REDIS_URL"} & set(reporter)
     assert launched.signal(signal.SIGTERM) == 0

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from launch.process import ROOT
+from launch.processes.process import ROOT
 
 INTERRUPTING = """
 import os, signal, sys
@@ -48,7 +48,7 @@ def python(*arguments: str, path: Path = ROOT, held_back: bool = False) -> subpr
 
 
 @pytest.mark.parametrize(
-    "name", ["sitecustomize", "argparse", "launch.commands", "launch.soak", "django.http.request", "replay"]
+    "name", ["sitecustomize", "argparse", "launch.commands", "launch.soak", "django.http.request", "scalable.replay"]
 )
 def test_ctrl_c_while_a_command_is_imported_ends_it_without_a_traceback(tmp_path: Path, name: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(INTERRUPTING.format(name=name))

@@ -7,7 +7,7 @@ import sys
 import pytest
 from django.conf import settings
 
-from launch.process import ROOT
+from launch.processes.process import ROOT
 from launch.sandbox import TOKEN_SECRET
 from scalable.domain.errors import Unauthenticated
 from scalable.services.access import authorization, tokens

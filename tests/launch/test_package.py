@@ -37,7 +37,7 @@ def test_what_examples_import_is_installed_with_all_that_it_needs() -> None:
     patterns = settings["tool"]["setuptools"]["packages"]["find"]["include"]
     wanted = {name for source in examples() for name in imported(source)}
     assert {"scalable", "spark"} <= wanted
-    parts = [*(ROOT / "scalable" / part for part in APPLICATIONS), ROOT / "spark", ROOT / "replay"]
+    parts = [*(ROOT / "scalable" / part for part in APPLICATIONS), ROOT / "spark"]
     for source in (path for part in parts for path in part.rglob("*.py")):
         wanted |= imported(source.read_text())
     assert {name for name in wanted if not any(fnmatch(name, pattern) for pattern in patterns)} == set()

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from launch import guard as guard_script
-from launch.logs import RotatingLog
-from launch.process import ROOT, Guard, LaunchError, ManagedProcess
+from launch.processes import watchdog as guard_script
+from launch.processes.logs import RotatingLog
+from launch.processes.process import ROOT, Guard, LaunchError, ManagedProcess
 from launch.sandbox import Sandbox
 from tests.launch.children import alive, child, kill_hard, spec, wait_until
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from launch import commands
-from launch.process import ROOT
+from launch.processes.process import ROOT
 
 RUN = ROOT / "run"
 

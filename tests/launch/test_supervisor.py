@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from launch.data_directory import DataDirectory
-from launch.leftovers import notes, stop_leftovers
-from launch.process import LaunchError
-from launch.restarts import LONGEST_DELAY_SECONDS, STEADY_SECONDS, Backoff
-from launch.supervisor import Supervisor
+from launch.processes.orphans import notes, stop_leftovers
+from launch.processes.process import LaunchError
+from launch.supervisor import LONGEST_DELAY_SECONDS, STEADY_SECONDS, Backoff, Supervisor
 from tests.launch.children import alive, child, kill_hard, spec, wait_until
 
 SLEEPER = "import time; time.sleep(600)"

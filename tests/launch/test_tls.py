@@ -19,7 +19,7 @@ from websockets.exceptions import InvalidStatus
 from launch import commands
 from launch.addresses import HERE
 from launch.ports import free_port
-from launch.process import LaunchError
+from launch.processes.process import LaunchError
 from launch.sandbox import ProcessFactory, token
 from launch.services import web_spec
 from launch.tls import Tls
@@ -27,7 +27,7 @@ from scalable.client import Admin, Producer
 from scalable.client.connection import ConnectionLost
 from scalable.domain.names import TopicName
 from scalable.wire.tls import client_context
-from spark import rest as spark_rest
+from spark.connector import client as spark_rest
 
 ORDERS = "topic://public/default/orders"
 LOCAL = (x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1")))

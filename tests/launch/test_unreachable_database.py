@@ -8,9 +8,9 @@ from urllib.parse import urlencode, urlsplit, urlunsplit
 
 import pytest
 
-from launch.given import given_settings, reach_databases, reach_redis
+from launch.config import given_settings, reach_databases, reach_redis
 from launch.ports import free_port
-from launch.process import ROOT, LaunchError
+from launch.processes.process import ROOT, LaunchError
 
 PASSWORD = "sesame-of-one-test"
 

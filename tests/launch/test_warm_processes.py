@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from launch.logs import RotatingLog
-from launch.process import ManagedProcess, ProcessSpec
+from launch.processes.logs import RotatingLog
+from launch.processes.process import ManagedProcess, ProcessSpec
 from tests.warm_processes import WarmProcess, WarmStarter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="adopts as only Linux can")

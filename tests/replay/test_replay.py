@@ -7,17 +7,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from replay import command, keys, synthetic, traces
-from replay.history import History
-from replay.keys import KeySpread
-from replay.measures import measure
-from replay.profile import ProfileRules, policy_of
-from replay.run import RULES, load_named
-from replay.run import replay as run_replay
-from replay.setup import Setup
-from replay.simulation import play
-from replay.traces import TraceUnreadable
 from scalable.domain.keyspace import HashRange, key_hash, segment_hash
+from scalable.replay import command, keys, synthetic, traces
+from scalable.replay.config import Setup
+from scalable.replay.history import History
+from scalable.replay.keys import KeySpread
+from scalable.replay.measures import measure
+from scalable.replay.profile import ProfileRules, policy_of
+from scalable.replay.run import RULES, load_named
+from scalable.replay.run import replay as run_replay
+from scalable.replay.simulation import play
+from scalable.replay.traces import TraceUnreadable
 
 SHORT = Setup(points=300, coarse_points=100)
 JSON_KEYS = {

@@ -2,10 +2,10 @@
 
 import pytest
 
-from replay import keys, studies
-from replay.run import load_named, replay
-from replay.setup import Setup
 from scalable.domain.autoscale.policy import RECOMMENDED
+from scalable.replay import keys, studies
+from scalable.replay.config import Setup
+from scalable.replay.run import load_named, replay
 
 SETUP = Setup(points=24, coarse_points=24, warm_up_seconds=0)
 PLAYS = [("nyc_taxi", keys.uniform()), ("nyc_taxi", keys.dominant(0.6))]

@@ -7,7 +7,6 @@ import pytest
 from django.db import IntegrityError, transaction
 from django.db.models import F
 
-from replay.run import RULES
 from scalable import events
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import (
@@ -26,6 +25,7 @@ from scalable.events import JobRequested, Notice
 from scalable.metadata.audit.log import AuditFilter
 from scalable.metadata.jobs import JobView
 from scalable.models.jobs import SparkJob
+from scalable.replay.run import RULES
 from scalable.services import jobs
 from scalable.services.audit import log as audit_log
 from scalable.services.jobs import Go

@@ -10,7 +10,7 @@ import httpx
 import pyspark
 
 from launch.ports import HOST, free_port
-from launch.process import ProcessSpec
+from launch.processes.process import ProcessSpec
 from launch.sandbox import ProcessFactory
 from tests.spark.waiting import wait_for
 

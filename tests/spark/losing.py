@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 from pyspark import SparkContext, TaskContext
 
-from spark.jobs import stage_counts
+from spark.batch.runner import stage_counts
 from spark.session import make_session
 from tests.spark.waiting import wait_for
 

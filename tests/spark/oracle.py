@@ -65,7 +65,7 @@ def with_repeats(random: Random, messages: Sequence[Message]) -> list[Message]:
 
 
 def rows_of(messages: Iterable[Message], first_offset: int = 0) -> list[dict[str, Any]]:
-    """The rows that Spark makes of messages (`spark.samples.sample_rows`)."""
+    """The rows that Spark makes of messages (`spark.streaming.samples.sample_rows`)."""
     return [
         {
             "segment_id": 0,

@@ -14,7 +14,7 @@ import pyarrow.dataset as ds
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from launch.process import ManagedProcess, ProcessSpec
+from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.load.rates import METRICS, SegmentRates
 from scalable.domain.names import TopicName
@@ -23,7 +23,7 @@ from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Record, encode_batch
-from spark.load_report import ReportOptions, start_query
+from spark.streaming.load_report import ReportOptions, start_query
 from tests.processes import LiveNode, ProcessFactory
 from tests.spark.oracle import MINUTE_MS, Message, Oracle, encoded
 from tests.spark.waiting import WAIT_SECONDS, wait_for
@@ -67,7 +67,7 @@ class Reporter:
             ProcessSpec(
                 name="spark",
                 argv=(
-                    *(sys.executable, "-m", "spark.load_report", "--url", self.node.url),
+                    *(sys.executable, "-m", "spark.streaming.load_report", "--url", self.node.url),
                     *("--token-file", str(self._token_file), "--directory", str(self.directory)),
                     *("--topic", str(self._samples.name), "--trigger-ms", "100", *arguments),
                 ),

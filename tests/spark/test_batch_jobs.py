@@ -12,10 +12,10 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from replay.keys import uniform
-from replay.run import replay
-from replay.setup import Setup
-from spark import compact, daily_report, policy_replay
+from scalable.replay.config import Setup
+from scalable.replay.keys import uniform
+from scalable.replay.run import replay
+from spark.batch import compact, daily_report, policy_replay
 from spark.history import SCHEMA, read_history
 from tests.spark.recorded import DAY, PARTS, Row, minute, record
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from spark.recent import KNOWN_AFTER, minute_of
-from spark.state import LATE_MS, LoadState, LoadUpdate
+from spark.streaming.state import LATE_MS, LoadState, LoadUpdate
+from spark.streaming.windows import KNOWN_AFTER, minute_of
 from tests.spark.nodes import START_MS, TICK_MS, Node, Rows, messages_of, sampled
 from tests.spark.oracle import MINUTE_MS, Message, rows_of
 

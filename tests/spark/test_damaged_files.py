@@ -12,9 +12,9 @@ import pytest
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
-from spark import compact, daily_report, policy_replay
+from spark.batch import compact, daily_report, policy_replay
+from spark.batch.runner import reason_of
 from spark.history import DAY_MS, RecordedFiles, read_recorded, recorded_files
-from spark.jobs import reason_of
 from tests.spark.recorded import DAY, Row, minute, record
 
 pytestmark = pytest.mark.spark

@@ -14,12 +14,11 @@ import pytest
 from pyspark.sql import SparkSession
 
 from scalable.domain.load.rates import SegmentRates
-from spark.compact import compact
+from spark.batch.compact import compact
+from spark.connector.client import NodeClient, NodeRefused
 from spark.history import LAYOUT_AGE_MS, LAYOUT_KEPT_MS, History, Layouts, read_history, recorded_files
-from spark.load_report import LoadReport
-from spark.rest import NodeClient, NodeRefused
-from spark.state import LoadState, LoadUpdate
-from spark.state_files import StateFiles
+from spark.streaming.load_report import LoadReport
+from spark.streaming.state import LoadState, LoadUpdate, StateFiles
 from tests.spark.oracle import MINUTE_MS, SLOT_MS, Message, Oracle, make_messages, rows_of
 
 START_MS = 1_795_823_940_000

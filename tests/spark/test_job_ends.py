@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from spark.jobs import END_SECONDS
+from spark.batch.runner import END_SECONDS
 from tests.spark.recorded import DAY, endless_minutes, minute, record
 from tests.spark.waiting import wait_for
 
@@ -70,7 +70,16 @@ def start(java: dict[str, str]) -> Iterator[Start]:
 def replay(history: Path, *more: str) -> list[str]:
     """The command of a replay that takes minutes."""
     return [
-        *("-m", "spark.policy_replay", "--day", str(DAY), "--master", "local[1]", "--history", str(history)),
+        *(
+            "-m",
+            "spark.batch.policy_replay",
+            "--day",
+            str(DAY),
+            "--master",
+            "local[1]",
+            "--history",
+            str(history),
+        ),
         *("--directory", str(history.parent), "--output", str(history.parent / "out"), *more),
     ]
 
@@ -139,7 +148,7 @@ def test_a_job_whose_status_cannot_be_written_works_and_says_that_its_result_is_
     (history.parent / "compact.json").mkdir()  # nothing can be put in its place
     record(history, *([minute("public/default/t", 0, number, 1.0)] for number in range(3)))
     job = start(
-        *("-m", "spark.compact", "--master", "local[1]", "--history", str(history)),
+        *("-m", "spark.batch.compact", "--master", "local[1]", "--history", str(history)),
         *("--directory", str(history.parent)),
     )
     _, said = job.communicate(timeout=START_SECONDS)

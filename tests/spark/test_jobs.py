@@ -16,7 +16,7 @@ import psutil
 import pytest
 from django.db.models import F
 
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from scalable.client import Admin
 from scalable.domain.errors import JobBusy
 from scalable.models.jobs import SparkJob

@@ -206,7 +206,7 @@ def test_it_leaves_a_clusters_cores_to_batch_jobs(
         (
             sys.executable,
             "-m",
-            "spark.compact",
+            "spark.batch.compact",
             "--history",
             str(history),
             "--directory",

@@ -3,7 +3,7 @@
 import threading
 from pathlib import Path
 
-from spark.jobs import take_lock
+from spark.batch.runner import take_lock
 
 
 def test_a_lock_is_waited_for_as_long_as_is_asked_for(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.load.hot_keys import HotKeys
-from spark.recent import KEYS_OF_A_MINUTE, MINUTE_MS, PARTS, Keys, Sample, Series
+from spark.streaming.windows import KEYS_OF_A_MINUTE, MINUTE_MS, PARTS, Keys, Sample, Series
 
 MINUTE = 28_000_000 * MINUTE_MS
 NAMES = st.integers(0, 40).map(lambda number: f"k{number}")

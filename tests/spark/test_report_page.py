@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from spark.report_page import draw, page
+from spark.batch.report_page import draw, page
 
 QUARTER = {"incarnation": 1, "quarter": 3, "segments": 1, "needed": 1, "msg_rate_in": 1.0, "highest": 2.0}
 

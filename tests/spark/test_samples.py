@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from spark.samples import sample_rows
+from spark.streaming.samples import sample_rows
 
 pytestmark = pytest.mark.spark
 

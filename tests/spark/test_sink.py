@@ -23,9 +23,9 @@ from scalable.client import ConnectionLost
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.registry import segment_port
-from spark.options import sink_options
-from spark.sink import PART, Place, _send, by_key
-from spark.source import ScalableTopicSource
+from spark.connector.options import sink_options
+from spark.connector.sink import PART, Place, _send, by_key
+from spark.connector.source import ScalableTopicSource
 from tests.processes import LiveNode, ProcessFactory
 from tests.spark.waiting import wait_for
 from tests.topology import drive, make_topic, request

@@ -22,8 +22,8 @@ from scalable.services.topics.lifecycle import TopicView
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import segment_port
 from scalable.wire.records.batch import Codec, Record, encode_batch
-from spark.rest import NodeClient, NodeRefused, NodeUnavailable
-from spark.source import ARROW_SCHEMA, ScalableTopicSource, TopicChanged, TopicStreamReader
+from spark.connector.client import NodeClient, NodeRefused, NodeUnavailable
+from spark.connector.source import ARROW_SCHEMA, ScalableTopicSource, TopicChanged, TopicStreamReader
 from tests.processes import LiveNode
 from tests.spark.reporter import append_values
 from tests.topology import ACTOR, drive, layout_of, make_topic, request

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from scalable.domain.load.rates import SegmentRates, is_material
 from scalable.wire.loads import parse_loads, parse_tiles
-from spark.load_report import parse_options
-from spark.recent import minute_of
-from spark.state import RETENTION_MS, VERSION, LoadState, LoadUpdate, decode_state, encode_state
+from spark.streaming.load_report import parse_options
+from spark.streaming.state import RETENTION_MS, VERSION, LoadState, LoadUpdate, decode_state, encode_state
+from spark.streaming.windows import minute_of
 from tests.spark.oracle import (
     MINUTE_MS,
     SLOT_MS,

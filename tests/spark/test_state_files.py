@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from spark.state_files import KEPT_FILES, StateFiles
+from spark.streaming.state import KEPT_FILES, StateFiles
 
 
 @pytest.fixture(params=["path", "uri"])

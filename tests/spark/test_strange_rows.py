@@ -9,7 +9,7 @@ import pytest
 from pyarrow import fs
 from pyspark.sql import SparkSession
 
-from spark import compact, daily_report, policy_replay
+from spark.batch import compact, daily_report, policy_replay
 from spark.history import DAY_MS, SCHEMA, literal_path, read_history, write_file
 from tests.spark.recorded import DAY, START_MS, Row, minute, record
 

@@ -11,7 +11,7 @@ import pytest
 from django.db import transaction
 
 from launch.embedded import embedded_valkey
-from launch.process import ManagedProcess
+from launch.processes.process import ManagedProcess
 from launch.services import beat_spec
 from scalable import events
 from scalable.domain.topics.operations import OperationKind, Outcome

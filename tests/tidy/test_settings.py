@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from scalable import settings
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, SETTINGS
 from scalable.utils.env import READ_BY_PROGRAMS
-from spark.withheld import WITHHELD
+from spark.env import WITHHELD
 from tests.tidy.sources import ROOT
 
 FILE = ROOT / "scalable" / "settings.py"
