@@ -19,7 +19,7 @@ STEPS: tuple[tuple[str, tuple[str, ...]], ...] = (
         "migrations",
         ("python", "-W", "ignore::RuntimeWarning", "manage.py", "makemigrations", "--check", "--dry-run"),
     ),
-    ("tidy", ("pytest", "-q", "tests/tidy")),
+    ("tidy", ("pytest", "-q", "tests/unit/repository")),
 )
 
 

@@ -17,10 +17,10 @@ from pytest_django import DjangoDbBlocker
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
-from tests.databases import external_database, external_port
-from tests.order import LongOnesFirst, long_ones_first
-from tests.processes import LiveNode, ProcessFactory, Sandbox
-from tests.warm_processes import WarmSandbox
+from tests.support.databases import external_database, external_port
+from tests.support.processes import LiveNode, ProcessFactory, Sandbox
+from tests.support.scheduling import LongOnesFirst, long_ones_first
+from tests.support.warm_processes import WarmSandbox
 
 __all__ = ["external_database", "external_port"]
 

@@ -1,6 +1,6 @@
 """The data plane port: what the control plane asks of whatever keeps the segments' messages.
 
-One suite (`tests/segments/suite.py`) runs against every adapter. A port is *transactional* when its rows are
+One suite (`tests/integration/storage/suite.py`) runs against every adapter. A port is *transactional* when its rows are
 in the metadata database and it joins the caller's transaction: then a split commits in one step. Others are
 walked through the phases of `scalable.domain.topics.operations`, so each of their effects must be safe to repeat.
 """

@@ -1,0 +1,29 @@
+"""Fixtures of the REST tests.
+
+The modules behind them want Django set up, which it is not yet when this file is imported.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from tests.support.rest.client import Orders, Rest
+
+
+@pytest.fixture
+def rest(db: None) -> Rest:
+    """Calls as the superuser."""
+    from tests.support.rest.client import Rest
+
+    return Rest()
+
+
+@pytest.fixture
+def orders(rest: Rest) -> Orders:
+    """The topic `orders` with a segment in each state."""
+    from tests.support.rest.client import make_orders
+
+    return make_orders(rest)
