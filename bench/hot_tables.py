@@ -23,8 +23,8 @@ from django.core.management import call_command
 from bench.report import machine
 from launch.sandbox import Sandbox
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import SegmentKey, SegmentPort
-from scalable.storage.registry import segment_port
+from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 
 KEY = SegmentKey(10**9, 0)
@@ -79,7 +79,7 @@ class HotTables:
     """The load of one client, and what it does to the tables."""
 
     def __init__(self, url: str) -> None:
-        self._port: SegmentPort = segment_port()
+        self._port: SegmentStorage = get_storage()
         self._connection = psycopg.connect(url, autocommit=True)
         self._connection.execute("CREATE TABLE bench_counter (id integer PRIMARY KEY, next_offset bigint)")
         self._connection.execute("INSERT INTO bench_counter VALUES (0, 0)")

@@ -11,12 +11,12 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class Event:
     """Something was committed; whoever hears of it reads the rows again."""
 
 
 @dataclass(frozen=True, slots=True)
-class TopicChanged(Notice):
+class TopicChanged(Event):
     """A topic shows something new to its watchers; `revision` is the lowest at which it can be seen."""
 
     incarnation: int
@@ -25,7 +25,7 @@ class TopicChanged(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class TopicDeleted(Notice):
+class TopicDeleted(Event):
     """A topic is gone."""
 
     incarnation: int
@@ -33,7 +33,7 @@ class TopicDeleted(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class NamespaceChanged(Notice):
+class NamespaceChanged(Event):
     """A namespace gained or lost a topic, or a topic's properties changed."""
 
     tenant: str
@@ -41,7 +41,7 @@ class NamespaceChanged(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class NamespacePolicyChanged(Notice):
+class NamespacePolicyChanged(Event):
     """A namespace's auto-scale policy was set or removed, by which its topics are sampled."""
 
     tenant: str
@@ -49,14 +49,14 @@ class NamespacePolicyChanged(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class OperationRequested(Notice):
+class OperationRequested(Event):
     """An operation waits for a runner."""
 
     operation_id: str
 
 
 @dataclass(frozen=True, slots=True)
-class OperationChanged(Notice):
+class OperationChanged(Event):
     """An operation entered another phase or ended."""
 
     operation_id: str
@@ -64,7 +64,7 @@ class OperationChanged(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class SegmentAppended(Notice):
+class SegmentAppended(Event):
     """A segment has more messages."""
 
     incarnation: int
@@ -72,7 +72,7 @@ class SegmentAppended(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class SegmentTerminated(Notice):
+class SegmentTerminated(Event):
     """A segment takes no more messages."""
 
     incarnation: int
@@ -80,7 +80,7 @@ class SegmentTerminated(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class AssignmentChanged(Notice):
+class AssignmentChanged(Event):
     """A subscription's segments changed owners."""
 
     subscription_id: int
@@ -88,7 +88,7 @@ class AssignmentChanged(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class QueueChanged(Notice):
+class QueueChanged(Event):
     """A segment has messages again for the consumers of a QUEUE subscription, or is drained there."""
 
     subscription_id: int
@@ -96,25 +96,25 @@ class QueueChanged(Notice):
 
 
 @dataclass(frozen=True, slots=True)
-class ConsumersChanged(Notice):
+class ConsumersChanged(Event):
     """A consumer of a STREAM subscription was registered or removed: the consumer rule may fire."""
 
     incarnation: int
 
 
 @dataclass(frozen=True, slots=True)
-class AccessChanged(Notice):
+class AccessChanged(Event):
     """Grants, admin roles of tenants, or the validity of tokens changed."""
 
 
 @dataclass(frozen=True, slots=True)
-class JobRequested(Notice):
+class JobRequested(Event):
     """A batch job waits for a runner."""
 
     job_id: str
 
 
-Listener = Callable[[Notice], None]
+Listener = Callable[[Event], None]
 _listeners: list[Listener] = []
 
 
@@ -130,12 +130,12 @@ def silence(listener: Listener) -> None:
         _listeners.remove(listener)
 
 
-def publish(notice: Notice) -> None:
+def publish(notice: Event) -> None:
     """Hand the notice to every listener once the current transaction has committed, if it does."""
     transaction.on_commit(partial(_deliver, notice), robust=True)
 
 
-def _deliver(notice: Notice) -> None:
+def _deliver(notice: Event) -> None:
     for listener in tuple(_listeners):
         try:
             listener(notice)

@@ -20,7 +20,7 @@ from scalable.domain.autoscale.broker_settings import (
     policy_defaults,
 )
 from scalable.domain.autoscale.broker_settings import PREFIX as POLICIES
-from scalable.domain.errors import PolicyInvalid, PolicyUnreadable
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.utils import env
 from scalable.wire.records.header import MAX_BATCH_BYTES
 
@@ -67,9 +67,9 @@ def _of_policies(read: Callable[[Mapping[str, str]], T]) -> T:
     """Read what goes by the names of PIP-483; the error names the setting beside the field of a policy."""
     try:
         return read(os.environ)
-    except (PolicyUnreadable, PolicyInvalid) as error:
+    except (MalformedPolicy, PolicyInvalid) as error:
         named = [name for name in (*SETTINGS, CHANGE_THRESHOLD) if os.environ.get(name)]
-        if isinstance(error, PolicyUnreadable):
+        if isinstance(error, MalformedPolicy):
             named = [name for name in named if error.field in {name, SETTINGS.get(name)}]
         raise ImproperlyConfigured(f"{', '.join(named)} cannot be read: {error}") from None
 
@@ -127,7 +127,7 @@ SCALABLE_METRICS_TOPICS = env.whole("SCALABLE_METRICS_TOPICS", 50)
 SCALABLE_METRICS_SEGMENTS = env.whole("SCALABLE_METRICS_SEGMENTS", 1_000)
 SCALABLE_METRICS_CACHE_SECONDS = env.number("SCALABLE_METRICS_CACHE_SECONDS", 10)
 SCALABLE_WATCH_RESYNC_SECONDS = env.number("SCALABLE_WATCH_RESYNC_SECONDS", 4, least=0.01)
-SCALABLE_HINTS_ENABLED = env.flag("SCALABLE_HINTS_ENABLED", True)
+SCALABLE_PUBSUB_ENABLED = env.flag("SCALABLE_PUBSUB_ENABLED", True)
 SCALABLE_MAX_FRAME_BYTES = env.whole("SCALABLE_MAX_FRAME_BYTES", 8 * MIB, least=MIB // 16, most=16 * MIB)
 SCALABLE_MAX_MESSAGE_BYTES = env.whole("SCALABLE_MAX_MESSAGE_BYTES", 5 * MIB, least=1)
 if (_most := min(SCALABLE_MAX_FRAME_BYTES, MAX_BATCH_BYTES) * 7 // 8) < SCALABLE_MAX_MESSAGE_BYTES:
@@ -138,8 +138,8 @@ if (_most := min(SCALABLE_MAX_FRAME_BYTES, MAX_BATCH_BYTES) * 7 // 8) < SCALABLE
 SCALABLE_PRODUCE_PERMITS = env.whole("SCALABLE_PRODUCE_PERMITS", 64, least=1)
 SCALABLE_CONSUME_MAX_PERMITS = env.whole("SCALABLE_CONSUME_MAX_PERMITS", 10_000, least=1)
 SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS = env.number("SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS", 30, least=0.01)
-SCALABLE_REQUEST_HEAD_SECONDS = env.number("SCALABLE_REQUEST_HEAD_SECONDS", 30, least=0.01)
-SCALABLE_REQUEST_ANSWER_SECONDS = env.number("SCALABLE_REQUEST_ANSWER_SECONDS", 30, least=0.01)
+SCALABLE_HEADER_TIMEOUT_SECONDS = env.number("SCALABLE_HEADER_TIMEOUT_SECONDS", 30, least=0.01)
+SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.number("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, least=0.01)
 SCALABLE_REQUEST_BODY_SECONDS = env.number("SCALABLE_REQUEST_BODY_SECONDS", 30, least=0.01)
 SCALABLE_SOCKET_HELLO_SECONDS = env.number("SCALABLE_SOCKET_HELLO_SECONDS", 10, least=0.01)
 SCALABLE_SOCKET_SEND_SECONDS = env.number("SCALABLE_SOCKET_SEND_SECONDS", 10, least=0.01)

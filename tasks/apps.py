@@ -3,7 +3,7 @@
 from django.apps import AppConfig
 
 from scalable import events
-from scalable.events import ConsumersChanged, JobRequested, Notice, OperationRequested
+from scalable.events import ConsumersChanged, Event, JobRequested, OperationRequested
 from tasks.app import app
 from tasks.enqueue import nudges
 
@@ -18,7 +18,7 @@ class TasksConfig(AppConfig):
         events.listen(enqueue)
 
 
-def enqueue(notice: Notice) -> None:
+def enqueue(notice: Event) -> None:
     """Send the task that a notice calls for, soon."""
     match notice:
         case OperationRequested(operation_id):

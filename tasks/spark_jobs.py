@@ -24,7 +24,7 @@ from django.db import Error, InterfaceError, InternalError, OperationalError
 
 from scalable.domain.errors import JobBusy, JobNotFound
 from scalable.domain.jobs import Counts, JobKind, JobState
-from scalable.metadata.jobs import JobView
+from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs
 from scalable.services.jobs import Go
 from spark.env import WITHHELD
@@ -102,7 +102,7 @@ def run_job(job_id: str) -> None:
 class _Run:
     """One attempt at a job by this thread."""
 
-    def __init__(self, job: JobView, runner: str) -> None:
+    def __init__(self, job: JobRecord, runner: str) -> None:
         self._job = job
         self._runner = runner
         self._deadline = time.monotonic() + LONGEST_SECONDS
@@ -179,7 +179,7 @@ class _Run:
         return True
 
 
-def arguments_of(job: JobView) -> list[str]:
+def arguments_of(job: JobRecord) -> list[str]:
     """Give the command line of a job; policies go by files of their own."""
     found = [f"{RESULT_OPTIONS[name]}={job.options[name]}" for name in RESULT_OPTIONS if name in job.options]
     if job.kind is JobKind.COMPACT:

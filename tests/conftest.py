@@ -221,7 +221,7 @@ def service_environment(transactional_db: None, redis_url: str, sandbox: Sandbox
 def processes(
     request: pytest.FixtureRequest, sandbox: Sandbox, service_environment: dict[str, str]
 ) -> Iterator[ProcessFactory]:
-    """Start web nodes and workers by hand, as in `processes.node(SCALABLE_HINTS_ENABLED="false")`."""
+    """Start web nodes and workers by hand, as in `processes.node(SCALABLE_PUBSUB_ENABLED="false")`."""
     factory = ProcessFactory(sandbox, service_environment)
     yield factory
     factory.stop()

@@ -17,7 +17,7 @@ from bench.splitting import Splitter
 from launch.sandbox import LiveNode
 from launch.services import worker_spec
 from scalable import events
-from scalable.client import BatchLimits, Producer
+from scalable.client import AsyncProducer, BatchLimits
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
@@ -44,7 +44,7 @@ class SplitUnderLoad:
         self._splitter = Splitter(self.name)
         await asyncio.to_thread(self._splitter.split, 0)
         limits = BatchLimits(linger_seconds=0.0)
-        self._producer = Producer(self._node.url, self.name, self._node.admin_token, limits=limits)
+        self._producer = AsyncProducer(self._node.url, self.name, self._node.admin_token, limits=limits)
         await self._producer.start()
         self._senders = [asyncio.create_task(self._send(key)) for key in (self._low, self._high)]
         await asyncio.sleep(PAUSE_SECONDS)

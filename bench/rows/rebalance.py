@@ -17,7 +17,7 @@ from django.db import connections
 from bench.harness import Bench, Comparison, bench_row
 from launch.sandbox import LiveNode
 from scalable import events
-from scalable.client.connection import Connection, Endpoint, open_connection
+from scalable.client.connection import Connection, ServiceAddress, open_connection
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, assign
@@ -139,7 +139,7 @@ class Group:
     """Ten members of one subscription of a topic with four wide segments and many narrow ones."""
 
     def __init__(self, node: LiveNode) -> None:
-        self._endpoint = Endpoint(node.url, node.admin_token)
+        self._endpoint = ServiceAddress(node.url, node.admin_token)
         self.name = TopicName("public", "default", f"bench-{uuid4()}")
         self.members: list[Member] = []
         self._changed = asyncio.Event()

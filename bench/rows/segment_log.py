@@ -15,8 +15,8 @@ from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey, SegmentPort
-from scalable.storage.registry import segment_port
+from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 
 MESSAGES = 100_000
@@ -106,7 +106,7 @@ class Log:
     """The product: one segment behind the port of the settings."""
 
     def __init__(self) -> None:
-        self._port: SegmentPort = segment_port()
+        self._port: SegmentStorage = get_storage()
 
     def empty(self) -> None:
         """Begin a new segment."""

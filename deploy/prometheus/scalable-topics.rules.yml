@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} cannot work"
       - alert: ScalableNoticesLost
-        expr: scalable_notices_connected == 0
+        expr: scalable_pubsub_connected == 0
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -13,7 +13,7 @@ from launch.demo.events import Event
 from launch.demo.observer import Observer
 from launch.demo.plan import FAST_SHARE, MERGES_WANTED, SPLITS_WANTED, Plan
 from launch.processes.process import LaunchError
-from scalable.client import Admin, Endpoint, MessageId, Producer, StreamConsumer
+from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
 from scalable.domain.errors import TopicNotFound
 
 SUBSCRIPTION = "demo"
@@ -38,7 +38,7 @@ class Journey:
         self._services = services
         self._topic = plan.stream.topic
         self._admin = Admin(services.url, services.admin_token)
-        self.observer = Observer(self._admin, Endpoint(services.url, services.admin_token), self._topic)
+        self.observer = Observer(self._admin, ServiceAddress(services.url, services.admin_token), self._topic)
         self._heat_is_over = False
         self._begun = time.monotonic()
         self._progress = time.monotonic()
@@ -84,7 +84,7 @@ class Journey:
         self._admin.create_subscription(self._topic, SUBSCRIPTION)
 
     async def _travel(self, events: Iterator[Event]) -> None:
-        async with Producer(
+        async with AsyncProducer(
             self._services.url, self._topic, self._services.admin_token, name="demo"
         ) as producer:
             await self._trickle(producer, events)
@@ -97,7 +97,7 @@ class Journey:
         await self._wait_for_a_report()
         self.phase = "done"
 
-    async def _trickle(self, producer: Producer, events: Iterator[Event]) -> None:
+    async def _trickle(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
         """Heat is of no use before somebody measures it; a trickle keeps the measuring going."""
         self.phase = "waiting for Spark's first load report"
         measured = asyncio.create_task(
@@ -111,7 +111,7 @@ class Journey:
         await self._pace(producer, events, most, self.plan.trickle_rate, enough=measured.done)
         await measured
 
-    async def _heat(self, producer: Producer, events: Iterator[Event]) -> None:
+    async def _heat(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
         """Send fast; in the second half only as fast as is needed while splits are late."""
         self.phase = "hot"
         last = self.plan.events - self.plan.cold_events
@@ -126,13 +126,13 @@ class Journey:
     def _has_split_enough(self) -> bool:
         return self.observer.sight.splits >= SPLITS_WANTED
 
-    async def _cool(self, producer: Producer, events: Iterator[Event]) -> None:
+    async def _cool(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
         self.phase = "cold"
         await self._pace(producer, events, self.plan.events - self.sent, self.plan.cold_rate)
 
     async def _pace(
         self,
-        producer: Producer,
+        producer: AsyncProducer,
         events: Iterator[Event],
         count: int,
         rate: float,
@@ -149,7 +149,7 @@ class Journey:
             # What a busy moment held up is not caught up with: a burst would starve the readers beside it.
             due, then = due + rate * min(now - then, LONGEST_CATCH_UP_SECONDS), now
 
-    async def _send(self, producer: Producer, event: Event) -> None:
+    async def _send(self, producer: AsyncProducer, event: Event) -> None:
         delivered = await producer.submit(event.key, event.value)
         self.sent += 1
         delivered.add_done_callback(lambda done: self._note_durable(event, done))
@@ -174,7 +174,7 @@ class Journey:
         await self._consume("reader-2")
 
     async def _consume(self, name: str) -> None:
-        async with StreamConsumer(
+        async with AsyncStreamConsumer(
             self._services.url, self._topic, SUBSCRIPTION, self._services.admin_token, name=name
         ) as consumer:
             async for message in consumer:

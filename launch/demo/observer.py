@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from launch.processes.process import LaunchError
-from scalable.client import Admin, Endpoint, Topology, TopologyWatch
+from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress, Topology
 from scalable.domain.names import TopicName
 
 LOAD_RULES = frozenset({"msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut"})
@@ -49,9 +49,9 @@ class Sight:
 class Observer:
     """Re-reads what REST says after each push of the watch, and at least every second."""
 
-    def __init__(self, admin: Admin, endpoint: Endpoint, topic: TopicName) -> None:
+    def __init__(self, admin: Admin, endpoint: ServiceAddress, topic: TopicName) -> None:
         self._admin, self._topic = admin, topic
-        self._watch = TopologyWatch(endpoint, topic, client="demo")
+        self._watch = AsyncTopologyWatch(endpoint, topic, client="demo")
         self._read = asyncio.Event()
         self.sight = Sight()
 
@@ -84,9 +84,9 @@ class Observer:
             return revision
 
     def _look(self) -> None:
-        self.sight.take_operations(self._admin.operations(self._topic, limit=MAX_OPERATIONS))
-        self.sight.take_decisions(self._admin.decisions(self._topic, limit=1))
-        self.sight.take_loads(self._admin.loads(self._topic))
+        self.sight.take_operations(self._admin.list_operations(self._topic, limit=MAX_OPERATIONS))
+        self.sight.take_decisions(self._admin.list_decisions(self._topic, limit=1))
+        self.sight.take_loads(self._admin.get_loads(self._topic))
 
     def _pulse(self) -> None:
         self._read.set()

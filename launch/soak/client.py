@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 
 from launch.soak.journal import Did, Journal, JournalReader
 from launch.soak.plan import KEYS_PER_PRODUCER, QUEUE_ACK_TIMEOUT_SECONDS, TOPIC, Role
-from scalable.client import MessageId, Producer, StreamConsumer
-from scalable.client.consumer.queue.consumer import QueueConsumer
-from scalable.client.consumer.stream.checkpoint import CheckpointConsumer
+from scalable.client import AsyncProducer, AsyncStreamConsumer, MessageId
+from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
+from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_json
 
 BATCH_MESSAGES = 200
@@ -70,7 +70,7 @@ async def produce(task: Task) -> None:
         if line.did is Did.SENT:
             key, number = line.what
             numbers[key] = max(numbers[key], number + 1)
-    producer = Producer(task.urls, TOPIC, task.token, name=task.name)
+    producer = AsyncProducer(task.urls, TOPIC, task.token, name=task.name)
     await producer.start(START_SECONDS)
     while not task.stopping.is_set():
         key = f"{task.name}-{random.randrange(KEYS_PER_PRODUCER)}"
@@ -97,7 +97,7 @@ async def _pause(task: Task, seconds: float) -> None:
 
 async def consume_stream(task: Task) -> None:
     """Acknowledge what comes; what is durably acknowledged while its segment stays here is kept."""
-    consumer = StreamConsumer(task.urls, TOPIC, Role.STREAM, task.token, name=task.name)
+    consumer = AsyncStreamConsumer(task.urls, TOPIC, Role.STREAM, task.token, name=task.name)
     await consumer.start(START_SECONDS)
     while not task.stopping.is_set():
         ends: dict[int, int] = {}
@@ -113,7 +113,7 @@ async def consume_stream(task: Task) -> None:
 
 async def consume_queue(task: Task) -> None:
     """Acknowledge what comes, each message for itself; what was ours until it was durable is kept."""
-    consumer = QueueConsumer(task.urls, TOPIC, Role.QUEUE, task.token, name=task.name)
+    consumer = AsyncQueueConsumer(task.urls, TOPIC, Role.QUEUE, task.token, name=task.name)
     await consumer.start(START_SECONDS)
     while not task.stopping.is_set():
         offsets: dict[int, list[int]] = defaultdict(list)
@@ -131,7 +131,7 @@ async def consume_queue(task: Task) -> None:
 async def consume_checkpoint(task: Task) -> None:
     """Keep checkpoints of what was received, and go on from the last one that was kept."""
     kept = [checkpoint_from_json(line.what) for line in task.before if line.did is Did.KEPT]
-    consumer = CheckpointConsumer(
+    consumer = AsyncCheckpointConsumer(
         task.urls,
         TOPIC,
         task.token,

@@ -110,7 +110,7 @@ class Reshaper:
 
     def count(self) -> None:
         """Count what has come to its end, and what has not."""
-        operations: list[dict[str, Any]] = self._admin.operations(TOPIC, limit=1_000)
+        operations: list[dict[str, Any]] = self._admin.list_operations(TOPIC, limit=1_000)
         done = [each["kind"] for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits, self.merges = done.count("SPLIT"), done.count("MERGE")
         self.unfinished = sum(each["outcome"] is None for each in operations)

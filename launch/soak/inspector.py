@@ -10,7 +10,7 @@ from launch.soak.rules import Held, Rules, Sighting
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
-LOOK_SECONDS = 0.4
+POLL_INTERVAL_SECONDS = 0.4
 GROUPS = (Role.STREAM, Role.CHECKPOINT)
 
 
@@ -34,7 +34,7 @@ class Inspector:
     async def run(self) -> None:
         """Look until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
             for group, rules in self.rules.items():
                 sighting = await asyncio.to_thread(self._see, group)
                 if sighting is not None:
@@ -44,8 +44,8 @@ class Inspector:
         """Read an assignment, then what is left; None while nobody answers or there is no such group yet."""
         try:
             topic = self._admin.get_topic(TOPIC)
-            assigned = self._admin.assignments(TOPIC, group)
-            left = self._admin.subscription(TOPIC, group)
+            assigned = self._admin.get_assignments(TOPIC, group)
+            left = self._admin.get_subscription(TOPIC, group)
         except (ScalableError, ConnectionLost, httpx.HTTPError):
             return None
         return sighting_of(topic, assigned, left)

@@ -114,7 +114,7 @@ class Soak:
         await _until(_Drain(self._missing), DRAIN_SECONDS)
         if self._missing():
             # What is missing is counted as lost; where it stands is told here.
-            stats = await asyncio.to_thread(self._admin.stats, TOPIC)
+            stats = await asyncio.to_thread(self._admin.get_stats, TOPIC)
             (self._folder / "stats.json").write_text(json.dumps(stats, indent=1))
         await self._settle()
 

@@ -12,7 +12,7 @@ from django.db import DataError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 
-from scalable.api.core.errors import answer_of
+from scalable.api.core.errors import response_for
 from scalable.api.middleware import page_permissions
 from scalable.api.rest.views.base import UNNOTED
 from scalable.domain.access import role_of_user
@@ -40,7 +40,7 @@ def _refusals_noted(request: HttpRequest) -> Iterator[None]:
         _note(request, (ReadOnly if settings.SCALABLE_READ_ONLY else Forbidden).code)
         raise
     except ScalableError as error:
-        if answer_of(error).status not in UNNOTED:
+        if response_for(error).status not in UNNOTED:
             _note(request, error.code)
         raise
 
@@ -48,7 +48,7 @@ def _refusals_noted(request: HttpRequest) -> Iterator[None]:
 def _note(request: HttpRequest, outcome: str) -> None:
     if request.method not in READS:
         match = request.resolver_match
-        audit_log.record_refusal(
+        audit_log.record_denied(
             action=f"{request.method} {match.view_name if match else ''}",
             target=request.path,
             outcome=outcome,

@@ -15,7 +15,7 @@ import click
 
 from scalable.cli.output import Output
 from scalable.client import Admin
-from scalable.client.connection import Endpoint
+from scalable.client.connection import ServiceAddress
 
 DEFAULT_URL = "http://127.0.0.1:8080"
 KNOWN = frozenset({"url", "token", "token_file"})
@@ -35,7 +35,7 @@ class Session:
     def __post_init__(self) -> None:
         """Refuse an address or a token that cannot be one; raises UsageError."""
         try:
-            Endpoint(self.url, self.token)
+            ServiceAddress(self.url, self.token)
         except (ValueError, OSError) as error:
             raise click.UsageError(str(error)) from error
 

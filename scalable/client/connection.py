@@ -47,10 +47,10 @@ from scalable.wire.frames.control import (
     Delivery,
     ErrorFrame,
     Frame,
-    Gone,
     Hello,
     QueueDelivery,
     ServerFrame,
+    TopicDeletedFrame,
     Welcome,
     decode,
     decode_delivery,
@@ -66,7 +66,7 @@ Urls = str | Sequence[str]
 """The URL of a node, or of several: a sequence, or one text with commas between them."""
 
 
-class Endpoint:
+class ServiceAddress:
     """The nodes and a bearer token, which never enters a URL.
 
     Any node serves any request. `url` is the one in use; a client tells by `failed` that it does not answer,
@@ -116,7 +116,7 @@ class Endpoint:
         if self.url == url:
             self._used = (self._used + 1) % len(self.urls)
 
-    def at(self, url: str | None) -> Endpoint:
+    def at(self, url: str | None) -> ServiceAddress:
         """Give the same caller at one node, with the others to fall back to; at no node in particular: this.
 
         The answer moves on by itself, so a leader that died does not change which node others use. A node
@@ -125,7 +125,9 @@ class Endpoint:
         first = (url or "").strip().rstrip("/")
         if not _is_of_a_node(first):
             return self
-        return Endpoint((first, *(known for known in self.urls if known != first)), self.token, tls=self.tls)
+        return ServiceAddress(
+            (first, *(known for known in self.urls if known != first)), self.token, tls=self.tls
+        )
 
     def socket_url(self, kind: str, about: TopicName | NamespaceName, *more: str) -> str:
         """Give the address of a socket, as in `ws://host/ws/v2/scalable/lookup/tenant/namespace/topic`."""
@@ -270,7 +272,7 @@ class Connection:
         if isinstance(data, bytes):
             return decode_queue_delivery(data) if data[:1] == _QUEUE_KIND else decode_delivery(data)
         frame = decode(_server_frames, data)
-        if isinstance(frame, Gone):
+        if isinstance(frame, TopicDeletedFrame):
             raise TopicDeleted(topic=frame.topic)
         if isinstance(frame, ErrorFrame):
             self._last_error = error_of(frame)
@@ -318,7 +320,7 @@ def error_of(frame: ErrorFrame) -> ScalableError:
 
 
 async def open_connection(
-    endpoint: Endpoint, kind: str, about: TopicName | NamespaceName, *more: str, hello: Hello
+    endpoint: ServiceAddress, kind: str, about: TopicName | NamespaceName, *more: str, hello: Hello
 ) -> Connection:
     """Open a socket at the node in use and greet; a node that fails, now or later, is no longer in use.
 
@@ -339,7 +341,7 @@ async def open_connection(
     return connection
 
 
-async def _connect(endpoint: Endpoint, address: str) -> ClientConnection:
+async def _connect(endpoint: ServiceAddress, address: str) -> ClientConnection:
     try:
         return await connect(
             address,

@@ -15,21 +15,21 @@ from typing import Any, Generic, Self, TypeVar
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.consumer.base import MessageKind, Receiver
 from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
-from scalable.client.consumer.multi_topic.queue import MultiTopicQueueConsumer, MultiTopicQueueMessage
+from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
+    AsyncMultiTopicStreamConsumer,
     MultiTopicMessage,
-    MultiTopicStreamConsumer,
     PositionVector,
 )
-from scalable.client.consumer.queue.consumer import QueueConsumer
+from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.queue.receive_queue import QueueMessage
-from scalable.client.consumer.stream.checkpoint import CheckpointConsumer
-from scalable.client.consumer.stream.consumer import Positions, StreamConsumer
+from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.group_member import Member
-from scalable.client.consumer.stream.key_shared import KeySharedConsumer
+from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.producer.batches import MessageId
-from scalable.client.producer.producer import Producer
+from scalable.client.producer.producer import AsyncProducer
 from scalable.client.watch.topology import Topology
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
@@ -83,12 +83,12 @@ class _Loop:
         self._loop.close()
 
 
-class SyncProducer:
-    """A `Producer` (see there for the options) for synchronous code; threads may share it."""
+class Producer:
+    """A `AsyncProducer` (see there for the options) for synchronous code; threads may share it."""
 
     def __init__(self, url: Urls, topic: TopicName | str, token: str, **options: Any) -> None:
         self._loop = _Loop()
-        self._producer: Producer = self._loop.call(_make(Producer, url, topic, token, **options))
+        self._producer: AsyncProducer = self._loop.call(_make(AsyncProducer, url, topic, token, **options))
         try:
             self._loop.call(self._producer.start())
         except BaseException:
@@ -102,7 +102,7 @@ class SyncProducer:
         self.close()
 
     def send(self, key: str | None, value: bytes, **options: Any) -> MessageId:
-        """Send a message and wait until it is durable; raises as `Producer.send`."""
+        """Send a message and wait until it is durable; raises as `AsyncProducer.send`."""
         return self._loop.call(self._producer.send(key, value, **options))
 
     def submit(self, key: str | None, value: bytes, **options: Any) -> Future[MessageId]:
@@ -132,7 +132,7 @@ class SyncProducer:
 
     @property
     def last_sequence(self) -> int:
-        """Give the highest number that was stored under this name before; see `Producer.last_sequence`."""
+        """Give the highest number that was stored under this name before; see `AsyncProducer.last_sequence`."""
         return self._loop.run(lambda: self._producer.last_sequence)
 
     @property
@@ -204,15 +204,15 @@ class _SyncMember(SyncReceiver[Message]):
         return self._loop.run(lambda: self._consumer.standby)
 
 
-class SyncStreamConsumer(_SyncMember):
-    """A `StreamConsumer` (see there for the options) for synchronous code; iterate for messages."""
+class StreamConsumer(_SyncMember):
+    """A `AsyncStreamConsumer` (see there for the options) for synchronous code; iterate for messages."""
 
-    _consumer: StreamConsumer
+    _consumer: AsyncStreamConsumer
 
     def __init__(
         self, url: Urls, topic: TopicName | str, subscription: str, token: str, **options: Any
     ) -> None:
-        self._consumer = self._open(StreamConsumer, url, topic, subscription, token, **options)
+        self._consumer = self._open(AsyncStreamConsumer, url, topic, subscription, token, **options)
 
     def acknowledge(self, message: Message) -> bool:
         """Acknowledge a message and all before it in its segment; False when another owns the segment."""
@@ -235,15 +235,15 @@ class SyncStreamConsumer(_SyncMember):
         self._loop.call(self._consumer.flush())
 
 
-class SyncKeySharedConsumer(_SyncMember):
-    """A `KeySharedConsumer` (see there for the options) for synchronous code; iterate for messages."""
+class KeySharedConsumer(_SyncMember):
+    """A `AsyncKeySharedConsumer` (see there for the options) for synchronous code; iterate for messages."""
 
-    _consumer: KeySharedConsumer
+    _consumer: AsyncKeySharedConsumer
 
     def __init__(
         self, url: Urls, topic: TopicName | str, subscription: str, token: str, **options: Any
     ) -> None:
-        self._consumer = self._open(KeySharedConsumer, url, topic, subscription, token, **options)
+        self._consumer = self._open(AsyncKeySharedConsumer, url, topic, subscription, token, **options)
 
     def acknowledge(self, message: Message) -> bool:
         """Acknowledge a message and what came here before it of its entry bucket; False when that went."""
@@ -263,16 +263,16 @@ class SyncKeySharedConsumer(_SyncMember):
         self._loop.call(self._consumer.flush())
 
 
-class SyncCheckpointConsumer(_SyncMember):
-    """A `CheckpointConsumer` (see there for the options) for synchronous code; iterate for messages.
+class CheckpointConsumer(_SyncMember):
+    """A `AsyncCheckpointConsumer` (see there for the options) for synchronous code; iterate for messages.
 
     A block that an error leaves gives its place up as a crash would: the next owner goes on from the commit.
     """
 
-    _consumer: CheckpointConsumer
+    _consumer: AsyncCheckpointConsumer
 
     def __init__(self, url: Urls, topic: TopicName | str, token: str, *, group: str, **options: Any) -> None:
-        self._consumer = self._open(CheckpointConsumer, url, topic, token, group=group, **options)
+        self._consumer = self._open(AsyncCheckpointConsumer, url, topic, token, group=group, **options)
 
     @property
     def skipped(self) -> tuple[Skipped, ...]:
@@ -292,15 +292,15 @@ class SyncCheckpointConsumer(_SyncMember):
         return self._loop.call(self._consumer.restore(checkpoint))
 
 
-class SyncQueueConsumer(SyncReceiver[QueueMessage]):
-    """A `QueueConsumer` (see there for the options) for synchronous code; iterate for messages."""
+class QueueConsumer(SyncReceiver[QueueMessage]):
+    """A `AsyncQueueConsumer` (see there for the options) for synchronous code; iterate for messages."""
 
-    _consumer: QueueConsumer
+    _consumer: AsyncQueueConsumer
 
     def __init__(
         self, url: Urls, topic: TopicName | str, subscription: str, token: str, **options: Any
     ) -> None:
-        self._consumer = self._open(QueueConsumer, url, topic, subscription, token, **options)
+        self._consumer = self._open(AsyncQueueConsumer, url, topic, subscription, token, **options)
 
     def acknowledge(self, message: QueueMessage) -> None:
         """Acknowledge this message alone."""
@@ -373,15 +373,17 @@ class _SyncMultiTopic(SyncReceiver[MessageKind]):
         self._loop.call(self._consumer.flush())
 
 
-class SyncMultiTopicStreamConsumer(_SyncMultiTopic[MultiTopicMessage]):
-    """A `MultiTopicStreamConsumer` (see there for the options) for synchronous code; iterate for messages."""
+class MultiTopicStreamConsumer(_SyncMultiTopic[MultiTopicMessage]):
+    """A `AsyncMultiTopicStreamConsumer` (see there for the options) for synchronous code; iterate for messages."""
 
-    _consumer: MultiTopicStreamConsumer
+    _consumer: AsyncMultiTopicStreamConsumer
 
     def __init__(
         self, url: Urls, namespace: NamespaceName | str, subscription: str, token: str, **options: Any
     ) -> None:
-        self._consumer = self._open(MultiTopicStreamConsumer, url, namespace, subscription, token, **options)
+        self._consumer = self._open(
+            AsyncMultiTopicStreamConsumer, url, namespace, subscription, token, **options
+        )
 
     def acknowledge(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all before it in its segment; False when another owns the segment."""
@@ -409,15 +411,17 @@ class SyncMultiTopicStreamConsumer(_SyncMultiTopic[MultiTopicMessage]):
         return self._loop.run(lambda: self._consumer.owned_segments)
 
 
-class SyncMultiTopicQueueConsumer(_SyncMultiTopic[MultiTopicQueueMessage]):
-    """A `MultiTopicQueueConsumer` (see there for the options) for synchronous code; iterate for messages."""
+class MultiTopicQueueConsumer(_SyncMultiTopic[MultiTopicQueueMessage]):
+    """A `AsyncMultiTopicQueueConsumer` (see there for the options) for synchronous code; iterate for messages."""
 
-    _consumer: MultiTopicQueueConsumer
+    _consumer: AsyncMultiTopicQueueConsumer
 
     def __init__(
         self, url: Urls, namespace: NamespaceName | str, subscription: str, token: str, **options: Any
     ) -> None:
-        self._consumer = self._open(MultiTopicQueueConsumer, url, namespace, subscription, token, **options)
+        self._consumer = self._open(
+            AsyncMultiTopicQueueConsumer, url, namespace, subscription, token, **options
+        )
 
     def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Acknowledge this message alone; False when its topic was left since."""

@@ -29,7 +29,7 @@ def validate_role(role: str) -> str:
     return validate_part(role, "role")
 
 
-class Right(StrEnum):
+class Permission(StrEnum):
     """What a door asks for: the first four in the scope that its path names, the others as such."""
 
     PRODUCE = "produce"
@@ -44,14 +44,14 @@ class Right(StrEnum):
     """Any valid token or session; what is answered is no secret, or is cut to the subject's rights."""
 
 
-GRANTABLE = frozenset({Right.PRODUCE, Right.CONSUME, Right.LOOKUP, Right.ADMIN})
+GRANTABLE = frozenset({Permission.PRODUCE, Permission.CONSUME, Permission.LOOKUP, Permission.ADMIN})
 """What a grant may hold."""
 
 _IMPLIED = {
-    Right.PRODUCE: frozenset({Right.PRODUCE, Right.LOOKUP}),
-    Right.CONSUME: frozenset({Right.CONSUME, Right.LOOKUP}),
-    Right.LOOKUP: frozenset({Right.LOOKUP}),
-    Right.ADMIN: GRANTABLE,
+    Permission.PRODUCE: frozenset({Permission.PRODUCE, Permission.LOOKUP}),
+    Permission.CONSUME: frozenset({Permission.CONSUME, Permission.LOOKUP}),
+    Permission.LOOKUP: frozenset({Permission.LOOKUP}),
+    Permission.ADMIN: GRANTABLE,
 }
 
 
@@ -89,7 +89,7 @@ class Scope:
         return tuple(Scope(*parts[:depth]) for depth in (1, 2, 3) if parts[depth - 1])
 
 
-Grants = Mapping[Scope, frozenset[Right]]
+Grants = Mapping[Scope, frozenset[Permission]]
 """What a role was granted, by scope."""
 
 
@@ -106,24 +106,24 @@ class Subject:
     """When its token expires, in seconds since the epoch; None is never."""
 
 
-def allowed(subject: Subject, right: Right, scope: Scope, grants: Grants) -> bool:
+def allowed(subject: Subject, right: Permission, scope: Scope, grants: Grants) -> bool:
     """True when the subject, whose role was granted `grants`, has the right in the scope."""
     match right:
-        case Right.KNOWN:
+        case Permission.KNOWN:
             return True
-        case Right.SUPERUSER:
+        case Permission.SUPERUSER:
             return subject.superuser
-        case Right.SYSTEM:
+        case Permission.SYSTEM:
             return subject.system
-        case Right.OBSERVE:
+        case Permission.OBSERVE:
             return subject.superuser or subject.system
     if scope.is_system:
-        return subject.system or (subject.superuser and right is Right.LOOKUP)
-    if subject.superuser or (subject.system and right is Right.LOOKUP):
+        return subject.system or (subject.superuser and right is Permission.LOOKUP)
+    if subject.superuser or (subject.system and right is Permission.LOOKUP):
         return True
     return any(right in implied(grants.get(each, frozenset())) for each in scope.around)
 
 
-def implied(actions: frozenset[Right]) -> frozenset[Right]:
+def implied(actions: frozenset[Permission]) -> frozenset[Permission]:
     """The rights that actions give: to administer is to do all; to produce or consume is to look, too."""
     return frozenset().union(*(_IMPLIED[action] for action in actions))

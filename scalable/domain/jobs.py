@@ -89,7 +89,7 @@ def parse_day(text: str) -> date:
 def check_options(kind: JobKind, options: Mapping[str, Any], *, today: date) -> dict[str, Any]:
     """Read what a job is told; a day (UTC) is `today` at the latest.
 
-    Raises InvalidParameter, InvalidName, and for policies UnknownField, PolicyUnreadable, PolicyInvalid.
+    Raises InvalidParameter, InvalidName, and for policies UnknownField, MalformedPolicy, PolicyInvalid.
     """
     checked = {}
     for name, value in options.items():

@@ -18,7 +18,7 @@ from scalable.models.jobs import SparkJob
 
 
 @dataclass(frozen=True, slots=True)
-class JobView:
+class JobRecord:
     """A batch job: what was asked for, how far it is, and what came of it."""
 
     job_id: str
@@ -36,7 +36,7 @@ class JobView:
     error: str
 
 
-def insert(kind: JobKind, options: Mapping[str, Any], *, actor: str) -> JobView | None:
+def insert(kind: JobKind, options: Mapping[str, Any], *, actor: str) -> JobRecord | None:
     """Add a job that waits; None when one of its kind is not over."""
     row = SparkJob(
         id=uuid4(), kind=kind, state=JobState.QUEUED, options=dict(options), actor=actor[:300],
@@ -51,13 +51,13 @@ def insert(kind: JobKind, options: Mapping[str, Any], *, actor: str) -> JobView 
     return _view(row)
 
 
-def unfinished(kind: JobKind) -> JobView | None:
+def unfinished(kind: JobKind) -> JobRecord | None:
     """Give the job of a kind that is not over."""
     row = SparkJob.objects.filter(kind=kind, state__in=UNFINISHED).first()
     return None if row is None else _view(row)
 
 
-def read(job_id: str, *, lock: bool = False) -> JobView:
+def read(job_id: str, *, lock: bool = False) -> JobRecord:
     """Read a job, and lock it until the transaction ends; raises JobNotFound."""
     rows = SparkJob.objects.filter(pk=_key(job_id))
     row = (rows.select_for_update(no_key=True) if lock else rows).first()
@@ -66,7 +66,7 @@ def read(job_id: str, *, lock: bool = False) -> JobView:
     return _view(row)
 
 
-def page(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobView]:
+def page(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobRecord]:
     """Give jobs, the newest first."""
     rows = SparkJob.objects.order_by("-created_at", "id")
     if kind is not None:
@@ -142,7 +142,7 @@ def request_cancel(job_id: str) -> None:
     SparkJob.objects.filter(pk=_key(job_id)).update(cancel_requested=True)
 
 
-def lost(*, lease_seconds: float) -> list[JobView]:
+def lost(*, lease_seconds: float) -> list[JobRecord]:
     """Lock and give the running job whose runner has shown no life for so long."""
     silent = SparkJob.objects.filter(state=JobState.RUNNING, seen_at__lt=seconds_from_now(-lease_seconds))
     return [_view(row) for row in silent.select_for_update(no_key=True, skip_locked=True)]
@@ -194,8 +194,8 @@ def _key(job_id: str) -> UUID:
         raise JobNotFound(job_id=job_id[:100]) from None
 
 
-def _view(row: SparkJob) -> JobView:
-    return JobView(
+def _view(row: SparkJob) -> JobRecord:
+    return JobRecord(
         job_id=str(row.pk),
         kind=JobKind(row.kind),
         state=JobState(row.state),

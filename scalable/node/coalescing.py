@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
-from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node.executor import Call
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
@@ -22,7 +22,7 @@ MAX_GATHERED = 1_000
 """So many go into one write at most."""
 
 
-class SharedReads(Generic[K, T]):
+class ReadCoalescer(Generic[K, T]):
     """Reads for crowds: of one key at most one read runs, and one waits.
 
     Whoever comes while one runs shares the next: the running one may see the rows of before they came.
@@ -53,7 +53,7 @@ class SharedReads(Generic[K, T]):
                 del self._running[key]
 
 
-class Gathered(Generic[K, T, R]):
+class WriteBatcher(Generic[K, T, R]):
     """Writes of crowds: of one key one write runs, and what comes meanwhile goes into the next.
 
     `write` gives one result for each of what it is given, in its order.
@@ -110,12 +110,12 @@ class Crowds:
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        self._existence: SharedReads[int, bool] = SharedReads()
-        self._owned: SharedReads[int, Owned] = SharedReads()
-        self._versions: SharedReads[tuple[Leader, int], AssignmentVersion] = SharedReads()
-        self._assignments: SharedReads[tuple[Leader, int], Assignments] = SharedReads()
-        self._registrations = Gathered(self._register_all)
-        self._releases = Gathered(self._release_all)
+        self._existence: ReadCoalescer[int, bool] = ReadCoalescer()
+        self._owned: ReadCoalescer[int, Owned] = ReadCoalescer()
+        self._versions: ReadCoalescer[tuple[Leader, int], AssignmentVersion] = ReadCoalescer()
+        self._assignments: ReadCoalescer[tuple[Leader, int], Assignments] = ReadCoalescer()
+        self._registrations = WriteBatcher(self._register_all)
+        self._releases = WriteBatcher(self._release_all)
 
     async def topic_exists(self, incarnation: int) -> bool:
         """Tell whether this life of a topic's name goes on."""
@@ -123,7 +123,7 @@ class Crowds:
             incarnation, lambda: self._call(streams.topic_exists, incarnation=incarnation)
         )
 
-    async def owned(self, subscription: SubscriptionView) -> Owned:
+    async def owned(self, subscription: SubscriptionRecord) -> Owned:
         """Tell who owns what of a subscription; raises SubscriptionNotFound."""
         return await self._owned.read(
             subscription.subscription_id,

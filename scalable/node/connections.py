@@ -12,12 +12,12 @@ from typing import Protocol
 
 from django.conf import settings
 
-from scalable.domain.access import Right, Scope, Subject
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
 from scalable.metadata.access.grants import Rules
 from scalable.metadata.access.sessions import SessionState, living_sessions
 from scalable.node.executor import Call
-from scalable.node.notifier import access_key, hub
+from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization
 from scalable.services.access.acl_cache import rules
 
@@ -41,7 +41,7 @@ class Pass:
     """What let somebody in: a subject with a right in a scope; the session when no token was shown."""
 
     subject: Subject
-    right: Right
+    right: Permission
     scope: Scope
     session: Session | None = None
 
@@ -49,11 +49,11 @@ class Pass:
 class Guest(Protocol):
     """An open socket."""
 
-    def turn_out(self, error: ScalableError) -> None:
+    def evict(self, error: ScalableError) -> None:
         """Close now, with this error."""
 
 
-class Doorkeeper:
+class ConnectionRegistry:
     """The open sockets of this node."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class Doorkeeper:
 
     async def run(self, call: Call) -> None:
         """Look after the guests for as long as the node serves."""
-        with hub.watch(access_key()) as watch:
+        with notifier.watch(access_key()) as watch:
             while True:
                 await self.check(call)
                 await watch.wait(settings.SCALABLE_ACCESS_RESYNC_SECONDS / 2)
@@ -123,7 +123,7 @@ class Doorkeeper:
 
     def _turn_out(self, guest: Guest, error: ScalableError) -> None:
         logger.info("A socket is closed: %s", error.reason)
-        guest.turn_out(error)
+        guest.evict(error)
 
 
 def _check(shown: Pass, known: Rules) -> None:
@@ -136,4 +136,4 @@ def _check_room(taken: int, limit: int) -> None:
         raise TooManyRequests(limit=limit, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 
-doorkeeper = Doorkeeper()
+connection_registry = ConnectionRegistry()

@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.node.coalescing import Gathered
+from scalable.node.coalescing import WriteBatcher
 from scalable.node.executor import Call
 from scalable.services.controller import nodes
 from scalable.services.controller import sessions as controller
@@ -86,7 +86,7 @@ class LeaderMemory:
         self._call = call
         self._clock = clock
         self._led: dict[int, Led] = {}
-        self._removals = Gathered(self._remove_all)
+        self._removals = WriteBatcher(self._remove_all)
 
     @property
     def led(self) -> int:

@@ -84,7 +84,7 @@ CAPPED = {
 }
 
 
-class FigureCollector(Collector):
+class ClusterCollector(Collector):
     """Reads the installation's figures when it is asked for, and not again for a while."""
 
     def __init__(self) -> None:
@@ -239,18 +239,18 @@ class NodeCollector(Collector):
 def _gauges() -> Iterator[Metric]:
     yield GaugeMetricFamily("scalable_node_ready", "1 when the node can work.", value=node.trouble is None)
     heard = pubsub.hearing.trouble is None
-    yield GaugeMetricFamily("scalable_notices_connected", "1 while notices of others arrive.", value=heard)
+    yield GaugeMetricFamily("scalable_pubsub_connected", "1 while notices of others arrive.", value=heard)
     yield GaugeMetricFamily(
         "scalable_node_heartbeat_age_seconds", "Since the last heartbeat.", value=node.heartbeat_age_seconds
     )
     yield GaugeMetricFamily("scalable_node_led_topics", "Topics led by this node.", value=node.leader.led)
     yield GaugeMetricFamily(
-        "scalable_services_unfinished", "Calls of services that run or wait.", value=node.unfinished_calls
+        "scalable_executor_pending_calls", "Calls of services that run or wait.", value=node.unfinished_calls
     )
 
 
 REGISTRY.register(NodeCollector())
-REGISTRY.register(FigureCollector())
+REGISTRY.register(ClusterCollector())
 ProcessCollector(registry=REGISTRY)
 PlatformCollector(registry=REGISTRY)
 

@@ -64,9 +64,9 @@ def access_key() -> str:
 
 
 class Watch:
-    """One waiter's keys and which of them fired; made by `Hub.watch`, used on the event loop."""
+    """One waiter's keys and which of them fired; made by `Notifier.watch`, used on the event loop."""
 
-    def __init__(self, hub: "Hub", keys: Iterable[str]) -> None:
+    def __init__(self, hub: "Notifier", keys: Iterable[str]) -> None:
         self._hub = hub
         self._keys = set(keys)
         self._fired: set[str] = set()
@@ -126,7 +126,7 @@ class Watch:
         return fired
 
 
-class Hub:
+class Notifier:
     """The waiters of one process, by key."""
 
     def __init__(self) -> None:
@@ -239,4 +239,4 @@ class Hub:
             event.set()
 
 
-hub = Hub()
+notifier = Notifier()

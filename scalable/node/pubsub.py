@@ -22,8 +22,8 @@ from scalable import events
 from scalable.node.notifier import (
     access_key,
     activity_key,
-    hub,
     namespace_key,
+    notifier,
     operation_key,
     policy_key,
     queue_key,
@@ -47,7 +47,7 @@ def channel() -> str:
     return f"{settings.SCALABLE_REDIS_PREFIX}notices"
 
 
-def keys_of(notice: events.Notice) -> tuple[str, ...]:
+def keys_of(notice: events.Event) -> tuple[str, ...]:
     """The hub keys that a notice fires."""
     match notice:
         case events.TopicChanged(incarnation=incarnation) | events.TopicDeleted(incarnation=incarnation):
@@ -73,12 +73,12 @@ def keys_of(notice: events.Notice) -> tuple[str, ...]:
             return ()
 
 
-def publish(notice: events.Notice) -> None:
+def publish(notice: events.Event) -> None:
     """Wake the waiters of this process at once and those of the others soon; joined at start-up."""
     fired = keys_of(notice)
     if fired:
-        hub.fire_threadsafe(*fired)
-        if settings.SCALABLE_HINTS_ENABLED:
+        notifier.fire_threadsafe(*fired)
+        if settings.SCALABLE_PUBSUB_ENABLED:
             _publisher.offer(fired)
 
 
@@ -140,9 +140,9 @@ class Link:
         if message["type"] == "subscribe":
             self.subscribed = True
             hearing.trouble = None
-            hub.resync()
+            notifier.resync()
         elif message["type"] == "message":
-            hub.fire(*_foreign_keys(message["data"]))
+            notifier.fire(*_foreign_keys(message["data"]))
 
 
 class Message(msgspec.Struct):

@@ -12,7 +12,7 @@ from django.conf import settings
 
 from scalable.node import pubsub
 from scalable.node.coalescing import Crowds
-from scalable.node.connections import doorkeeper
+from scalable.node.connections import connection_registry
 from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import LeaderMemory
 from scalable.node.sampling.publisher import SampleFeed
@@ -80,7 +80,7 @@ class Node:
         await self.call(controller.begin_node, node_id=self.id, url=self.url)
         self._beaten_at, self._trouble = time.monotonic(), None
         self._work("notices", pubsub.run)
-        self._work("doorkeeper", partial(doorkeeper.run, self.call))
+        self._work("connection_registry", partial(connection_registry.run, self.call))
         self._work("heartbeat", self._beat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
         if settings.SCALABLE_TOPICS_ENABLED:
             self._work_for_topics()

@@ -53,7 +53,7 @@ OPTIONS: Mapping[str, Mapping[str, Any]] = {
     "peaks in merges": {"mergePeakSeconds": 0},
     "least age of merges": {"mergeMinAgeSeconds": 0},
     "waits after merges in vain": {"mergeRepeatSeconds": 0},
-    "room at the cap": {"mergeMakesRoom": False},
+    "room at the cap": {"mergeAtMaxSegments": False},
 }
 """What `recommended` has beyond PIP-483, and how each is taken away."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from scalable.domain.autoscale.decision import Action, Merge, Rebucket, Split
-from scalable.domain.topics.layout import Layout, ReshapePlan
+from scalable.domain.topics.layout import Layout, LayoutChange
 from scalable.replay.config import Setup
 from scalable.replay.keys import KeySpread
 
@@ -47,7 +47,7 @@ class World:
         self._look()
         return added
 
-    def _remember(self, plan: ReshapePlan, now_ms: int) -> None:
+    def _remember(self, plan: LayoutChange, now_ms: int) -> None:
         """Keep what `scalable.domain.autoscale.flapping.merged_for_ms` works out where sealed segments are remembered."""
         merged_at_ms = [self._merged_at_ms.pop(parent_id, None) for parent_id in plan.parent_ids]
         for parent_id in plan.parent_ids:
@@ -58,7 +58,7 @@ class World:
         elif len(children) > 1 and merged_at_ms[0] is not None:
             self.merged_for_ms.update(dict.fromkeys(children, now_ms - merged_at_ms[0]))
 
-    def _plans(self, action: Action) -> list[ReshapePlan]:
+    def _plans(self, action: Action) -> list[LayoutChange]:
         if isinstance(action, Split):
             return [self.layout.plan_split(action.segment_id, action.cuts or None)]
         if isinstance(action, Merge):

@@ -22,7 +22,7 @@ from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
 from scalable.metadata import jobs as metadata
 from scalable.metadata.clock import database_now
-from scalable.metadata.jobs import JobView
+from scalable.metadata.jobs import JobRecord
 from scalable.services.audit import log as audit_log
 
 LEASE_SECONDS = 60.0
@@ -42,7 +42,7 @@ class Go(StrEnum):
 
 
 @transaction.atomic
-def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobView:
+def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobRecord:
     """Ask for a job; the default of an option that is left out is that of the job itself.
 
     Raises JobBusy while one of its kind is not over, and what `check_options` does.
@@ -57,18 +57,18 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobVi
     return job
 
 
-def list_jobs(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobView]:
+def list_jobs(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobRecord]:
     """Give jobs, the newest first."""
     return metadata.page(kind=kind, state=state, limit=limit, offset=offset)
 
 
-def get_job(*, job_id: str) -> JobView:
+def get_job(*, job_id: str) -> JobRecord:
     """Give a job; raises JobNotFound."""
     return metadata.read(job_id)
 
 
 @transaction.atomic
-def cancel_job(*, job_id: str, actor: str) -> JobView:
+def cancel_job(*, job_id: str, actor: str) -> JobRecord:
     """End a job that waits, or ask for the end of one that runs; raises JobNotFound, JobEnded."""
     job = metadata.read(job_id, lock=True)
     if job.state.is_over:
@@ -81,7 +81,7 @@ def cancel_job(*, job_id: str, actor: str) -> JobView:
 
 
 @transaction.atomic
-def claim_job(*, job_id: str, runner: str) -> JobView | None:
+def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
     """Let a runner have a job; None when it is not to be had, or another job runs. Raises JobNotFound."""
     return metadata.read(job_id) if metadata.claim(job_id, runner=runner) else None
 

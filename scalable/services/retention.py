@@ -26,17 +26,17 @@ from scalable.domain.topics.pruning import LONGEST_PAUSE, Pruning, pause_seconds
 from scalable.domain.topics.retention import is_past_retention
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import operations, topics
 from scalable.metadata.topics import retention as metadata
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.policies.retention import retention_of
 from scalable.services.subscriptions.cursors import cursors_in
-from scalable.services.subscriptions.reconcile import settle_topic
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.provisioning import delete_stores
 from scalable.storage.base import CursorBacklog, SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class Needs:
 
     retention_seconds: int
     now_ms: int
-    holders: list[SubscriptionView]
+    holders: list[SubscriptionRecord]
     cursors: Mapping[tuple[int, str], CursorBacklog]
     aged: Mapping[int, int]
     claimed: frozenset[int]
@@ -211,7 +211,7 @@ def _prunable(layout: Layout, needs: Needs) -> Pruning:
     return prune_oldest(layout, needs.lets_go, limit=PRUNED_PER_SWEEP)
 
 
-def _forget(topic: TopicView, pruning: Pruning) -> None:
+def _forget(topic: TopicRecord, pruning: Pruning) -> None:
     incarnation = topic.incarnation
     pruned = [segment.segment_id for segment in pruning.segments]
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
@@ -224,7 +224,7 @@ def _forget(topic: TopicView, pruning: Pruning) -> None:
 
 def _end_offset(key: SegmentKey) -> int:
     try:
-        return segment_port().stats(key).end_offset
+        return get_storage().stats(key).end_offset
     except SegmentStoreMissing:  # nobody needs a segment that lost its store
         return 0
 
@@ -233,7 +233,7 @@ def _finish(incarnation: int, pruned: tuple[int, ...]) -> None:
     """Delete the stores, which are orphans by now, and open what waited for the segments to be drained."""
     delete_stores(incarnation, pruned)
     if pruned:
-        settle_topic(topic_id=incarnation)
+        reconcile_subscriptions(topic_id=incarnation)
 
 
 # The front of segments
@@ -272,10 +272,10 @@ def _trim_round(incarnation: int, segment_ids: Sequence[int]) -> list[int]:
 def _trim(key: SegmentKey, before_offset: int) -> bool:
     """Delete some batches below an offset and tell whether there may be more; a batch goes whole or not."""
     try:
-        start_offset = segment_port().stats(key).start_offset
+        start_offset = get_storage().stats(key).start_offset
         if before_offset <= start_offset:
             return False
-        trimmed_to = segment_port().trim(key, before_offset=before_offset, max_batches=BATCHES_PER_ROUND)
+        trimmed_to = get_storage().trim(key, before_offset=before_offset, max_batches=BATCHES_PER_ROUND)
         return start_offset < trimmed_to < before_offset
     except SegmentStoreMissing:
         return False
@@ -287,7 +287,7 @@ def _look(incarnation: int) -> Look:
 
 def _needs(incarnation: int) -> Needs:
     retention_seconds, now_ms = retention_of(incarnation=incarnation).value, milliseconds(database_now())
-    port, running = segment_port(), operations.unfinished([incarnation])
+    port, running = get_storage(), operations.unfinished([incarnation])
     oldest_ms = now_ms - retention_seconds * 1000
     return Needs(
         retention_seconds=retention_seconds,

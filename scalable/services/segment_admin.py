@@ -9,11 +9,11 @@ from collections.abc import Collection
 from django.db import transaction
 
 from scalable.domain.errors import (
-    CursorNeeded,
+    CursorInUse,
     SegmentClaimed,
     SegmentNotFound,
     SegmentNotLoaded,
-    SegmentsFixed,
+    SegmentsProtected,
     SegmentStoreMissing,
     SubscriptionNotFound,
     TopicNotFound,
@@ -21,9 +21,9 @@ from scalable.domain.errors import (
 from scalable.domain.names import SAMPLES_TOPIC, SegmentName
 from scalable.domain.topics.layout import Segment
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import operations, topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services import retention
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions import seek
@@ -32,7 +32,7 @@ from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.positions import AtTime, Start
 from scalable.services.topics.provisioning import create_stores
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 
 def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> None:
@@ -46,7 +46,7 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
         for each in subscribed:
             _subscription(topic, each)
         if not segment.is_active:
-            segment_port().stats(_key(topic, segment))
+            get_storage().stats(_key(topic, segment))
         create_stores(topic, [segment])
         audit_log.record("segment.create", _target(name))
 
@@ -54,15 +54,15 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
 def terminate_segment(*, name: SegmentName) -> None:
     """Refuse messages from now on; again is fine.
 
-    Raises TopicNotFound, SegmentsFixed, SegmentNotFound, SegmentNotLoaded. A segment that is still active in
+    Raises TopicNotFound, SegmentsProtected, SegmentNotFound, SegmentNotLoaded. A segment that is still active in
     the layout has no successor: who writes to it waits until a split or merge replaces it.
     """
     with transaction.atomic():
         topic, segment = _lock(name)
         if name.topic == SAMPLES_TOPIC:  # nothing replaces it, and the load pipeline has no other
-            raise SegmentsFixed(topic=str(name.topic))
+            raise SegmentsProtected(topic=str(name.topic))
         try:
-            segment_port().terminate(_key(topic, segment), fence=None)
+            get_storage().terminate(_key(topic, segment), fence=None)
         except SegmentStoreMissing as error:
             raise SegmentNotLoaded(segment_id=segment.segment_id) from error
         audit_log.record("segment.terminate", _target(name))
@@ -93,7 +93,7 @@ def _delete_leftover(incarnation: int, name: SegmentName) -> None:
             if segment_id in operation.plan.child_ids:
                 raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
         if segment_id not in topic.layout.segments:
-            segment_port().delete(SegmentKey(incarnation, segment_id))
+            get_storage().delete(SegmentKey(incarnation, segment_id))
             audit_log.record("segment.delete", _target(name))
 
 
@@ -106,7 +106,7 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
         topic, segment = _lock(name)
         for cursor in cursors_in(_subscription(topic, subscription), segment):
             try:
-                segment_port().create_cursor(cursor.key, subscription=cursor.name, position=None)
+                get_storage().create_cursor(cursor.key, subscription=cursor.name, position=None)
             except SegmentStoreMissing as error:
                 raise SegmentNotLoaded(segment_id=segment.segment_id) from error
         audit_log.record("segment.cursor.create", _target(name, subscription))
@@ -115,7 +115,7 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
 def delete_cursor(*, name: SegmentName, subscription: str) -> None:
     """Remove what is left of a deleted subscription in a segment; nothing left is fine.
 
-    Raises CursorNeeded while the topic has the subscription: it reads all segments or none.
+    Raises CursorInUse while the topic has the subscription: it reads all segments or none.
     """
     with transaction.atomic():
         try:
@@ -123,8 +123,8 @@ def delete_cursor(*, name: SegmentName, subscription: str) -> None:
         except (TopicNotFound, SegmentNotFound):
             return
         if subscriptions.find(topic.incarnation, subscription) is not None:
-            raise CursorNeeded(subscription=subscription, segment_id=segment.segment_id)
-        key, port = _key(topic, segment), segment_port()
+            raise CursorInUse(subscription=subscription, segment_id=segment.segment_id)
+        key, port = _key(topic, segment), get_storage()
         for cursor in port.cursors(key):
             if cursor.subscription.partition("/")[0] == subscription:
                 port.delete_cursor(key, subscription=cursor.subscription)
@@ -172,12 +172,12 @@ def _target(name: SegmentName, subscription: str = "") -> str:
     return f"{segment}/subscriptions/{subscription}" if subscription else segment
 
 
-def _lock(name: SegmentName) -> tuple[TopicView, Segment]:
+def _lock(name: SegmentName) -> tuple[TopicRecord, Segment]:
     topic = topics.lock(name.topic)
     return topic, _find(topic, name)
 
 
-def _find(topic: TopicView, name: SegmentName) -> Segment:
+def _find(topic: TopicRecord, name: SegmentName) -> Segment:
     segment = topic.layout.get(name.segment_id)
     _check_range(segment, name)
     return segment
@@ -188,12 +188,12 @@ def _check_range(segment: Segment, name: SegmentName) -> None:
         raise SegmentNotFound(segment_id=name.segment_id)
 
 
-def _subscription(topic: TopicView, name: str) -> SubscriptionView:
+def _subscription(topic: TopicRecord, name: str) -> SubscriptionRecord:
     found = subscriptions.find(topic.incarnation, name)
     if found is None:
         raise SubscriptionNotFound(subscription=name)
     return found
 
 
-def _key(topic: TopicView, segment: Segment) -> SegmentKey:
+def _key(topic: TopicRecord, segment: Segment) -> SegmentKey:
     return SegmentKey(topic.incarnation, segment.segment_id)

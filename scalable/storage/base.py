@@ -47,7 +47,7 @@ class Fence:
 
 
 @dataclass(frozen=True, slots=True)
-class ProducerMark:
+class ProducerSequence:
     """The last sequence accepted from a producer for the keys of a hash range."""
 
     producer: str
@@ -185,7 +185,7 @@ class SegmentStats:
     terminated_at_ms: int | None
 
 
-class SegmentPort(Protocol):
+class SegmentStorage(Protocol):
     """Effects and questions on segment stores; every effect is safe to repeat."""
 
     @property
@@ -206,7 +206,7 @@ class SegmentPort(Protocol):
     def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
         """Refuse appends from now on and return the end offset; raises SegmentStoreMissing, LeaseLost."""
 
-    def inherit_producer_marks(
+    def inherit_producer_sequences(
         self, parents: Sequence[SegmentKey], child: SegmentKey, *, fence: Fence | None
     ) -> None:
         """Give the child the marks of its terminated parents, clipped to its range and united.
@@ -236,7 +236,7 @@ class SegmentPort(Protocol):
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
         """Batches with messages at or above `offset`: at least one if there is any, then up to the limits."""
 
-    def producer_marks(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerMark]:
+    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
         """The marks that an append of this producer is compared with."""
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
@@ -276,7 +276,7 @@ class SegmentPort(Protocol):
         """Acknowledge everything below `position`; never moves back.
 
         `incarnation`: the cursor's, under which the messages were delivered (None: any). Raises
-        GenerationSuperseded, CursorSought, PositionInvalid (behind the end), SubscriptionNotFound,
+        GenerationSuperseded, CursorReset, PositionInvalid (behind the end), SubscriptionNotFound,
         SegmentStoreMissing.
         """
 
@@ -338,7 +338,7 @@ class SegmentPort(Protocol):
     ) -> CursorState:
         """Acknowledge the messages of [first, end) each, all ranges or none, whoever holds them.
 
-        `generation` and `incarnation`: None for any. Raises GenerationSuperseded, CursorSought,
+        `generation` and `incarnation`: None for any. Raises GenerationSuperseded, CursorReset,
         PositionInvalid (an empty range, one behind the end, or more than 1,000 batches above what was ever
         claimed or acknowledged), SubscriptionNotFound, SegmentStoreMissing.
         """

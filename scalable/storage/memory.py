@@ -19,7 +19,7 @@ from scalable.storage.base import (
     CursorState,
     Fence,
     NewStore,
-    ProducerMark,
+    ProducerSequence,
     ReadResult,
     SegmentKey,
     SegmentStats,
@@ -50,7 +50,7 @@ class _Append:
 
 
 class MemorySegments(MemoryClaims):
-    """A `SegmentPort` in memory; safe for threads. `now_ms` is the server's clock."""
+    """A `SegmentStorage` in memory; safe for threads. `now_ms` is the server's clock."""
 
     transactional = False
 
@@ -59,7 +59,7 @@ class MemorySegments(MemoryClaims):
     def create(
         self, key: SegmentKey, *, hash_range: HashRange, subscriptions: Sequence[str], fence: Fence | None
     ) -> None:
-        """Make a store; see SegmentPort."""
+        """Make a store; see SegmentStorage."""
         with self._lock:
             store = self._stores.setdefault(key, Store(hash_range, self._now_ms()))
             _pass_fence(store, fence)
@@ -67,14 +67,14 @@ class MemorySegments(MemoryClaims):
                 self.create_cursor(key, subscription=subscription, position=None)
 
     def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
-        """Make many stores; see SegmentPort."""
+        """Make many stores; see SegmentStorage."""
         with self._lock:
             for store in stores:
                 key = SegmentKey(incarnation, store.segment_id)
                 self.create(key, hash_range=store.hash_range, subscriptions=store.cursors, fence=None)
 
     def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
-        """Seal a store and return its end; see SegmentPort."""
+        """Seal a store and return its end; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             _pass_fence(store, fence)
@@ -82,10 +82,10 @@ class MemorySegments(MemoryClaims):
                 store.terminated_at_ms = self._now_ms()
             return store.end_offset
 
-    def inherit_producer_marks(
+    def inherit_producer_sequences(
         self, parents: Sequence[SegmentKey], child: SegmentKey, *, fence: Fence | None
     ) -> None:
-        """Hand marks on to a child; see SegmentPort."""
+        """Hand marks on to a child; see SegmentStorage."""
         with self._lock:
             store = self._store(child)
             _pass_fence(store, fence)
@@ -101,23 +101,23 @@ class MemorySegments(MemoryClaims):
             }
 
     def delete(self, key: SegmentKey) -> None:
-        """Remove a store; see SegmentPort."""
+        """Remove a store; see SegmentStorage."""
         with self._lock:
             self._stores.pop(key, None)
 
     def delete_all(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
-        """Remove many stores; see SegmentPort."""
+        """Remove many stores; see SegmentStorage."""
         with self._lock:
             for segment_id in segment_ids:
                 self.delete(SegmentKey(incarnation, segment_id))
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
-        """All stores; see SegmentPort."""
+        """All stores; see SegmentStorage."""
         with self._lock:
             return sorted(key for key in self._stores if incarnation in {None, key.incarnation})
 
     def stats(self, key: SegmentKey) -> SegmentStats:
-        """Offsets and size; see SegmentPort."""
+        """Offsets and size; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             return SegmentStats(
@@ -134,7 +134,7 @@ class MemorySegments(MemoryClaims):
     def append(
         self, key: SegmentKey, batches: Sequence[bytes], *, producer: str | None
     ) -> list[AppendResult]:
-        """Store batches; see SegmentPort."""
+        """Store batches; see SegmentStorage."""
         headers = checked_headers(batches)
         with self._lock:
             store = self._store(key)
@@ -155,7 +155,7 @@ class MemorySegments(MemoryClaims):
             return plan.results
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
-        """A page of batches; see SegmentPort."""
+        """A page of batches; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             first = max(0, bisect_right(store.batches, offset, key=lambda batch: batch.base_offset) - 1)
@@ -168,16 +168,16 @@ class MemorySegments(MemoryClaims):
             behind = page[-1].base_offset + page[-1].count if page else max(offset, store.start_offset)
             return ReadResult(page, behind, store.end_offset, store.terminated_at_ms is not None)
 
-    def producer_marks(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerMark]:
-        """The marks of one producer; see SegmentPort."""
+    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
+        """The marks of one producer; see SegmentStorage."""
         with self._lock:
             return [
-                ProducerMark(producer, HashRange(mark.hash_start, mark.hash_end), mark.last_sequence)
+                ProducerSequence(producer, HashRange(mark.hash_start, mark.hash_end), mark.last_sequence)
                 for mark in self._store(key).marks(producer)
             ]
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
-        """Delete old batches; see SegmentPort."""
+        """Delete old batches; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             gone = [
@@ -197,7 +197,7 @@ class MemorySegments(MemoryClaims):
     # Cursors
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
-        """Add a cursor; see SegmentPort."""
+        """Add a cursor; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             start = store.start_offset if position is None else position
@@ -205,33 +205,33 @@ class MemorySegments(MemoryClaims):
                 store.cursors[subscription] = CursorState(subscription, start, next(self._lives), 0)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
-        """Remove a cursor; see SegmentPort."""
+        """Remove a cursor; see SegmentStorage."""
         with self._lock:
             if key in self._stores:
                 self._stores[key].cursors.pop(subscription, None)
                 self._stores[key].pending.pop(subscription, None)
 
     def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
-        """One cursor; see SegmentPort."""
+        """One cursor; see SegmentStorage."""
         with self._lock:
             self._store(key)
             return next((each for each in self.cursors(key) if each.subscription == subscription), None)
 
     def cursors(self, key: SegmentKey) -> Sequence[CursorState]:
-        """All cursors; see SegmentPort."""
+        """All cursors; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             return [_with_ranges(store, cursor) for _, cursor in sorted(store.cursors.items())]
 
     def own(self, key: SegmentKey, *, subscription: str, generation: int) -> None:
-        """Raise the ownership generation; see SegmentPort."""
+        """Raise the ownership generation; see SegmentStorage."""
         with self._lock:
             cursor = self._cursor(key, subscription)
             raised = replace(cursor, generation=max(cursor.generation, generation))
             self._store(key).cursors[subscription] = raised
 
     def own_all(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
-        """Raise many generations; see SegmentPort."""
+        """Raise many generations; see SegmentStorage."""
         with self._lock:
             for segment_id, cursor, generation in generations:
                 with suppress(SubscriptionNotFound, SegmentStoreMissing):
@@ -246,7 +246,7 @@ class MemorySegments(MemoryClaims):
         position: int,
         incarnation: int | None = None,
     ) -> CursorState:
-        """Move the cursor up; see SegmentPort."""
+        """Move the cursor up; see SegmentStorage."""
         with self._lock:
             cursor = self._cursor(key, subscription)
             refusal = ack_refusal(
@@ -265,7 +265,7 @@ class MemorySegments(MemoryClaims):
             return self._moved(key, subscription)
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        """Move the cursor anywhere; see SegmentPort."""
+        """Move the cursor anywhere; see SegmentStorage."""
         with self._lock:
             store, cursor = self._store(key), self._cursor(key, subscription)
             refusal = position_refusal(key, position=position, low=store.start_offset, high=store.end_offset)

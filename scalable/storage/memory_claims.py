@@ -21,14 +21,14 @@ class MemoryClaims(MemoryStores):
     """The part of `MemorySegments` that concerns shared cursors."""
 
     def offset_at(self, key: SegmentKey, *, time_ms: int) -> int:
-        """The first offset appended at or after a time; see SegmentPort."""
+        """The first offset appended at or after a time; see SegmentStorage."""
         with self._lock:
             store = self._store(key)
             late = (b.base_offset for b in store.batches if store.times[b.base_offset].appended_ms >= time_ms)
             return next(late, store.end_offset)
 
     def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
-        """The same of all segments; see SegmentPort."""
+        """The same of all segments; see SegmentStorage."""
         with self._lock:
             return {
                 key.segment_id: self.offset_at(key, time_ms=time_ms)
@@ -37,13 +37,13 @@ class MemoryClaims(MemoryStores):
             }
 
     def backlog(self, key: SegmentKey, *, subscription: str) -> int:
-        """What is left; see SegmentPort."""
+        """What is left; see SegmentStorage."""
         with self._lock:
             self._cursor(key, subscription)
             return _backlog(key, self._store(key), subscription).backlog
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
-        """What is left of all cursors; see SegmentPort."""
+        """What is left of all cursors; see SegmentStorage."""
         with self._lock:
             return [
                 _backlog(key, self._stores[key], cursor)
@@ -54,7 +54,7 @@ class MemoryClaims(MemoryStores):
             ]
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
-        """Bytes and claims of all cursors; see SegmentPort."""
+        """Bytes and claims of all cursors; see SegmentStorage."""
         with self._lock:
             return [
                 self._usage(self._stores[SegmentKey(incarnation, each.segment_id)], each)
@@ -74,7 +74,7 @@ class MemoryClaims(MemoryStores):
         )
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
-        """Bytes by segment; see SegmentPort."""
+        """Bytes by segment; see SegmentStorage."""
         with self._lock:
             return {
                 key.segment_id: sum(len(batch.payload) for batch in store.batches)
@@ -83,7 +83,7 @@ class MemoryClaims(MemoryStores):
             }
 
     def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
-        """The producers of a topic; see SegmentPort."""
+        """The producers of a topic; see SegmentStorage."""
         found: dict[str, int] = {}
         with self._lock:
             for key, store in self._stores.items():
@@ -95,13 +95,13 @@ class MemoryClaims(MemoryStores):
         return {name: found[name] for name in sorted(found)[:limit]}
 
     def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
-        """Skip messages; see SegmentPort."""
+        """Skip messages; see SegmentStorage."""
         if count < 0:
             raise ValueError(f"cannot skip {count} messages")
         return self._skip(key, subscription, lambda pending, end_offset: _behind(pending, count, end_offset))
 
     def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        """Skip up to a place; see SegmentPort."""
+        """Skip up to a place; see SegmentStorage."""
         return self._skip(key, subscription, lambda _, end_offset: min(position, end_offset))
 
     def _skip(self, key: SegmentKey, subscription: str, place: Callable[[Pending, int], int]) -> CursorState:
@@ -128,7 +128,7 @@ class MemoryClaims(MemoryStores):
         ranges: Sequence[tuple[int, int]],
         incarnation: int | None = None,
     ) -> CursorState:
-        """Acknowledge ranges; see SegmentPort."""
+        """Acknowledge ranges; see SegmentStorage."""
         with self._lock:
             store, cursor = self._store(key), self._cursor(key, subscription)
             refusal = fence_refusal(key, cursor, generation=generation, incarnation=incarnation)
@@ -161,7 +161,7 @@ class MemoryClaims(MemoryStores):
         max_bytes: int,
         lease_seconds: float,
     ) -> ClaimResult:
-        """Give messages to a session; see SegmentPort."""
+        """Give messages to a session; see SegmentStorage."""
         with self._lock:
             store, pending = self._store(key), self._pending(key, subscription)
             _forget_trimmed(pending, store)
@@ -188,7 +188,7 @@ class MemoryClaims(MemoryStores):
         lease_seconds: float,
         ranges: Sequence[tuple[int, int]] | None = None,
     ) -> int:
-        """Let claims last; see SegmentPort."""
+        """Let claims last; see SegmentStorage."""
         with self._lock:
             pending = self._pending(key, subscription)
             due = self._now_ms() + lease_seconds * 1000
@@ -206,7 +206,7 @@ class MemoryClaims(MemoryStores):
         delay_seconds: float = 0,
         count_delivery: bool = True,
     ) -> int:
-        """Take claims back; see SegmentPort."""
+        """Take claims back; see SegmentStorage."""
         with self._lock:
             pending = self._pending(key, subscription)
             uncounted = 0 if count_delivery else 1

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from scalable.domain.errors import (
     BatchInvalid,
     BatchPartlyDuplicate,
-    CursorSought,
+    CursorReset,
     GenerationSuperseded,
     PositionInvalid,
     ScalableError,
@@ -67,7 +67,7 @@ def fence_refusal(
             segment_id=key.segment_id, generation=generation, current_generation=cursor.generation
         )
     if incarnation is not None and incarnation != cursor.incarnation:
-        return CursorSought(
+        return CursorReset(
             segment_id=key.segment_id,
             subscription=cursor.subscription,
             incarnation=incarnation,

@@ -10,11 +10,11 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta
 
-from scalable.domain.errors import LoadReportUnreadable
+from scalable.domain.errors import MalformedLoadReport
 
 TILE_PARTS = 32
 MAX_REPORTED_LOADS = 10_000
-MAX_REPORTED_TILES = 2_000
+MAX_REPORTED_ROLLUPS = 2_000
 MAX_BIGINT = 2**63 - 1
 MAX_TIME_MS = 253_402_300_799_000
 """The last second of the year 9999: what a timestamp of the metadata can hold."""
@@ -45,7 +45,7 @@ class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
         return self.msg_rate_in, self.bytes_rate_in, self.msg_rate_out, self.bytes_rate_out
 
 
-class ReportedTile(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
+class ReportedRollup(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
     """One minute of a segment: mean and largest rate of incoming messages a second, per 1/32 of its range.
 
     The mean is over the part of the minute for which the segment was observed.
@@ -61,36 +61,34 @@ class ReportedTile(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
 
 
 def parse_loads(loads: object) -> list[ReportedLoad]:
-    """Read the loads of a report; raises LoadReportUnreadable."""
+    """Read the loads of a report; raises MalformedLoadReport."""
     parsed = _convert(loads, ReportedLoad, MAX_REPORTED_LOADS)
     for number, load in enumerate(parsed):
         _check_finite(load.rates, f"loads[{number}]")
     return parsed
 
 
-def parse_tiles(tiles: object) -> list[ReportedTile]:
-    """Read a list of tiles; raises LoadReportUnreadable."""
-    parsed = _convert(tiles, ReportedTile, MAX_REPORTED_TILES)
+def parse_rollups(tiles: object) -> list[ReportedRollup]:
+    """Read a list of tiles; raises MalformedLoadReport."""
+    parsed = _convert(tiles, ReportedRollup, MAX_REPORTED_ROLLUPS)
     for number, tile in enumerate(parsed):
         _check_finite([*tile.mean, *tile.max], f"tiles[{number}]")
         if tile.minute_ms % 60_000:
-            raise LoadReportUnreadable(problem=f"tiles[{number}].minuteMs is not the start of a minute")
+            raise MalformedLoadReport(problem=f"tiles[{number}].minuteMs is not the start of a minute")
     return parsed
 
 
 def _convert(value: object, shape: type[_Shape], limit: int) -> list[_Shape]:
     if not isinstance(value, Sequence) or isinstance(value, str | bytes):
-        raise LoadReportUnreadable(problem="expected a list")
+        raise MalformedLoadReport(problem="expected a list")
     if len(value) > limit:
-        raise LoadReportUnreadable(problem=f"{len(value)} entries are more than the limit of {limit}")
+        raise MalformedLoadReport(problem=f"{len(value)} entries are more than the limit of {limit}")
     try:
         return msgspec.convert(value, list[shape])  # type: ignore[valid-type]
     except (msgspec.ValidationError, OverflowError) as error:
-        raise LoadReportUnreadable(problem=str(error)) from error
+        raise MalformedLoadReport(problem=str(error)) from error
 
 
 def _check_finite(rates: Sequence[float], where: str) -> None:
     if not all(isfinite(rate) and rate >= 0 for rate in rates):
-        raise LoadReportUnreadable(
-            problem=f"{where} has a rate that is not a finite, positive number or zero"
-        )
+        raise MalformedLoadReport(problem=f"{where} has a rate that is not a finite, positive number or zero")

@@ -74,7 +74,7 @@ class NodeClient:
     url: str
     token: str
     timeout_seconds: float = 10.0
-    patience_seconds: float = 60.0
+    retry_timeout_seconds: float = 60.0
 
     def extents(self, topic: TopicName) -> TopicExtents:
         """Ask which segments the topic has and which offsets they hold."""
@@ -116,7 +116,7 @@ class NodeClient:
             with urllib.request.urlopen(request, timeout=self.timeout_seconds, context=tls) as response:
                 return response.read(), response.headers
 
-        return _patiently(once, f"{method} {path}", self.patience_seconds)
+        return _patiently(once, f"{method} {path}", self.retry_timeout_seconds)
 
 
 @cache
@@ -125,9 +125,9 @@ def _tls() -> ssl.SSLContext:
     return environment_context(os.environ)
 
 
-def _patiently(once: Callable[[], Answer], what: str, patience_seconds: float) -> Answer:
+def _patiently(once: Callable[[], Answer], what: str, retry_timeout_seconds: float) -> Answer:
     """Repeat with growing delays while the node is away; every request of this module is safe to repeat."""
-    deadline = time.monotonic() + patience_seconds
+    deadline = time.monotonic() + retry_timeout_seconds
     delay = FIRST_DELAY_SECONDS
     while True:
         try:

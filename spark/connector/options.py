@@ -57,7 +57,7 @@ def source_options(options: Mapping[str, str]) -> SourceOptions:
         node=NodeClient(
             options["url"].rstrip("/"),
             token,
-            patience_seconds=_positive(options, "patienceSeconds", DEFAULT_PATIENCE_SECONDS),
+            retry_timeout_seconds=_positive(options, "patienceSeconds", DEFAULT_PATIENCE_SECONDS),
         ),
         starting=_starting(options.get("starting", "earliest")),
         ending=_ending(options.get("ending", "latest")),

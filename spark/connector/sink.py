@@ -36,7 +36,7 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.client import Producer
+from scalable.client import AsyncProducer
 from spark.connector.options import SinkOptions
 
 DEFAULT_PARTS = 8
@@ -218,9 +218,11 @@ async def _send(options: SinkOptions, name: str, place: Place, table: pa.Table) 
 
 
 @asynccontextmanager
-async def _opened(options: SinkOptions, name: str) -> AsyncIterator[Producer]:
+async def _opened(options: SinkOptions, name: str) -> AsyncIterator[AsyncProducer]:
     """Give a producer; raises TimeoutError, with words, when the node is away for longer than allowed."""
-    producer = Producer(options.url, options.topic, options.token, name=name, compression=options.compression)
+    producer = AsyncProducer(
+        options.url, options.topic, options.token, name=name, compression=options.compression
+    )
     try:
         async with AsyncExitStack() as stack:
             await producer.start(options.timeout_seconds)

@@ -12,7 +12,7 @@ from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 from pytest_django import DjangoDbBlocker
 
-from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.postgres.schema import install_schema
 from scalable.storage.registry import EXTERNAL_ALIAS
 from tests.integration.storage.samples import remove_samples
@@ -32,13 +32,13 @@ def external_database(django_db_setup: None, django_db_blocker: DjangoDbBlocker)
 
 
 @pytest.fixture
-def external_port(external_database: str, django_db_blocker: DjangoDbBlocker) -> Iterator[EmbeddedSegments]:
+def external_port(external_database: str, django_db_blocker: DjangoDbBlocker) -> Iterator[PostgresStorage]:
     """Return the port on the second database; Django knows its alias only while the test runs."""
     with django_db_blocker.unblock():
         yield from _external_port(external_database)
 
 
-def _external_port(external_database: str) -> Iterator[EmbeddedSegments]:
+def _external_port(external_database: str) -> Iterator[PostgresStorage]:
     connections.settings[EXTERNAL_ALIAS] = {
         **deepcopy(connections.settings["default"]),
         "NAME": external_database,
@@ -46,7 +46,7 @@ def _external_port(external_database: str) -> Iterator[EmbeddedSegments]:
     connection = connections[EXTERNAL_ALIAS]
     assert isinstance(connection, DatabaseWrapper)
     install_schema(connection)
-    port = EmbeddedSegments(using=EXTERNAL_ALIAS)
+    port = PostgresStorage(using=EXTERNAL_ALIAS)
     yield port
     remove_samples(port)
     connection.close()

@@ -8,11 +8,11 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.topics.operations import read
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.requests import OperationView
+from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 ACTOR = "test"
@@ -23,14 +23,14 @@ def topic_name(name: str) -> TopicName:
     return TopicName("public", "default", name)
 
 
-def make_topic(name: str = "reshaped", *, segments: int = 2, **properties: str) -> TopicView:
+def make_topic(name: str = "reshaped", *, segments: int = 2, **properties: str) -> TopicRecord:
     """Create a topic."""
     return topics.create_topic(
         name=topic_name(name), initial_segments=segments, properties=properties, actor=ACTOR
     )
 
 
-def request(kind: OperationKind, topic: TopicView, *, reason: str = "manual") -> OperationView:
+def request(kind: OperationKind, topic: TopicRecord, *, reason: str = "manual") -> OperationRecord:
     """Ask for a split or rebucket of segment 0, or for a merge of segments 0 and 1."""
     if kind is OperationKind.SPLIT:
         return operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR, reason=reason)
@@ -41,31 +41,31 @@ def request(kind: OperationKind, topic: TopicView, *, reason: str = "manual") ->
     return operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR, reason=reason)
 
 
-def drive(operation: OperationView, *, runner: str = "runner") -> OperationView:
+def drive(operation: OperationRecord, *, runner: str = "runner") -> OperationRecord:
     """Drive an operation in this thread and read what became of it."""
     executor.drive_operation(operation_id=operation.operation_id, runner=runner)
     return read(operation.operation_id)
 
 
-def layout_of(topic: TopicView) -> Layout:
+def layout_of(topic: TopicRecord) -> Layout:
     """Read the topic's layout, which must be sound."""
     layout = topics.get_topic(name=topic.name).layout
     layout.check()
     return layout
 
 
-def store_ids(topic: TopicView, port: SegmentPort | None = None) -> set[int]:
+def store_ids(topic: TopicRecord, port: SegmentStorage | None = None) -> set[int]:
     """Name the segments of the topic that have a store."""
-    return {key.segment_id for key in (port or segment_port()).keys(incarnation=topic.incarnation)}
+    return {key.segment_id for key in (port or get_storage()).keys(incarnation=topic.incarnation)}
 
 
-def append(topic: TopicView, segment_id: int, value: str, port: SegmentPort | None = None) -> None:
+def append(topic: TopicRecord, segment_id: int, value: str, port: SegmentStorage | None = None) -> None:
     """Append one keyless message to a segment."""
     batch = encode_batch([Record(None, value.encode(), 0, 0)], published_at_ms=0)
-    (port or segment_port()).append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    (port or get_storage()).append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
-def append_everywhere(topic: TopicView, text: str, port: SegmentPort | None = None) -> set[str]:
+def append_everywhere(topic: TopicRecord, text: str, port: SegmentStorage | None = None) -> set[str]:
     """Append one message to each active segment and give their values."""
     values = {}
     for segment in layout_of(topic).active:
@@ -74,16 +74,16 @@ def append_everywhere(topic: TopicView, text: str, port: SegmentPort | None = No
     return set(values.values())
 
 
-def read_all(topic: TopicView, port: SegmentPort | None = None) -> list[str]:
+def read_all(topic: TopicRecord, port: SegmentStorage | None = None) -> list[str]:
     """Read every message of every segment of the layout, sealed ones too."""
     return [
         value
         for segment_id in sorted(layout_of(topic).segments)
-        for value in _read_segment(port or segment_port(), SegmentKey(topic.incarnation, segment_id))
+        for value in _read_segment(port or get_storage(), SegmentKey(topic.incarnation, segment_id))
     ]
 
 
-def _read_segment(port: SegmentPort, key: SegmentKey) -> Iterable[str]:
+def _read_segment(port: SegmentStorage, key: SegmentKey) -> Iterable[str]:
     offset = 0
     while True:
         page = port.read(key, offset=offset, max_bytes=1_000_000, max_batches=100)

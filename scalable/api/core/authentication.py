@@ -14,7 +14,7 @@ from rest_framework.permissions import BasePermission
 from rest_framework.request import Request
 
 from scalable.api.core.access_log import ACTOR
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.errors import AUTHENTICATE_HEADER
 from scalable.api.core.throttling import counted_address, rates
 from scalable.domain.access import Scope, Subject, role_of_user
@@ -77,7 +77,7 @@ def subject_of_user(user: "TokenUser | AbstractBaseUser | AnonymousUser") -> Sub
     return Subject(role, superuser=bool(getattr(user, "is_superuser", False)))
 
 
-class HasRight(BasePermission):
+class HasPermission(BasePermission):
     """The subject has the right that the view's door of this method names; no door, no entry."""
 
     def has_permission(self, request: Request, view: "APIView") -> bool:
@@ -85,7 +85,7 @@ class HasRight(BasePermission):
         if subject is None:
             raise Unauthenticated(problem="there is none")
         rates.take(f"role {subject.role}")
-        doors: Mapping[str, Door] = getattr(view, "doors", {})
+        doors: Mapping[str, Endpoint] = getattr(view, "doors", {})
         door = doors.get("GET" if request.method == "HEAD" else str(request.method))
         if door is None:
             raise MethodNotAllowed(str(request.method))
@@ -113,7 +113,7 @@ DOORS = "/admin/v2/"
 """Below it there are doors alone, which ask who enters before they read anything."""
 
 
-def is_stranger(scope: Mapping[str, Any]) -> bool:
+def is_unauthenticated(scope: Mapping[str, Any]) -> bool:
     """True when a door will refuse the request, whatever its body; nothing is waited for.
 
     The session behind a cookie is in the database, so who has a cookie is judged by the door alone.

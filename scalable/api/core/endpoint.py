@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from scalable.api.core.parsing import Query
-from scalable.domain.access import Level, Right
+from scalable.domain.access import Level, Permission
 from scalable.domain.errors import (
     BodyTooSlow,
     CrossSiteRequest,
@@ -16,6 +16,7 @@ from scalable.domain.errors import (
     Internal,
     InvalidName,
     InvalidParameter,
+    MalformedBody,
     MessageTooLarge,
     ReadOnly,
     ScalableError,
@@ -23,14 +24,13 @@ from scalable.domain.errors import (
     Unauthenticated,
     Unavailable,
     UnknownField,
-    UnreadableBody,
 )
 
 COMMON_ERRORS: tuple[type[ScalableError], ...] = (
     InvalidName,
     InvalidParameter,
     UnknownField,
-    UnreadableBody,
+    MalformedBody,
     Unauthenticated,
     Forbidden,
     CrossSiteRequest,
@@ -53,7 +53,7 @@ class NoQuery(Query):
 
 
 @dataclass(frozen=True, slots=True)
-class Door:
+class Endpoint:
     """Who may enter, what is read, what is answered, and how it is refused.
 
     `answers` maps each status of success to the type of its body (None: none, bytes: octets, str: text).
@@ -62,7 +62,7 @@ class Door:
     """
 
     summary: str
-    right: Right
+    right: Permission
     answers: Mapping[int, Any]
     errors: tuple[type[ScalableError], ...] = ()
     query: type[Query] = NoQuery
@@ -76,7 +76,7 @@ class Door:
     of_machinery: bool = False
     """Whether the product's own pipeline reports by it what it saw, and changes nothing that users made."""
 
-    only_asks: bool = False
+    read_only: bool = False
     """Whether nothing is changed by it though it is a POST, for what is asked comes in a body."""
 
     keeps_answer: bool = True
@@ -88,5 +88,5 @@ class Door:
 
     def changes(self, method: str, query: Query | None = None) -> bool:
         """Tell whether a request changes what users made: no preview does, nor what reports load."""
-        reads = method in {"GET", "HEAD"} or self.only_asks or getattr(query, "preview", False)
+        reads = method in {"GET", "HEAD"} or self.read_only or getattr(query, "preview", False)
         return not reads and not self.of_machinery

@@ -22,13 +22,13 @@ from scalable.domain.errors import (
     Internal,
     InvalidName,
     InvalidParameter,
+    MalformedBody,
     MessageTooLarge,
     ScalableError,
     TooManyRequests,
     Unauthenticated,
     Unavailable,
     UnknownPath,
-    UnreadableBody,
 )
 
 logger = logging.getLogger(__name__)
@@ -45,125 +45,125 @@ PLAIN_HINTS = {
 }
 
 
-class Answer(NamedTuple):
+class ErrorResponse(NamedTuple):
     """How one error leaves: HTTP status, and the close code where it ends a socket."""
 
     status: int
     close_code: int
 
 
-ANSWERS: dict[str, Answer] = {
+ERROR_RESPONSES: dict[str, ErrorResponse] = {
     # What was sent cannot be read.
-    "batch_invalid": Answer(400, 4400),
-    "frame_invalid": Answer(400, 4400),
-    "frame_unknown_type": Answer(400, 4400),
-    "invalid_boundaries": Answer(400, 4400),
-    "invalid_name": Answer(400, 4400),
-    "invalid_parameter": Answer(400, 4400),
-    "invalid_range": Answer(400, 4400),
-    "load_report_unreadable": Answer(400, 4400),
-    "policy_unreadable": Answer(400, 4400),
-    "position_invalid": Answer(400, 4400),
-    "unknown_field": Answer(400, 4400),
-    "unreadable_body": Answer(400, 4400),
-    "protocol_unsupported": Answer(400, 4426),
-    "hello_missing": Answer(400, 4425),
+    "batch_invalid": ErrorResponse(400, 4400),
+    "frame_invalid": ErrorResponse(400, 4400),
+    "frame_unknown_type": ErrorResponse(400, 4400),
+    "invalid_boundaries": ErrorResponse(400, 4400),
+    "invalid_name": ErrorResponse(400, 4400),
+    "invalid_parameter": ErrorResponse(400, 4400),
+    "invalid_range": ErrorResponse(400, 4400),
+    "malformed_load_report": ErrorResponse(400, 4400),
+    "malformed_policy": ErrorResponse(400, 4400),
+    "position_invalid": ErrorResponse(400, 4400),
+    "unknown_field": ErrorResponse(400, 4400),
+    "malformed_body": ErrorResponse(400, 4400),
+    "protocol_unsupported": ErrorResponse(400, 4426),
+    "hello_missing": ErrorResponse(400, 4425),
     # Who asks.
-    "unauthenticated": Answer(401, 4401),
-    "forbidden": Answer(403, 4403),
-    "cross_site_request": Answer(403, 4403),
-    "read_only": Answer(403, 4403),
+    "unauthenticated": ErrorResponse(401, 4401),
+    "forbidden": ErrorResponse(403, 4403),
+    "cross_site_request": ErrorResponse(403, 4403),
+    "read_only": ErrorResponse(403, 4403),
     # What is asked for is not there.
-    "job_file_not_found": Answer(404, 4404),
-    "job_not_found": Answer(404, 4404),
-    "namespace_not_found": Answer(404, 4404),
-    "node_not_found": Answer(404, 4404),
-    "operation_not_found": Answer(404, 4404),
-    "segment_not_found": Answer(404, 4404),
-    "segment_store_missing": Answer(404, 4404),
-    "subscription_not_found": Answer(404, 4404),
-    "tenant_not_found": Answer(404, 4404),
-    "token_not_found": Answer(404, 4404),
-    "topic_not_found": Answer(404, 4404),
-    "unknown_path": Answer(404, 4404),
-    "topic_deleted": Answer(404, 4410),
+    "job_file_not_found": ErrorResponse(404, 4404),
+    "job_not_found": ErrorResponse(404, 4404),
+    "namespace_not_found": ErrorResponse(404, 4404),
+    "node_not_found": ErrorResponse(404, 4404),
+    "operation_not_found": ErrorResponse(404, 4404),
+    "segment_not_found": ErrorResponse(404, 4404),
+    "segment_store_missing": ErrorResponse(404, 4404),
+    "subscription_not_found": ErrorResponse(404, 4404),
+    "tenant_not_found": ErrorResponse(404, 4404),
+    "token_not_found": ErrorResponse(404, 4404),
+    "topic_not_found": ErrorResponse(404, 4404),
+    "unknown_path": ErrorResponse(404, 4404),
+    "topic_deleted": ErrorResponse(404, 4410),
     # Somebody was faster, or holds it.
-    "batch_partly_duplicate": Answer(409, 4409),
-    "checkpoint_superseded": Answer(409, 4409),
-    "cursor_needed": Answer(409, 4409),
-    "cursor_sought": Answer(409, 4409),
-    "epoch_moved": Answer(409, 4409),
-    "generation_superseded": Answer(409, 4409),
-    "idempotency_answer_lost": Answer(409, 4409),
-    "idempotency_key_busy": Answer(409, 4409),
-    "idempotency_key_reused": Answer(422, 4422),
-    "job_busy": Answer(409, 4409),
-    "job_ended": Answer(409, 4409),
-    "key_sharing_mismatch": Answer(409, 4409),
-    "lease_lost": Answer(409, 4409),
-    "namespace_deleting": Answer(409, 4409),
-    "namespace_not_empty": Answer(409, 4409),
-    "operation_aborted": Answer(409, 4409),
-    "operation_not_abortable": Answer(409, 4409),
-    "operation_not_retriable": Answer(409, 4409),
-    "segment_claimed": Answer(409, 4409),
-    "segment_not_owned": Answer(409, 4409),
-    "segment_terminated": Answer(409, 4409),
-    "session_superseded": Answer(409, 4423),
-    "stream_broken": Answer(409, 4409),
-    "subscription_type_mismatch": Answer(409, 4409),
-    "tenant_exists": Answer(409, 4409),
-    "tenant_not_empty": Answer(409, 4409),
-    "term_superseded": Answer(409, 4409),
-    "topic_exists": Answer(409, 4409),
+    "batch_partly_duplicate": ErrorResponse(409, 4409),
+    "checkpoint_superseded": ErrorResponse(409, 4409),
+    "cursor_in_use": ErrorResponse(409, 4409),
+    "cursor_reset": ErrorResponse(409, 4409),
+    "epoch_mismatch": ErrorResponse(409, 4409),
+    "generation_superseded": ErrorResponse(409, 4409),
+    "idempotency_response_lost": ErrorResponse(409, 4409),
+    "idempotency_key_busy": ErrorResponse(409, 4409),
+    "idempotency_key_reused": ErrorResponse(422, 4422),
+    "job_busy": ErrorResponse(409, 4409),
+    "job_ended": ErrorResponse(409, 4409),
+    "key_sharing_mismatch": ErrorResponse(409, 4409),
+    "lease_lost": ErrorResponse(409, 4409),
+    "namespace_deleting": ErrorResponse(409, 4409),
+    "namespace_not_empty": ErrorResponse(409, 4409),
+    "operation_aborted": ErrorResponse(409, 4409),
+    "operation_not_abortable": ErrorResponse(409, 4409),
+    "operation_not_retriable": ErrorResponse(409, 4409),
+    "segment_claimed": ErrorResponse(409, 4409),
+    "segment_not_owned": ErrorResponse(409, 4409),
+    "segment_terminated": ErrorResponse(409, 4409),
+    "session_superseded": ErrorResponse(409, 4423),
+    "stream_broken": ErrorResponse(409, 4409),
+    "subscription_type_mismatch": ErrorResponse(409, 4409),
+    "tenant_exists": ErrorResponse(409, 4409),
+    "tenant_not_empty": ErrorResponse(409, 4409),
+    "term_superseded": ErrorResponse(409, 4409),
+    "topic_exists": ErrorResponse(409, 4409),
     # The thing is there and does not allow it.
-    "access_full": Answer(412, 4412),
-    "cluster_not_found": Answer(412, 4412),
-    "bucket_count_unchanged": Answer(412, 4412),
-    "invalid_bucket_count": Answer(412, 4412),
-    "invalid_filter": Answer(412, 4412),
-    "invalid_initial_segments": Answer(412, 4412),
-    "namespace_fixed": Answer(412, 4412),
-    "policy_invalid": Answer(412, 4412),
-    "segment_not_active": Answer(412, 4412),
-    "segment_not_prunable": Answer(412, 4412),
-    "segment_too_narrow": Answer(412, 4412),
-    "too_many_buckets": Answer(412, 4412),
-    "too_many_parts": Answer(412, 4412),
-    "segments_fixed": Answer(412, 4412),
-    "segments_not_adjacent": Answer(412, 4412),
-    "tenant_fixed": Answer(412, 4412),
-    "topics_switched_off": Answer(412, 4412),
+    "access_quota_exceeded": ErrorResponse(412, 4412),
+    "cluster_not_found": ErrorResponse(412, 4412),
+    "bucket_count_unchanged": ErrorResponse(412, 4412),
+    "invalid_bucket_count": ErrorResponse(412, 4412),
+    "invalid_filter": ErrorResponse(412, 4412),
+    "invalid_initial_segments": ErrorResponse(412, 4412),
+    "namespace_protected": ErrorResponse(412, 4412),
+    "policy_invalid": ErrorResponse(412, 4412),
+    "segment_not_active": ErrorResponse(412, 4412),
+    "segment_not_prunable": ErrorResponse(412, 4412),
+    "segment_too_narrow": ErrorResponse(412, 4412),
+    "too_many_buckets": ErrorResponse(412, 4412),
+    "too_many_parts": ErrorResponse(412, 4412),
+    "segments_protected": ErrorResponse(412, 4412),
+    "segments_not_adjacent": ErrorResponse(412, 4412),
+    "tenant_protected": ErrorResponse(412, 4412),
+    "topics_disabled": ErrorResponse(412, 4412),
     # Limits.
-    "batch_too_large": Answer(413, 4413),
-    "frame_too_large": Answer(413, 4413),
-    "message_too_large": Answer(413, 4413),
-    "body_too_slow": Answer(408, 4408),
-    "permits_exceeded": Answer(429, 4429),
-    "too_many_requests": Answer(429, 4429),
-    "reader_too_slow": Answer(503, 4408),
-    "operation_wait_limit": Answer(202, 4408),
+    "batch_too_large": ErrorResponse(413, 4413),
+    "frame_too_large": ErrorResponse(413, 4413),
+    "message_too_large": ErrorResponse(413, 4413),
+    "body_too_slow": ErrorResponse(408, 4408),
+    "permits_exceeded": ErrorResponse(429, 4429),
+    "too_many_requests": ErrorResponse(429, 4429),
+    "reader_too_slow": ErrorResponse(503, 4408),
+    "operation_wait_limit": ErrorResponse(202, 4408),
     # Somewhere else, later, or our own fault.
-    "not_leader": Answer(421, 4421),
-    "no_leader": Answer(503, 4503),
-    "segment_not_loaded": Answer(503, 4503),
-    "idempotency_keys_full": Answer(503, 4503),
-    "not_supported": Answer(501, 4501),
-    "unavailable": Answer(503, 4503),
-    "internal": Answer(500, 4500),
-    "layout_corrupt": Answer(500, 4500),
-    "unrecognised": Answer(502, 4500),
+    "not_leader": ErrorResponse(421, 4421),
+    "no_leader": ErrorResponse(503, 4503),
+    "segment_not_loaded": ErrorResponse(503, 4503),
+    "idempotency_keys_full": ErrorResponse(503, 4503),
+    "not_supported": ErrorResponse(501, 4501),
+    "unavailable": ErrorResponse(503, 4503),
+    "internal": ErrorResponse(500, 4500),
+    "layout_corrupt": ErrorResponse(500, 4500),
+    "unrecognised": ErrorResponse(502, 4500),
 }
 
 
-def answer_of(error: ScalableError) -> Answer:
+def response_for(error: ScalableError) -> ErrorResponse:
     """The row of the table for this error."""
-    return ANSWERS[error.code]
+    return ERROR_RESPONSES[error.code]
 
 
 def close_code_of(error: ScalableError) -> int:
     """The code with which this error closes a socket."""
-    return answer_of(error).close_code
+    return response_for(error).close_code
 
 
 def internal_error(error: BaseException) -> Internal | Unavailable:
@@ -211,7 +211,7 @@ def unknown_path(request: HttpRequest, exception: Exception) -> JsonResponse:
         error: ScalableError = no_such_path(request.path)
     except InvalidName as invalid:
         error = invalid
-    return JsonResponse(body_of(error), status=answer_of(error).status)
+    return JsonResponse(body_of(error), status=response_for(error).status)
 
 
 def no_such_path(path: str) -> UnknownPath:
@@ -236,12 +236,12 @@ def failure(error: BaseException | None) -> tuple[int, dict[str, Any]]:
     """The status and the body for an error outside any REST view; Django has logged it already."""
     if error is not None and is_passing(error):
         known = internal_error(error)
-        return answer_of(known).status, body_of(known)
+        return response_for(known).status, body_of(known)
     return 500, _plain_body(INTERNAL, "Something went wrong inside the server.")
 
 
 def _answer(error: ScalableError, *, status: int | None = None) -> Response:
-    status = status or answer_of(error).status
+    status = status or response_for(error).status
     return Response(body_of(error), status=status, headers=headers_of(error, status))
 
 
@@ -262,7 +262,7 @@ def _known_error(error: Exception, context: dict[str, Any]) -> ScalableError | N
             # Only the session's check against requests forged by other sites raises these.
             return CrossSiteRequest(problem=str(error).removeprefix("CSRF Failed: ").rstrip("."))
         case exceptions.ParseError() | exceptions.UnsupportedMediaType():
-            return UnreadableBody(problem=str(error.detail))
+            return MalformedBody(problem=str(error.detail))
         case Http404():
             return no_such_path(str(getattr(context.get("request"), "path", "")))
         case RequestDataTooBig():

@@ -12,7 +12,7 @@ import msgspec
 from django.http import QueryDict
 from msgspec import UNSET, Meta, UnsetType
 
-from scalable.domain.errors import InvalidParameter, UnknownField, UnreadableBody
+from scalable.domain.errors import InvalidParameter, MalformedBody, UnknownField
 from scalable.domain.strict_json import RepeatedName, refuse_repeated_names
 
 MAX_BIGINT = 2**63 - 1
@@ -53,7 +53,7 @@ class ListTopicsQuery(Query):
     offset: Identifier = 0
 
 
-class ListFiguresQuery(Query):
+class ListSummariesQuery(Query):
     """A page of the topics whose name contains `search`, in whatever case, and that have the properties.
 
     `property=key=value` may be repeated. `rate` is that of messages in, as last reported.
@@ -91,13 +91,13 @@ class DeleteTopicQuery(EpochQuery):
     force: bool = False
 
 
-class ReshapeQuery(EpochQuery):
+class LayoutChangeQuery(EpochQuery):
     """The epoch that the caller saw: refused when the layout has moved on. `preview` changes nothing."""
 
     preview: bool = False
 
 
-class RebucketQuery(ReshapeQuery):
+class RebucketQuery(LayoutChangeQuery):
     """How many entry buckets the segment is to have."""
 
     bucket_count: Annotated[int, Meta(ge=-MAX_BIGINT, le=MAX_BIGINT)] = 0
@@ -238,7 +238,7 @@ class DecisionPreviewBody(Body):
     policy: EffectivePolicyBody
 
 
-class TopicFiguresBody(Body):
+class TopicSummary(Body):
     """What a list shows of a topic."""
 
     name: str
@@ -252,10 +252,10 @@ class TopicFiguresBody(Body):
     last_decision: dict[str, Any] | None
 
 
-class TopicFiguresPage(Body):
+class TopicSummaryPage(Body):
     """A page of topics, and how many match: at least 10,000 when `totalExact` is false."""
 
-    topics: list[TopicFiguresBody]
+    topics: list[TopicSummary]
     total: int
     total_exact: bool
 
@@ -280,15 +280,15 @@ class PositionsBody(Body):
 
 
 def read_body(data: bytes, shape: Any) -> Any:
-    """Read a JSON body of a type; raises UnreadableBody, UnknownField."""
+    """Read a JSON body of a type; raises MalformedBody, UnknownField."""
     try:
         body = msgspec.json.decode(data, type=shape)
         _check_names(data)
     except msgspec.ValidationError as error:
         _raise_unknown_field(error, shape)
-        raise UnreadableBody(problem=str(error)) from error
+        raise MalformedBody(problem=str(error)) from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RepeatedName) as error:
-        raise UnreadableBody(problem=_problem_of(data, error)) from error
+        raise MalformedBody(problem=_problem_of(data, error)) from error
     return body
 
 

@@ -14,8 +14,8 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import close_old_connections
 
-from scalable.api.core.authentication import is_stranger
-from scalable.api.core.errors import answer_of
+from scalable.api.core.authentication import is_unauthenticated
+from scalable.api.core.errors import response_for
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
 
 Message = dict[str, Any]
@@ -47,7 +47,7 @@ class LimitedBodies:
         announced_bytes = _announced_bytes(scope)
         if announced_bytes > limit_bytes:
             await _refuse(send, MessageTooLarge(size_bytes=announced_bytes, limit_bytes=limit_bytes))
-        elif _has_body(scope) and is_stranger(scope):
+        elif _has_body(scope) and is_unauthenticated(scope):
             await self._application(scope, _Unread(receive).receive, send)
         else:
             body = _Body(receive, limit_bytes)
@@ -127,7 +127,7 @@ async def _refuse(send: Send, error: ScalableError) -> None:
         (b"content-length", str(len(body)).encode()),
         (b"connection", b"close"),
     ]
-    await send({"type": "http.response.start", "status": answer_of(error).status, "headers": headers})
+    await send({"type": "http.response.start", "status": response_for(error).status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
 
 

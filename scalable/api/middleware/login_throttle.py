@@ -39,7 +39,7 @@ def _note(*, credentials: Mapping[str, Any], **_: Any) -> None:
 
 def _record(name: str, outcome: str) -> None:
     shown = "".join(filter(str.isprintable, name))
-    audit_log.record_refusal(action="login", target=f"users/{shown}", outcome=outcome)
+    audit_log.record_denied(action="login", target=f"users/{shown}", outcome=outcome)
 
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from django.template.loader import render_to_string
 
 from scalable.api.core import errors
 from scalable.api.core.authentication import subject_of_user
-from scalable.domain.access import GRANTABLE, Right, Scope, Subject
+from scalable.domain.access import GRANTABLE, Permission, Scope, Subject
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
 from scalable.services.access import authorization
@@ -26,13 +26,13 @@ MANAGE = "admin"
 """Pages of Django itself, which hand the query to the database as it is; `scalable.admin.access` says to whom."""
 
 OPEN = frozenset({"login", "logout", "favicon"})
-RIGHTS: Mapping[str, Right] = {
-    "home": Right.KNOWN,
-    "topics": Right.KNOWN,
-    "topic": Right.LOOKUP,
-    "namespace": Right.LOOKUP,
-    "nodes": Right.SUPERUSER,
-    "jobs": Right.SUPERUSER,
+RIGHTS: Mapping[str, Permission] = {
+    "home": Permission.KNOWN,
+    "topics": Permission.KNOWN,
+    "topic": Permission.LOOKUP,
+    "namespace": Permission.LOOKUP,
+    "nodes": Permission.SUPERUSER,
+    "jobs": Permission.SUPERUSER,
 }
 """The right that each page wants, in the scope of its path; a page without a rule is shut."""
 
@@ -108,7 +108,7 @@ def unknown(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 def refused(request: HttpRequest, error: ScalableError) -> HttpResponse:
     """Say what a service refused and what helps: to a person with a page, to a program as REST does."""
-    status, body = errors.answer_of(error).status, errors.body_of(error)
+    status, body = errors.response_for(error).status, errors.body_of(error)
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status)
     page = render(request, "webui/refused.html", body, status=status)

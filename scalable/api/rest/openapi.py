@@ -9,10 +9,10 @@ from drf_spectacular.openapi import AutoSchema
 from drf_spectacular.plumbing import ResolvedComponent
 from rest_framework.exceptions import UnsupportedMediaType
 
-from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, KEY_ERRORS, Door
-from scalable.api.core.errors import ANSWERS
+from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, KEY_ERRORS, Endpoint
+from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.core.parsing import ErrorBody
-from scalable.domain.errors import ScalableError, UnreadableBody
+from scalable.domain.errors import MalformedBody, ScalableError
 
 JSON_TYPE = "application/json"
 OCTETS_TYPE = "application/octet-stream"
@@ -42,13 +42,13 @@ PATH_PARAMETERS = {
 _Schema = dict[str, Any]
 
 
-class DoorSchema(AutoSchema):
-    """Describes each method of a `DoorView` from its door."""
+class EndpointSchema(AutoSchema):
+    """Describes each method of a `EndpointView` from its door."""
 
     @property
-    def door(self) -> Door:
+    def door(self) -> Endpoint:
         """The door that is described now."""
-        return cast("Door", self.view.doors[self.method])  # type: ignore[attr-defined]
+        return cast("Endpoint", self.view.doors[self.method])  # type: ignore[attr-defined]
 
     def get_summary(self) -> str:
         return self.door.summary
@@ -111,7 +111,7 @@ class DoorSchema(AutoSchema):
         for status, errors in _by_status((*COMMON_ERRORS, *refusals, *self.door.errors)).items():
             bodies.setdefault(str(status), self._refusal(errors))
         if self.door.body is not None:
-            bodies[str(UnsupportedMediaType.status_code)] = self._refusal([UnreadableBody])
+            bodies[str(UnsupportedMediaType.status_code)] = self._refusal([MalformedBody])
         return bodies
 
     def _success(self, shape: Any) -> _Schema:
@@ -155,8 +155,8 @@ def _without_null(schema: _Schema) -> _Schema:
 
 def _by_status(errors: Iterable[type[ScalableError]]) -> dict[int, list[type[ScalableError]]]:
     grouped: dict[int, list[type[ScalableError]]] = {}
-    for error in sorted(set(errors), key=lambda each: (ANSWERS[each.code].status, each.code)):
-        grouped.setdefault(ANSWERS[error.code].status, []).append(error)
+    for error in sorted(set(errors), key=lambda each: (ERROR_RESPONSES[each.code].status, each.code)):
+        grouped.setdefault(ERROR_RESPONSES[error.code].status, []).append(error)
     return grouped
 
 

@@ -24,7 +24,7 @@ from scalable.api.rest.views import (
 from scalable.api.rest.views import nodes as metrics
 from scalable.api.rest.views import segments as segment_stats
 from scalable.api.rest.views import topics as properties
-from scalable.api.rest.views.base import DoorView
+from scalable.api.rest.views.base import EndpointView
 
 TOPICS = "admin/v2/scalable"
 TOPIC = f"{TOPICS}/<str:tenant>/<str:namespace>/<str:topic>"
@@ -80,7 +80,7 @@ _admin_patterns: list[URLPattern] = [
 
 
 def _permissions(
-    name: str, root: str, every: type[DoorView], one: type[DoorView]
+    name: str, root: str, every: type[EndpointView], one: type[EndpointView]
 ) -> tuple[URLPattern, URLPattern]:
     return (
         path(f"{root}/permissions", every.as_view(), name=f"{name}-permissions"),
@@ -91,7 +91,7 @@ def _permissions(
 urlpatterns: list[URLPattern] = [
     *_admin_patterns,
     path(f"{TOPICS}/<str:tenant>/<str:namespace>", properties.NamespaceView.as_view(), name="namespace"),
-    path(f"{FIGURES}/<str:tenant>/<str:namespace>", properties.FiguresView.as_view(), name="figures"),
+    path(f"{FIGURES}/<str:tenant>/<str:namespace>", properties.TopicSummariesView.as_view(), name="figures"),
     path(TOPIC, properties.TopicView.as_view(), name="topic"),
     path(f"{TOPIC}/properties", properties.PropertiesView.as_view(), name="properties"),
     path(f"{TOPIC}/split/<str:segment_id>", operations.SplitView.as_view(), name="split"),
@@ -118,7 +118,7 @@ urlpatterns: list[URLPattern] = [
         name="effective-policy",
     ),
     path(f"{TOPIC}/loads", load.LoadsView.as_view(), name="loads"),
-    path(f"{TOPIC}/tiles", load.TilesView.as_view(), name="tiles"),
+    path(f"{TOPIC}/tiles", load.LoadHistoryView.as_view(), name="tiles"),
     path(f"{TOPIC}/positions", segments.PositionsView.as_view(), name="positions"),
     path(f"{TOPIC}/segments/<str:segment_id>/batches", segments.BatchesView.as_view(), name="batches"),
     path(f"{TOPIC}/stats", subscriptions.TopicStatsView.as_view(), name="topic-stats"),
@@ -130,7 +130,7 @@ urlpatterns: list[URLPattern] = [
     path(f"{SUBSCRIPTION}/skip", subscriptions.SkipView.as_view(), name="skip"),
     path(f"{SUBSCRIPTION}/peek", subscriptions.PeekView.as_view(), name="peek"),
     path(f"{LOAD}/reports", load.LoadReportView.as_view(), name="load-reports"),
-    path(f"{LOAD}/tiles", load.TileReportView.as_view(), name="tile-reports"),
+    path(f"{LOAD}/tiles", load.RollupReportView.as_view(), name="tile-reports"),
     path("admin/v2/nodes", metrics.NodesView.as_view(), name="nodes"),
     path("admin/v2/nodes/<str:node_id>/topics", metrics.LedTopicsView.as_view(), name="led-topics"),
     path("admin/v2/jobs", jobs.JobsView.as_view(), name="jobs"),

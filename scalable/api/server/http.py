@@ -53,7 +53,7 @@ class BoundedHttp(HttpToolsProtocol):
     def pause_writing(self) -> None:
         super().pause_writing()
         self._stop_pressing()
-        limit_seconds = settings.SCALABLE_REQUEST_ANSWER_SECONDS
+        limit_seconds = settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS
         self._taken_until = self.loop.call_later(limit_seconds, self.transport.abort)
 
     def resume_writing(self) -> None:
@@ -121,7 +121,7 @@ class BoundedHttp(HttpToolsProtocol):
 
     def _await_head(self, *, idle_seconds: float = 0) -> None:
         self._stop_waiting()
-        limit_seconds = idle_seconds + settings.SCALABLE_REQUEST_HEAD_SECONDS
+        limit_seconds = idle_seconds + settings.SCALABLE_HEADER_TIMEOUT_SECONDS
         self._deadline = self.loop.call_later(limit_seconds, self._give_up)
 
     def _give_up(self) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from django.conf import settings
 
 from scalable.api.ws.core.consumer import FollowingSocket
-from scalable.domain.access import Right
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     CheckpointSuperseded,
     FrameInvalid,
@@ -22,13 +22,13 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.leader import Led
-from scalable.node.notifier import hub, subscription_key, topic_key
+from scalable.node.notifier import notifier, subscription_key, topic_key
 from scalable.node.runtime import node
 from scalable.services.controller import checkpoints
 from scalable.services.controller import sessions as controller
-from scalable.services.controller.assignment import AssignmentView, OwnedSegment, Release
+from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
 from scalable.services.controller.checkpoints import Held
 from scalable.services.controller.sessions import Leader
 from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
@@ -59,7 +59,7 @@ LEAVE_SECONDS = 30.0
 class ControllerSocket(FollowingSocket):
     """One consumer's session; frames are handled in their order by one task beside the socket."""
 
-    right = Right.CONSUME
+    right = Permission.CONSUME
     frames = decoder(ControllerClientFrame)
     consumer: str = ""
 
@@ -68,7 +68,7 @@ class ControllerSocket(FollowingSocket):
         self._waiting: asyncio.Queue[Frame] = asyncio.Queue(MAX_WAITING_FRAMES)
         self._ahead: Frame | None = None
         self._led: Led | None = None
-        self._subscription: SubscriptionView | None = None
+        self._subscription: SubscriptionRecord | None = None
         self._looked_at: tuple[int, int] | None = None
         self._told: tuple[object, ...] | None = None
         self._handler: asyncio.Task[None] | None = None
@@ -159,7 +159,7 @@ class ControllerSocket(FollowingSocket):
             former.fail(SessionSuperseded(consumer=self.consumer))
         self.spawn(self._follow_assignment(led, subscription))
 
-    async def _join(self, led: Led, frame: Register) -> SubscriptionView:
+    async def _join(self, led: Led, frame: Register) -> SubscriptionRecord:
         """Find or make the subscription; a group is restored to the checkpoint of its first member.
 
         Who joined it before finds it or is told that it is gone, and makes none.
@@ -194,11 +194,11 @@ class ControllerSocket(FollowingSocket):
             subscription_id=self._known_subscription_id,
         )
 
-    def _remember(self, led: Led, joining: asyncio.Future[tuple[SubscriptionView, Held | None]]) -> None:
+    def _remember(self, led: Led, joining: asyncio.Future[tuple[SubscriptionRecord, Held | None]]) -> None:
         if not joining.cancelled() and joining.exception() is None:
             node.leader.session(led, (joining.result()[0].subscription_id, self.consumer))
 
-    async def _write_registration(self, led: Led, subscription: SubscriptionView) -> None:
+    async def _write_registration(self, led: Led, subscription: SubscriptionRecord) -> None:
         await node.crowds.register(led.leader, subscription.subscription_id, self.consumer)
 
     async def _release_all(self, frames: Sequence[Released]) -> None:
@@ -244,7 +244,7 @@ class ControllerSocket(FollowingSocket):
             self.push(_committed_frame(frame.request_id, held))
 
     @property
-    def _registered(self) -> tuple[Led, SubscriptionView]:
+    def _registered(self) -> tuple[Led, SubscriptionRecord]:
         if self._led is None or self._subscription is None:
             raise FrameInvalid(problem="the consumer is not registered")
         return self._led, self._subscription
@@ -263,19 +263,19 @@ class ControllerSocket(FollowingSocket):
                 await node.leader.leave_former(led, key, session_id=self.session_id)
         self.end()
 
-    async def _follow_assignment(self, led: Led, subscription: SubscriptionView) -> None:
+    async def _follow_assignment(self, led: Led, subscription: SubscriptionRecord) -> None:
         await self.unless_gone(self._push_assignments(led, subscription))
 
-    async def _push_assignments(self, led: Led, subscription: SubscriptionView) -> None:
+    async def _push_assignments(self, led: Led, subscription: SubscriptionRecord) -> None:
         keys = subscription_key(subscription.subscription_id), topic_key(led.leader.incarnation)
-        with hub.watch(*keys) as watch:
+        with notifier.watch(*keys) as watch:
             while node.leader.holds(led, self._key, self):
                 version = await node.crowds.version(led.leader, subscription.subscription_id)
                 if (version.generation, version.epoch) != self._looked_at:
                     await self._push_assignment(led, subscription)
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
-    async def _push_assignment(self, led: Led, subscription: SubscriptionView) -> None:
+    async def _push_assignment(self, led: Led, subscription: SubscriptionRecord) -> None:
         """Tell what the consumer owns, unless that is what it was told last."""
         found = await node.crowds.assignments(led.leader, subscription.subscription_id)
         view = found.of(self.consumer)
@@ -318,7 +318,7 @@ def _start_of(frame: Register) -> Start:
     return frame.initial_position if frame.start_time_ms is None else AtTime(frame.start_time_ms)
 
 
-def _assignment_frame(view: AssignmentView, leader: Leader, subscription: SubscriptionView) -> Assignment:
+def _assignment_frame(view: AssignmentRecord, leader: Leader, subscription: SubscriptionRecord) -> Assignment:
     return Assignment(
         term=leader.term,
         generation=view.generation,

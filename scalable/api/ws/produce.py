@@ -16,8 +16,8 @@ from django.conf import settings
 
 from scalable.api.core.errors import internal_error
 from scalable.api.ws.core.consumer import FollowingSocket
-from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, Outbox
-from scalable.domain.access import Right
+from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BatchInvalid,
     BatchPartlyDuplicate,
@@ -36,7 +36,7 @@ from scalable.wire.frames.control import (
     Hello,
     Publish,
     Receipt,
-    Refused,
+    SendError,
     decode_publish,
 )
 from scalable.wire.records.header import BatchHeader, decode_header
@@ -104,7 +104,7 @@ BATCH_OVERHEAD_BYTES = 1024 * 1024
 class ProduceSocket(FollowingSocket):
     """One producer's way in."""
 
-    right = Right.PRODUCE
+    right = Permission.PRODUCE
     producer: str = ""
 
     def __init__(self) -> None:
@@ -115,9 +115,9 @@ class ProduceSocket(FollowingSocket):
         self._room = asyncio.Event()
         self._streams: dict[int, SegmentStream] = {}
 
-    def make_outbox(self) -> Outbox:
+    def make_outbox(self) -> SendQueue:
         """Answers only; a peer that keeps to its permits never has more of them waiting."""
-        return Outbox(max_frames=settings.SCALABLE_PRODUCE_PERMITS, headroom=HEADROOM_FRAMES)
+        return SendQueue(max_frames=settings.SCALABLE_PRODUCE_PERMITS, headroom=HEADROOM_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
         """Tell the producer its name, last sequence and permits; raises TopicNotFound, TopicDeleted."""
@@ -235,7 +235,7 @@ class ProduceSocket(FollowingSocket):
     def _refuse(self, pending: Pending, error: ScalableError) -> None:
         self._answer(
             pending,
-            Refused(
+            SendError(
                 request_id=pending.publish.request_id,
                 segment_id=pending.publish.segment_id,
                 code=error.code,
@@ -245,7 +245,7 @@ class ProduceSocket(FollowingSocket):
             ),
         )
 
-    def _answer(self, pending: Pending, frame: Receipt | Refused) -> None:
+    def _answer(self, pending: Pending, frame: Receipt | SendError) -> None:
         self._in_flight -= 1
         self._queued_bytes -= len(pending.publish.batch)
         self._room.set()

@@ -12,16 +12,16 @@ from django.conf import settings
 
 from scalable.api.core.errors import close_code_of
 from scalable.api.ws.core.consumer import Socket
-from scalable.api.ws.core.send_queue import Outbox
+from scalable.api.ws.core.send_queue import SendQueue
 from scalable.domain.errors import FrameInvalid, ReaderTooSlow, TooManyRequests, TopicDeleted
 from scalable.domain.names import NamespaceName
 from scalable.node.watch.namespaces import NamespaceFeed, Numbered, namespace_feeds, size_of
 from scalable.node.watch.topics import Feed, feeds
 from scalable.wire.frames.control import (
     Frame,
-    Gone,
     Hello,
     NamespaceClientFrame,
+    TopicDeletedFrame,
     WatchTopics,
     decoder,
 )
@@ -33,8 +33,8 @@ class LookupSocket(Socket):
 
     _feed: Feed | None = None
 
-    def make_outbox(self) -> Outbox:
-        return Outbox(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
+    def make_outbox(self) -> SendQueue:
+        return SendQueue(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
         self.welcome()
@@ -49,7 +49,7 @@ class LookupSocket(Socket):
     def gone(self, incarnation: int) -> None:
         """Say that the topic was deleted, and close for good."""
         error = TopicDeleted(topic=str(self.topic))
-        self.push(Gone(topic=str(self.topic), incarnation=incarnation))
+        self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=incarnation))
         self.end(close_code_of(error), error.code)
 
 
@@ -67,8 +67,8 @@ class NamespaceWatchSocket(Socket):
         self._waiting: deque[Sequence[Numbered]] = deque()
         self._sending = False
 
-    def make_outbox(self) -> Outbox:
-        return Outbox(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
+    def make_outbox(self) -> SendQueue:
+        return SendQueue(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
 
     def read_path(self) -> None:
         parts = self.scope["url_route"]["kwargs"]

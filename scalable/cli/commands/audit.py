@@ -48,7 +48,7 @@ def audit() -> None:
 @with_admin
 def list_events(session: Session, admin: Admin, /, limit: int, **wanted: Any) -> None:
     """List events, the newest first."""
-    rows = [{**each, "at": as_text(each["atMs"])} for each in admin.audit(limit=limit, **wanted)]
+    rows = [{**each, "at": as_text(each["atMs"])} for each in admin.list_audit_events(limit=limit, **wanted)]
     session.output.rows(rows, COLUMNS, empty="no events")
 
 
@@ -58,7 +58,7 @@ def list_events(session: Session, admin: Admin, /, limit: int, **wanted: Any) ->
 @with_admin
 def export(session: Session, admin: Admin, /, path: str | None, **wanted: Any) -> None:
     """Write all events as lines of JSON, the newest first."""
-    ask = partial(admin.audit, limit=PAGE, **wanted)
+    ask = partial(admin.list_audit_events, limit=PAGE, **wanted)
     console = Console(stderr=True, quiet=session.output.as_json)
     count = 0
     with (

@@ -96,9 +96,9 @@ def remove_policy(session: Session, admin: Admin, place: Place, expected_epoch: 
 def effective_policy(session: Session, admin: Admin, place: Place) -> None:
     """Show the resolved policy of a topic or a namespace, with where each field comes from."""
     if isinstance(place, TopicName):
-        body = admin.effective_policy(place)
+        body = admin.get_effective_policy(place)
     else:
-        body = admin.effective_namespace_policy(str(place))
+        body = admin.get_effective_namespace_policy(str(place))
     if session.output.as_json:
         session.output.document(body)
         return
@@ -154,7 +154,7 @@ COLUMNS = ("at", "id", "rule", "action", "segmentIds", "heldBy")
 @with_admin
 def decisions(session: Session, admin: Admin, topic: TopicName, limit: int, before: int | None) -> None:
     """List what the autoscaler decided, and what held it back; the newest first."""
-    found = admin.decisions(topic, limit=limit, before=before)
+    found = admin.list_decisions(topic, limit=limit, before=before)
     rows = [{**each, "at": as_text(each["atMs"]), "heldBy": _guards(each["explanation"])} for each in found]
     session.output.rows(rows, COLUMNS, empty="no decisions")
 

@@ -14,18 +14,18 @@ from scalable.cli.commands.topics import property_option
 from scalable.cli.params import NAMESPACE, SPAN, START, TOPIC, properties_of
 from scalable.cli.session import Session
 from scalable.client import (
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
     Checkpoint,
-    CheckpointConsumer,
     ConnectionLost,
-    KeySharedConsumer,
     Message,
     MultiTopicMessage,
-    MultiTopicQueueConsumer,
     MultiTopicQueueMessage,
-    MultiTopicStreamConsumer,
-    QueueConsumer,
     QueueMessage,
-    StreamConsumer,
 )
 from scalable.client._utils import time_limit
 from scalable.client.connection import RETRIABLE_ERRORS
@@ -36,12 +36,12 @@ TYPES = ("stream", "key-shared", "queue", "checkpoint")
 INTERRUPTED_SECONDS = 10.0  # who presses Ctrl-C does not wait for a node that is not there
 
 AnyConsumer = (
-    StreamConsumer
-    | KeySharedConsumer
-    | QueueConsumer
-    | CheckpointConsumer
-    | MultiTopicStreamConsumer
-    | MultiTopicQueueConsumer
+    AsyncStreamConsumer
+    | AsyncKeySharedConsumer
+    | AsyncQueueConsumer
+    | AsyncCheckpointConsumer
+    | AsyncMultiTopicStreamConsumer
+    | AsyncMultiTopicQueueConsumer
 )
 
 
@@ -99,12 +99,12 @@ def _make(
     session: Session, topic: TopicName, subscription: str, kind: str, start: Any, name: str | None
 ) -> AnyConsumer:
     if kind == "checkpoint":
-        return CheckpointConsumer(
+        return AsyncCheckpointConsumer(
             session.url, topic, session.token, group=subscription, name=name, start=start
         )
     if kind == "queue":
-        return QueueConsumer(session.url, topic, subscription, session.token, name=name, start=start)
-    make = KeySharedConsumer if kind == "key-shared" else StreamConsumer
+        return AsyncQueueConsumer(session.url, topic, subscription, session.token, name=name, start=start)
+    make = AsyncKeySharedConsumer if kind == "key-shared" else AsyncStreamConsumer
     return make(session.url, topic, subscription, session.token, name=name, initial_position=start)
 
 
@@ -122,9 +122,9 @@ def _make_for_many(
     common: dict[str, Any] = {"properties": properties, "name": name}
     place = (session.url, namespace, subscription, session.token)
     if kind == "queue":
-        return MultiTopicQueueConsumer(*place, **common, start=start)
+        return AsyncMultiTopicQueueConsumer(*place, **common, start=start)
     if kind == "stream":
-        return MultiTopicStreamConsumer(*place, **common, initial_position=start)
+        return AsyncMultiTopicStreamConsumer(*place, **common, initial_position=start)
     raise click.UsageError("a namespace is read by --type stream or queue")
 
 
@@ -144,7 +144,7 @@ async def _read(
                 await _keep_place(consumer, min(session.timeout_seconds, INTERRUPTED_SECONDS))
                 raise
             session.output.event(*_shown(message))
-            if acknowledge and not isinstance(consumer, CheckpointConsumer):
+            if acknowledge and not isinstance(consumer, AsyncCheckpointConsumer):
                 consumer.acknowledge(message)
             read += 1
         await _keep_place(consumer, session.timeout_seconds)
@@ -156,7 +156,7 @@ async def _keep_place(consumer: AnyConsumer, timeout_seconds: float) -> None:
 
     Raises ConnectionLost when no node answers in time.
     """
-    if not isinstance(consumer, CheckpointConsumer):
+    if not isinstance(consumer, AsyncCheckpointConsumer):
         return
     try:
         async with time_limit(timeout_seconds):
@@ -170,7 +170,7 @@ def _raise_trouble(consumer: AnyConsumer, *, only_final: bool = False) -> None:
 
     `only_final`: only when no topic can be read, and trying again mends none.
     """
-    if not isinstance(consumer, MultiTopicStreamConsumer | MultiTopicQueueConsumer):
+    if not isinstance(consumer, AsyncMultiTopicStreamConsumer | AsyncMultiTopicQueueConsumer):
         return
     troubles = consumer.troubles
     may_pass = len(troubles) < len(consumer.topics) or any(

@@ -88,7 +88,7 @@ def policy_replay(
 @with_admin
 def list_jobs(session: Session, admin: Admin, /, kind: str | None, state: str | None, limit: int) -> None:
     """List jobs, the newest first."""
-    rows = [_row(job) for job in admin.jobs(kind=kind or "", state=state or "", limit=limit)]
+    rows = [_row(job) for job in admin.list_jobs(kind=kind or "", state=state or "", limit=limit)]
     session.output.rows(rows, COLUMNS, empty="no jobs")
 
 
@@ -97,7 +97,7 @@ def list_jobs(session: Session, admin: Admin, /, kind: str | None, state: str | 
 @with_admin
 def get(session: Session, admin: Admin, /, job_id: str) -> None:
     """Show a job: state, progress, result."""
-    session.output.document(admin.job(job_id))
+    session.output.document(admin.get_job(job_id))
 
 
 @jobs.command()
@@ -105,7 +105,7 @@ def get(session: Session, admin: Admin, /, job_id: str) -> None:
 @with_admin
 def watch(session: Session, admin: Admin, /, job_id: str) -> int:
     """Follow a job to its end; the exit status is 0 when it succeeded."""
-    return _follow(session, admin, admin.job(job_id))
+    return _follow(session, admin, admin.get_job(job_id))
 
 
 @jobs.command()
@@ -125,11 +125,11 @@ def cancel(session: Session, admin: Admin, /, job_id: str) -> None:
 @with_admin
 def download(session: Session, admin: Admin, /, job_id: str, file: str, path: Path | None) -> None:
     """Fetch a file of a job's result; without a name the first, which is the report."""
-    name = file or next(iter((admin.job(job_id)["result"] or {}).get("files", ())), "")
+    name = file or next(iter((admin.get_job(job_id)["result"] or {}).get("files", ())), "")
     if not name:
         raise click.UsageError("the job has no files (yet)")
     target = path or Path(name)
-    target.write_bytes(admin.job_file(job_id, name))
+    target.write_bytes(admin.get_job_file(job_id, name))
     session.output.done(f"written: {target}", file=name, path=str(target))
 
 
@@ -180,7 +180,7 @@ def _follow(session: Session, admin: Admin, job: dict[str, Any]) -> int:
             if job["state"] not in UNFINISHED:
                 break
             time.sleep(POLL_SECONDS)
-            job = admin.job(job["jobId"])
+            job = admin.get_job(job["jobId"])
     _show_end(session, job)
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED
 

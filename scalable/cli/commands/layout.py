@@ -51,7 +51,7 @@ def locate(session: Session, admin: Admin, topic: TopicName, key: str, at_ms: in
 @with_admin
 def lineage(session: Session, admin: Admin, topic: TopicName, pruned: int) -> None:
     """Show what came of what, with so many of the segments that were pruned last."""
-    body = admin.lineage(topic, pruned=pruned)
+    body = admin.get_lineage(topic, pruned=pruned)
     if session.output.as_json:
         session.output.document(body)
         return
@@ -82,7 +82,7 @@ def _node_row(node: dict[str, Any], parents: list[int]) -> dict[str, Any]:
 @with_admin
 def pruned_segments(session: Session, admin: Admin, topic: TopicName, limit: int | None) -> None:
     """List the segments that were pruned, the last first."""
-    found = gather(lambda n, behind: admin.pruned_segments(topic, limit=n, offset=behind), limit)
+    found = gather(lambda n, behind: admin.list_pruned_segments(topic, limit=n, offset=behind), limit)
     rows = found if session.output.as_json else [_node_row(each, []) for each in found]
     columns = tuple(column for column in NODE_COLUMNS if column not in ("state", "parents"))
     session.output.rows(rows, columns, empty="no segment was pruned")
@@ -102,9 +102,9 @@ def segment_stats(
     if isinstance(place, SegmentName) == (segment_id is not None):
         raise click.UsageError("give a topic and --segment-id, or the whole name of a segment")
     if isinstance(place, TopicName):
-        session.output.document(admin.segment_stats(place, segment_id or 0))
+        session.output.document(admin.get_segment_stats(place, segment_id or 0))
         return
-    body = admin.segment_stats(place.topic, place.segment_id)
+    body = admin.get_segment_stats(place.topic, place.segment_id)
     if body["name"] != str(place):
         raise SegmentNotFound(segment_id=place.segment_id)
     session.output.document(body)
@@ -115,7 +115,7 @@ def segment_stats(
 @with_admin
 def positions(session: Session, admin: Admin, topic: TopicName) -> None:
     """Show incarnation, epoch, and the offsets of each segment."""
-    session.output.document(admin.positions(topic))
+    session.output.document(admin.get_positions(topic))
 
 
 @click.command()
@@ -123,7 +123,7 @@ def positions(session: Session, admin: Admin, topic: TopicName) -> None:
 @with_admin
 def loads(session: Session, admin: Admin, topic: TopicName) -> None:
     """Show the rates of each segment as last reported, and whether they are known."""
-    body = admin.loads(topic)
+    body = admin.get_loads(topic)
     if session.output.as_json:
         session.output.document(body)
         return
@@ -146,7 +146,7 @@ def tiles(session: Session, admin: Admin, topic: TopicName, last: float) -> None
             "minutes": each["spanMs"] // 60_000,
             "mean/s": sum(each["mean"]),
         }
-        for each in admin.tiles(topic, from_ms=now_ms - int(last * 1000), to_ms=now_ms)
+        for each in admin.get_load_history(topic, from_ms=now_ms - int(last * 1000), to_ms=now_ms)
     ]
     session.output.rows(rows, ("from", "minutes", "segmentId", "mean/s"), empty="no load was reported")
 

@@ -23,7 +23,9 @@ def namespaces() -> None:
 @with_admin
 def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | None) -> None:
     """Name a tenant's namespaces in which you may do anything."""
-    session.output.names(gather(lambda n, behind: admin.namespaces(tenant, limit=n, offset=behind), limit))
+    session.output.names(
+        gather(lambda n, behind: admin.list_namespaces(tenant, limit=n, offset=behind), limit)
+    )
 
 
 @namespaces.command()
@@ -31,7 +33,7 @@ def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | No
 @with_admin
 def get(session: Session, admin: Admin, namespace: str) -> None:
     """Show all that a namespace sets for its topics."""
-    session.output.document(admin.namespace(namespace))
+    session.output.document(admin.get_namespace(namespace))
 
 
 @namespaces.command()

@@ -22,7 +22,7 @@ def nodes() -> None:
 @with_admin
 def list_nodes(session: Session, admin: Admin, limit: int | None) -> None:
     """List the web nodes, the oldest first."""
-    rows = gather(lambda size, offset: admin.nodes(limit=size, offset=offset), limit)
+    rows = gather(lambda size, offset: admin.list_nodes(limit=size, offset=offset), limit)
     session.output.rows(rows, NODE_COLUMNS, empty="no nodes")
 
 
@@ -32,7 +32,7 @@ def list_nodes(session: Session, admin: Admin, limit: int | None) -> None:
 @with_admin
 def topics(session: Session, admin: Admin, node_id: str, limit: int | None) -> None:
     """List the topics that a node leads."""
-    rows = gather(lambda size, offset: admin.topics_led(node_id, limit=size, offset=offset), limit)
+    rows = gather(lambda size, offset: admin.list_led_topics(node_id, limit=size, offset=offset), limit)
     session.output.rows(rows, LED_COLUMNS, empty="it leads no topics")
 
 
@@ -40,7 +40,7 @@ def topics(session: Session, admin: Admin, node_id: str, limit: int | None) -> N
 @with_admin
 def metrics(session: Session, admin: Admin) -> None:
     """Print a node's figures as Prometheus reads them."""
-    click.echo(admin.metrics(), nl=False)
+    click.echo(admin.get_metrics(), nl=False)
 
 
 COMMANDS = (nodes,)

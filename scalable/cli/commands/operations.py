@@ -179,7 +179,7 @@ def operations() -> None:
 @with_admin
 def list_operations(session: Session, admin: Admin, topic: TopicName, limit: int, unfinished: bool) -> None:
     """List operations, the newest first."""
-    rows = admin.operations(topic, limit=limit, unfinished=unfinished)
+    rows = admin.list_operations(topic, limit=limit, unfinished=unfinished)
     session.output.rows(rows, COLUMNS, empty="no operations")
 
 
@@ -189,7 +189,7 @@ def list_operations(session: Session, admin: Admin, topic: TopicName, limit: int
 @with_admin
 def get(session: Session, admin: Admin, topic: TopicName, operation_id: str) -> None:
     """Show one operation: phase, outcome, actor, reason, timings."""
-    session.output.document(admin.operation(topic, operation_id))
+    session.output.document(admin.get_operation(topic, operation_id))
 
 
 @operations.command()

@@ -40,10 +40,10 @@ def list_permissions(session: Session, admin: Admin, scope: Scope) -> None:
 
 def _granted(admin: Admin, scope: Scope) -> Permissions:
     if isinstance(scope, TopicName):
-        return admin.topic_permissions(scope)
+        return admin.get_topic_permissions(scope)
     if isinstance(scope, NamespaceName):
-        return admin.namespace_permissions(str(scope))
-    return admin.tenant_permissions(scope)
+        return admin.get_namespace_permissions(str(scope))
+    return admin.get_tenant_permissions(scope)
 
 
 @permissions.command()

@@ -19,7 +19,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from scalable.cli.commands.topics import property_option, topic_argument
 from scalable.cli.params import is_text, properties_of
 from scalable.cli.session import Session
-from scalable.client import MessageId, Producer
+from scalable.client import AsyncProducer, MessageId
 from scalable.client.producer.batches import properties_size, utf8_size
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json
@@ -78,7 +78,7 @@ def produce(
     given = (Outgoing(key, message.encode(), common) for message in messages)
     read = _read(source, json_lines, key_separator, key, common) if source else given
     outgoing = (each for each in read for _ in range(repeat))
-    producer = Producer(session.url, topic, session.token, name=name, compression=compression)
+    producer = AsyncProducer(session.url, topic, session.token, name=name, compression=compression)
     lines = _count_lines(source) if source else len(messages)
     total = None if lines is None else lines * repeat
     count = asyncio.run(_send(session, producer, outgoing, total))
@@ -162,7 +162,9 @@ def _as_text(value: object, number: int) -> str:
         raise click.UsageError(f"line {number} nests too deep") from error
 
 
-async def _send(session: Session, producer: Producer, outgoing: Iterable[Outgoing], total: int | None) -> int:
+async def _send(
+    session: Session, producer: AsyncProducer, outgoing: Iterable[Outgoing], total: int | None
+) -> int:
     """Send in windows, so that the memory used does not grow with the input; give how many."""
     sent, left = 0, iter(outgoing)
     with _progress(quiet=session.output.as_json) as progress:
@@ -186,7 +188,7 @@ def _window(left: Iterator[Outgoing]) -> list[Outgoing]:
     return window
 
 
-async def _submit(producer: Producer, message: Outgoing) -> asyncio.Future[MessageId]:
+async def _submit(producer: AsyncProducer, message: Outgoing) -> asyncio.Future[MessageId]:
     return await producer.submit(message.key, message.value, properties=message.properties)
 
 

@@ -28,7 +28,7 @@ def subscriptions() -> None:
 @with_admin
 def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None:
     """List a topic's subscriptions."""
-    rows = admin.subscriptions(topic)
+    rows = admin.list_subscriptions(topic)
     session.output.rows(rows, ("name", "type", "keyShared", "holdsPruning"), empty="no subscriptions")
 
 
@@ -38,7 +38,7 @@ def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None
 @with_admin
 def get(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show the backlog by segment, what waits for what, and the consumers."""
-    session.output.document(admin.subscription(topic, subscription))
+    session.output.document(admin.get_subscription(topic, subscription))
 
 
 @subscriptions.command()
@@ -85,7 +85,7 @@ def delete(session: Session, admin: Admin, topic: TopicName, subscription: str, 
 @with_admin
 def assignments(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show the consumers, with what each owns under which generation."""
-    session.output.document(admin.assignments(topic, subscription))
+    session.output.document(admin.get_assignments(topic, subscription))
 
 
 @subscriptions.command()

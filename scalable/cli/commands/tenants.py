@@ -24,7 +24,7 @@ def tenants() -> None:
 @with_admin
 def list_tenants(session: Session, admin: Admin, limit: int | None) -> None:
     """Name the tenants in which you may do anything."""
-    session.output.names(gather(lambda size, offset: admin.tenants(limit=size, offset=offset), limit))
+    session.output.names(gather(lambda size, offset: admin.list_tenants(limit=size, offset=offset), limit))
 
 
 @tenants.command()
@@ -32,7 +32,7 @@ def list_tenants(session: Session, admin: Admin, limit: int | None) -> None:
 @with_admin
 def get(session: Session, admin: Admin, tenant: str) -> None:
     """Show a tenant's admin roles."""
-    session.output.document(admin.tenant(tenant))
+    session.output.document(admin.get_tenant(tenant))
 
 
 @tenants.command()

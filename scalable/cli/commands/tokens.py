@@ -55,7 +55,7 @@ def _show(session: Session, issued: dict[str, Any]) -> None:
 @with_admin
 def list_tokens(session: Session, admin: Admin, limit: int | None) -> None:
     """List the tokens that were issued, the newest first; never the tokens themselves."""
-    rows = gather(lambda size, offset: admin.tokens(limit=size, offset=offset), limit)
+    rows = gather(lambda size, offset: admin.list_tokens(limit=size, offset=offset), limit)
     session.output.rows([_row(each) for each in rows], COLUMNS, empty="no tokens")
 
 

@@ -111,7 +111,7 @@ def _segment_rows(body: dict[str, Any]) -> list[dict[str, Any]]:
 @with_admin
 def stats(session: Session, admin: Admin, topic: TopicName) -> None:
     """Show rates, and every subscription with its backlog and consumers."""
-    body = admin.stats(topic)
+    body = admin.get_stats(topic)
     if session.output.as_json:
         session.output.document(body)
     else:
@@ -171,7 +171,7 @@ def find(
     offset: int,
 ) -> None:
     """Show a page of the topics of a namespace with segments, state and rate."""
-    page: dict[str, Any] = admin.topics_page(
+    page: dict[str, Any] = admin.list_topic_summaries(
         namespace,
         search=search,
         properties=properties_of(properties),
@@ -198,7 +198,7 @@ def properties() -> None:
 @with_admin
 def get(session: Session, admin: Admin, topic: TopicName) -> None:
     """Show a topic's properties."""
-    session.output.document(admin.properties(topic))
+    session.output.document(admin.get_properties(topic))
 
 
 @properties.command("set")

@@ -18,7 +18,7 @@ from scalable.cli.commands.topics import property_option, topic_argument
 from scalable.cli.params import NAMESPACE, SPAN, properties_of
 from scalable.cli.session import Session
 from scalable.cli.tree import draw
-from scalable.client import Endpoint, NamespaceWatch, TopicsChange, Topology, TopologyWatch
+from scalable.client import AsyncNamespaceWatch, AsyncTopologyWatch, ServiceAddress, TopicsChange, Topology
 from scalable.client._utils import time_limit
 from scalable.domain.names import TopicName
 
@@ -40,8 +40,8 @@ class Follower:
 
     def __init__(self, session: Session, topic: TopicName, *, active_only: bool) -> None:
         self._session, self._topic, self._active_only = session, topic, active_only
-        self._watch = TopologyWatch(
-            Endpoint(session.url, session.token), topic, client="scalable-topics", detail="full"
+        self._watch = AsyncTopologyWatch(
+            ServiceAddress(session.url, session.token), topic, client="scalable-topics", detail="full"
         )
 
     async def show_once(self) -> None:
@@ -64,7 +64,7 @@ class Follower:
     def _streams(self) -> bool:
         return self._session.output.as_json or not self._session.output.console.is_terminal
 
-    async def _print_each(self, watch: TopologyWatch) -> None:
+    async def _print_each(self, watch: AsyncTopologyWatch) -> None:
         shown: Topology | None = None
         while True:
             shown = await _next(watch, shown)
@@ -73,7 +73,7 @@ class Follower:
             else:
                 self._session.output.picture(self._drawn(shown))
 
-    async def _draw_each(self, watch: TopologyWatch) -> None:
+    async def _draw_each(self, watch: AsyncTopologyWatch) -> None:
         shown: Topology | None = None
         console: Console = self._session.output.console
         with Live(console=console, refresh_per_second=4, vertical_overflow="ellipsis") as live:
@@ -86,7 +86,7 @@ class Follower:
         return draw(topology, loads=loads, active_only=self._active_only)
 
 
-async def _next(watch: TopologyWatch, shown: Topology | None) -> Topology:
+async def _next(watch: AsyncTopologyWatch, shown: Topology | None) -> Topology:
     return await watch.wait_for(lambda topology: topology is not shown)
 
 
@@ -117,8 +117,8 @@ def watch_topics(
 async def _follow(
     session: Session, namespace: str, properties: dict[str, str], seconds: float | None
 ) -> None:
-    watch = NamespaceWatch(
-        Endpoint(session.url, session.token),
+    watch = AsyncNamespaceWatch(
+        ServiceAddress(session.url, session.token),
         namespace,
         properties=properties,
         client="scalable-topics",

@@ -20,38 +20,38 @@ AUDIT_PATH = "/admin/v2/audit"
 class AccessAdmin(RestClient):
     """What `Admin` does about grants and tokens; a role is the subject of a token, or `user:NAME`."""
 
-    def tenant_permissions(self, tenant: str) -> Permissions:
+    def get_tenant_permissions(self, tenant: str) -> Permissions:
         """Give the actions of each role in a tenant; raises TenantNotFound."""
         return self._object("GET", _tenant_path(tenant))
 
     def grant_on_tenant(self, tenant: str, role: str, actions: Collection[Action]) -> None:
-        """Let a role do this and no more in a tenant; raises TenantNotFound, TenantFixed, AccessFull."""
+        """Let a role do this and no more in a tenant; raises TenantNotFound, TenantProtected, AccessQuotaExceeded."""
         self._call("POST", _tenant_path(tenant, role), json=list(actions))
 
     def revoke_on_tenant(self, tenant: str, role: str) -> None:
         """Take away what a role was granted in a tenant; raises TenantNotFound."""
         self._call("DELETE", _tenant_path(tenant, role))
 
-    def namespace_permissions(self, namespace: str) -> Permissions:
+    def get_namespace_permissions(self, namespace: str) -> Permissions:
         """Give the actions of each role in `tenant/namespace`; raises NamespaceNotFound."""
         return self._object("GET", _namespace_path(namespace))
 
     def grant_on_namespace(self, namespace: str, role: str, actions: Collection[Action]) -> None:
-        """Let a role do this, no more, in a namespace; raises NamespaceNotFound, TenantFixed, AccessFull."""
+        """Let a role do this, no more, in a namespace; raises NamespaceNotFound, TenantProtected, AccessQuotaExceeded."""
         self._call("POST", _namespace_path(namespace, role), json=list(actions))
 
     def revoke_on_namespace(self, namespace: str, role: str) -> None:
         """Take away what a role was granted in a namespace; raises NamespaceNotFound."""
         self._call("DELETE", _namespace_path(namespace, role))
 
-    def topic_permissions(self, topic: TopicName | str) -> Permissions:
+    def get_topic_permissions(self, topic: TopicName | str) -> Permissions:
         """Give the actions of each role on a topic, with those of its namespace and tenant."""
         return self._object("GET", topic_path(topic, "permissions"))
 
     def grant_on_topic(self, topic: TopicName | str, role: str, actions: Collection[Action]) -> None:
         """Let a role do this and no more on a topic, which need not exist yet.
 
-        Raises NamespaceNotFound, TenantFixed, AccessFull.
+        Raises NamespaceNotFound, TenantProtected, AccessQuotaExceeded.
         """
         self._call("POST", topic_path(topic, "permissions", role), json=list(actions))
 
@@ -63,7 +63,7 @@ class AccessAdmin(RestClient):
         """Mint a token for a role, for ever or for a time: `id`, `token`, `expiresAtMs`."""
         return self._object("POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds})
 
-    def tokens(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
         """List the tokens that were minted, the newest first, without the tokens themselves."""
         return listed(self._json("GET", TOKEN_ROOT, params={"limit": limit, "offset": offset}), "tokens")
 
@@ -75,7 +75,7 @@ class AccessAdmin(RestClient):
         params = {} if role is None else {"role": role}
         self._call("DELETE", f"{TOKEN_ROOT}/{quoted(token_id)}", params=params)
 
-    def audit(
+    def list_audit_events(
         self,
         *,
         actor: str = "",

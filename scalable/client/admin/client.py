@@ -68,11 +68,11 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     def set_properties(
         self, topic: TopicName | str, properties: Mapping[str, str], *, expected_epoch: int | None = None
     ) -> None:
-        """Replace all properties of a topic; raises TopicNotFound, EpochMoved."""
+        """Replace all properties of a topic; raises TopicNotFound, EpochMismatch."""
         params = _expected(expected_epoch)
         self._call("PUT", _path(topic, "properties"), params=params, json=dict(properties))
 
-    def properties(self, topic: TopicName | str) -> dict[str, str]:
+    def get_properties(self, topic: TopicName | str) -> dict[str, str]:
         """Give the topic's properties; raises TopicNotFound."""
         return self._object("GET", _path(topic, "properties"))
 
@@ -99,7 +99,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     ) -> None:
         """Delete a topic with its messages, once its splits and merges have ended, or at once if forced.
 
-        Raises TopicNotFound, EpochMoved, and SegmentClaimed when the wait for them was too long.
+        Raises TopicNotFound, EpochMismatch, and SegmentClaimed when the wait for them was too long.
         """
         params = {"force": str(force).lower(), **_expected(expected_epoch)}
         self._call("DELETE", _path(topic), params=params)
@@ -113,7 +113,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     def delete_namespace(self, namespace: str, *, force: bool = False) -> bool:
         """Delete a namespace, with its topics if forced; False when the node goes on deleting many topics.
 
-        Raises NamespaceNotFound, NamespaceNotEmpty, NamespaceFixed, TopicsSwitchedOff.
+        Raises NamespaceNotFound, NamespaceNotEmpty, NamespaceProtected, TopicsDisabled.
         """
         params = {"force": str(force).lower()}
         return self._call("DELETE", _namespace_path(namespace), params=params).status_code == 204
@@ -158,7 +158,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         """Split a segment in two, or at the boundaries (first hashes of the later children).
 
         Waits for the end, or returns the operation at once. Raises SegmentNotFound, SegmentNotActive,
-        SegmentTooNarrow, TooManyParts, InvalidBoundaries, SegmentClaimed, EpochMoved; OperationWaitLimit when
+        SegmentTooNarrow, TooManyParts, InvalidBoundaries, SegmentClaimed, EpochMismatch; OperationWaitLimit when
         it goes on.
         """
         body = {"boundaries": list(boundaries)} if boundaries is not None else None
@@ -188,7 +188,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         """Replace a segment by one of the same range with so many entry buckets; waits as `split`.
 
         Raises SegmentNotFound, SegmentNotActive, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets,
-        SegmentClaimed, EpochMoved; OperationWaitLimit when it goes on.
+        SegmentClaimed, EpochMismatch; OperationWaitLimit when it goes on.
         """
         path = _path(topic, "rebucket", segment_id)
         return self._reshape(path, None, expected_epoch, wait, bucketCount=bucket_count)
@@ -206,12 +206,14 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
             raise OperationWaitLimit(operation_id=str(operation["operationId"]), wait_seconds=30.0)
         return operation
 
-    def operations(self, topic: TopicName | str, *, limit: int = 100, unfinished: bool = False) -> list[Json]:
+    def list_operations(
+        self, topic: TopicName | str, *, limit: int = 100, unfinished: bool = False
+    ) -> list[Json]:
         """List operations, the newest first: kind, phase, outcome, actor, reason, timings."""
         params: Json = {"limit": limit, **({"unfinished": "true"} if unfinished else {})}
         return _listed(self._json("GET", _path(topic, "operations"), params=params), "operations")
 
-    def operation(self, topic: TopicName | str, operation_id: str) -> Json:
+    def get_operation(self, topic: TopicName | str, operation_id: str) -> Json:
         """Give one operation; raises OperationNotFound."""
         return self._object("GET", _path(topic, "operations", operation_id))
 
@@ -226,7 +228,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     ) -> None:
         """Replace the topic's autoscale override.
 
-        Raises PolicyUnreadable, PolicyInvalid, UnknownField, EpochMoved.
+        Raises MalformedPolicy, PolicyInvalid, UnknownField, EpochMismatch.
         """
         params = _expected(expected_epoch)
         self._call("POST", _path(topic, "autoScalePolicy"), params=params, json=dict(override))
@@ -237,14 +239,16 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         return None if answer.status_code == 204 else dict(body_of(answer))
 
     def remove_policy(self, topic: TopicName | str, *, expected_epoch: int | None = None) -> None:
-        """Remove the topic's own override; raises EpochMoved."""
+        """Remove the topic's own override; raises EpochMismatch."""
         self._call("DELETE", _path(topic, "autoScalePolicy"), params=_expected(expected_epoch))
 
-    def effective_policy(self, topic: TopicName | str) -> Json:
+    def get_effective_policy(self, topic: TopicName | str) -> Json:
         """Give the resolved policy with the source of each field."""
         return self._object("GET", _path(topic, "autoScalePolicy", "effective"))
 
-    def decisions(self, topic: TopicName | str, *, limit: int = 100, before: int | None = None) -> list[Json]:
+    def list_decisions(
+        self, topic: TopicName | str, *, limit: int = 100, before: int | None = None
+    ) -> list[Json]:
         """List the autoscaler's decisions, the newest first, behind the one with the id `before`."""
         params = {"limit": limit} | ({} if before is None else {"before": before})
         return _listed(self._json("GET", _path(topic, "decisions"), params=params), "decisions")
@@ -252,23 +256,23 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     def preview_decision(self, topic: TopicName | str, policy: Mapping[str, Any] | None = None) -> Json:
         """Tell what would be decided now, under another policy of the topic's own if one is given.
 
-        Nothing is changed. Raises PolicyUnreadable, PolicyInvalid, UnknownField, SegmentsFixed.
+        Nothing is changed. Raises MalformedPolicy, PolicyInvalid, UnknownField, SegmentsProtected.
         """
         body = None if policy is None else dict(policy)
         return self._object("POST", _path(topic, "decisions", "preview"), json=body)
 
-    def loads(self, topic: TopicName | str) -> Json:
+    def get_loads(self, topic: TopicName | str) -> Json:
         """Give the rates per segment, the pipeline's watermark and whether load is known."""
         return self._object("GET", _path(topic, "loads"))
 
-    def tiles(self, topic: TopicName | str, *, from_ms: int, to_ms: int) -> list[Json]:
+    def get_load_history(self, topic: TopicName | str, *, from_ms: int, to_ms: int) -> list[Json]:
         """Give the load tiles of a time span: of minutes, of the past of 10 minutes, then of hours."""
         params = {"fromMs": from_ms, "toMs": to_ms}
         return _listed(self._json("GET", _path(topic, "tiles"), params=params), "tiles")
 
     # Messages
 
-    def positions(self, topic: TopicName | str) -> Json:
+    def get_positions(self, topic: TopicName | str) -> Json:
         """Give incarnation, epoch, and per segment its offsets, state, parents and children."""
         return self._object("GET", _path(topic, "positions"))
 
@@ -302,7 +306,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         """Write rates: reporter, watermarkMs, loads; answers how many were written, unchanged, unknown."""
         return self._object("POST", f"{LOAD_ROOT}/reports", json=dict(report))
 
-    def report_tiles(self, tiles: Sequence[Mapping[str, Any]]) -> None:
+    def report_load_history(self, tiles: Sequence[Mapping[str, Any]]) -> None:
         """Write one-minute load tiles; a tile that is there is replaced."""
         self._call("POST", f"{LOAD_ROOT}/tiles", json={"tiles": [dict(tile) for tile in tiles]})
 

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import httpx
 
-from scalable.client.connection import ConnectionLost, Endpoint, Urls
+from scalable.client.connection import ConnectionLost, ServiceAddress, Urls
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
@@ -33,7 +33,7 @@ class RestClient:
     """Asks a node, and the next one when it does not answer; raises what it answers, or ConnectionLost."""
 
     def __init__(self, url: Urls, token: str, *, timeout_seconds: float = 40.0) -> None:
-        self._endpoint = Endpoint(url, token)
+        self._endpoint = ServiceAddress(url, token)
         self._http = httpx.Client(
             headers=self._endpoint.headers,
             timeout=timeout_seconds,

@@ -17,11 +17,11 @@ class JobAdmin(RestClient):
     def start_job(self, kind: JobKind, options: Mapping[str, Any] | None = None) -> Json:
         """Start a job and give it; options by their names on the wire (`day`, `namespace`, `policies`).
 
-        Raises JobBusy, InvalidParameter, PolicyUnreadable, PolicyInvalid.
+        Raises JobBusy, InvalidParameter, MalformedPolicy, PolicyInvalid.
         """
         return self._object("POST", JOB_ROOT, json={"kind": kind, **(options or {})})
 
-    def jobs(self, *, kind: str = "", state: str = "", limit: int = 50, offset: int = 0) -> list[Json]:
+    def list_jobs(self, *, kind: str = "", state: str = "", limit: int = 50, offset: int = 0) -> list[Json]:
         """List jobs, the newest first."""
         given = {"kind": kind, "state": state}
         params: Json = {name: value for name, value in given.items() if value}
@@ -29,7 +29,7 @@ class JobAdmin(RestClient):
             self._json("GET", JOB_ROOT, params={**params, "limit": limit, "offset": offset}), "jobs"
         )
 
-    def job(self, job_id: str) -> Json:
+    def get_job(self, job_id: str) -> Json:
         """Give a job: state, progress, result; raises JobNotFound."""
         return self._object("GET", f"{JOB_ROOT}/{quoted(job_id)}")
 
@@ -37,6 +37,6 @@ class JobAdmin(RestClient):
         """Cancel a job that is not over; raises JobNotFound, JobEnded."""
         return self._object("POST", f"{JOB_ROOT}/{quoted(job_id, 'cancel')}")
 
-    def job_file(self, job_id: str, file: str) -> bytes:
+    def get_job_file(self, job_id: str, file: str) -> bytes:
         """Give a file of a job's result; raises JobNotFound, JobFileNotFound."""
         return self._call("GET", f"{JOB_ROOT}/{quoted(job_id, 'files', file)}").content

@@ -19,17 +19,19 @@ class LayoutAdmin(RestClient):
         params: Json = {"key": key} if at_ms is None else {"key": key, "atTime": at_ms}
         return self._object("GET", topic_path(topic, "locate"), params=params)
 
-    def lineage(self, topic: TopicName | str, *, pruned: int = 1_000, pruned_offset: int = 0) -> Json:
+    def get_lineage(self, topic: TopicName | str, *, pruned: int = 1_000, pruned_offset: int = 0) -> Json:
         """Give the segments as nodes and edges, with so many of those that were pruned last."""
         params = {"pruned": pruned, "prunedOffset": pruned_offset}
         return self._object("GET", topic_path(topic, "lineage"), params=params)
 
-    def pruned_segments(self, topic: TopicName | str, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_pruned_segments(
+        self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
+    ) -> list[Json]:
         """List the segments that were pruned, the last first."""
         params = {"limit": limit, "offset": offset}
         return listed(self._json("GET", topic_path(topic, "prunedSegments"), params=params), "segments")
 
-    def segment_stats(self, topic: TopicName | str, segment_id: int) -> Json:
+    def get_segment_stats(self, topic: TopicName | str, segment_id: int) -> Json:
         """Give a segment's offsets, size, rates and subscriptions; raises SegmentNotFound."""
         return self._object("GET", topic_path(topic, "segments", segment_id, "stats"))
 

@@ -33,10 +33,10 @@ class SegmentAdmin(RestClient):
         self._call("PUT", _path(segment, "subscription", subscription))
 
     def delete_segment_cursor(self, segment: SegmentName | str, subscription: str) -> None:
-        """Remove what a deleted subscription left in a segment; raises CursorNeeded."""
+        """Remove what a deleted subscription left in a segment; raises CursorInUse."""
         self._call("DELETE", _path(segment, "subscription", subscription))
 
-    def segment_backlog(self, segment: SegmentName | str, subscription: str) -> int:
+    def get_segment_backlog(self, segment: SegmentName | str, subscription: str) -> int:
         """Count what a subscription has not acknowledged of a segment; raises SubscriptionNotFound."""
         return int(self._json("GET", _path(segment, "subscription", subscription, "backlog")))
 

@@ -43,11 +43,11 @@ class SubscriptionAdmin(RestClient):
         params |= _time_of(start)
         self._call("PUT", _path(topic, subscription), params=params, json=_body_of(start))
 
-    def subscriptions(self, topic: TopicName | str) -> list[Json]:
+    def list_subscriptions(self, topic: TopicName | str) -> list[Json]:
         """List the topic's subscriptions: name, type and settings."""
         return listed(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
 
-    def subscription(self, topic: TopicName | str, subscription: str) -> Json:
+    def get_subscription(self, topic: TopicName | str, subscription: str) -> Json:
         """Give a subscription with its backlog by segment and its consumers; raises SubscriptionNotFound."""
         return self._object("GET", _path(topic, subscription))
 
@@ -55,7 +55,7 @@ class SubscriptionAdmin(RestClient):
         """Delete a subscription with its cursors, which ends its consumers; raises SubscriptionNotFound."""
         self._call("DELETE", _path(topic, subscription))
 
-    def assignments(self, topic: TopicName | str, subscription: str) -> Json:
+    def get_assignments(self, topic: TopicName | str, subscription: str) -> Json:
         """Give the consumers with what each owns, under which generation; raises SubscriptionNotFound."""
         return self._object("GET", _path(topic, subscription, "assignments"))
 
@@ -85,7 +85,7 @@ class SubscriptionAdmin(RestClient):
         params = {"count": count}
         return listed(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
-    def stats(self, topic: TopicName | str) -> Json:
+    def get_stats(self, topic: TopicName | str) -> Json:
         """Give layout, rates, and all subscriptions with backlogs, waits and consumers."""
         return self._object("GET", topic_path(topic, "stats"))
 

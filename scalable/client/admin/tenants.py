@@ -19,12 +19,12 @@ TopicState = Literal["STEADY", "RESHAPING"]
 class TenantAdmin(RestClient):
     """What `Admin` does about tenants and namespaces; a namespace is `tenant/namespace`."""
 
-    def tenants(self, *, limit: int = 1_000, offset: int = 0) -> list[str]:
+    def list_tenants(self, *, limit: int = 1_000, offset: int = 0) -> list[str]:
         """Name the tenants in which the caller may do anything, a page of them."""
         names: list[str] = self._json("GET", TENANT_ROOT, params={"limit": limit, "offset": offset})
         return names
 
-    def tenant(self, tenant: str) -> Json:
+    def get_tenant(self, tenant: str) -> Json:
         """Give a tenant's `adminRoles`; raises TenantNotFound."""
         return self._object("GET", _tenant_path(tenant))
 
@@ -33,20 +33,20 @@ class TenantAdmin(RestClient):
         self._call("PUT", _tenant_path(tenant), json={"adminRoles": list(admin_roles)})
 
     def update_tenant(self, tenant: str, *, admin_roles: Collection[str]) -> None:
-        """Replace a tenant's admin roles; raises TenantNotFound, TenantFixed."""
+        """Replace a tenant's admin roles; raises TenantNotFound, TenantProtected."""
         self._call("POST", _tenant_path(tenant), json={"adminRoles": list(admin_roles)})
 
     def delete_tenant(self, tenant: str) -> None:
-        """Delete a tenant without namespaces; raises TenantNotFound, TenantFixed, TenantNotEmpty."""
+        """Delete a tenant without namespaces; raises TenantNotFound, TenantProtected, TenantNotEmpty."""
         self._call("DELETE", _tenant_path(tenant))
 
-    def namespaces(self, tenant: str, *, limit: int = 1_000, offset: int = 0) -> list[str]:
+    def list_namespaces(self, tenant: str, *, limit: int = 1_000, offset: int = 0) -> list[str]:
         """Name a tenant's namespaces in which the caller may do anything, as `tenant/namespace`."""
         path, params = f"{NAMESPACE_ROOT}/{quoted(tenant)}", {"limit": limit, "offset": offset}
         names: list[str] = self._json("GET", path, params=params)
         return names
 
-    def namespace(self, namespace: str) -> Json:
+    def get_namespace(self, namespace: str) -> Json:
         """Give all that a namespace sets for its topics; raises NamespaceNotFound."""
         return self._object("GET", _namespace_path(namespace))
 
@@ -68,18 +68,18 @@ class TenantAdmin(RestClient):
         return None if answer.status_code == 204 else dict(body_of(answer))
 
     def set_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> None:
-        """Replace it; raises NamespaceNotFound, PolicyUnreadable, PolicyInvalid, UnknownField."""
+        """Replace it; raises NamespaceNotFound, MalformedPolicy, PolicyInvalid, UnknownField."""
         self._call("POST", _policy_path(namespace), json=dict(override))
 
     def remove_namespace_policy(self, namespace: str) -> None:
         """Let a namespace set nothing of the auto-scale policy; raises NamespaceNotFound."""
         self._call("DELETE", _policy_path(namespace))
 
-    def effective_namespace_policy(self, namespace: str) -> Json:
+    def get_effective_namespace_policy(self, namespace: str) -> Json:
         """Give the policy of topics that set nothing themselves, with the source of each field."""
         return self._object("GET", f"{_policy_path(namespace)}/effective")
 
-    def topics_page(
+    def list_topic_summaries(
         self,
         namespace: str,
         *,
@@ -108,16 +108,16 @@ class TenantAdmin(RestClient):
             params["state"] = state
         return self._object("GET", f"{COLLECTION_ROOT}/{quoted(tenant, name)}", params=params)
 
-    def nodes(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
         """List the web nodes, the oldest first."""
         return listed(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
 
-    def topics_led(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[Json]:
         """List the topics that a node leads; raises NodeNotFound."""
         path, params = f"{NODE_ROOT}/{quoted(node_id, 'topics')}", {"limit": limit, "offset": offset}
         return listed(self._json("GET", path, params=params), "topics")
 
-    def metrics(self) -> str:
+    def get_metrics(self) -> str:
         """Give a node's figures in the text form of Prometheus."""
         return self._call("GET", "/metrics").text
 

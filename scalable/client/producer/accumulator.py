@@ -103,7 +103,7 @@ class SegmentStream:
         return min(due, key=lambda lane: lane.oldest_at, default=None)
 
 
-class Outbox:
+class MessageAccumulator:
     """All undelivered entries of the named producer, by the segment that they go to.
 
     `now` is in seconds on any clock that never goes back.

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 
 
-class Room:
+class MemoryLimiter:
     """Bytes and messages that may be held at once; waiters are served in the order in which they came."""
 
     def __init__(self, *, max_bytes: int, max_messages: int) -> None:

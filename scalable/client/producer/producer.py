@@ -17,7 +17,7 @@ from scalable.client.connection import (
     Backoff,
     Connection,
     ConnectionLost,
-    Endpoint,
+    ServiceAddress,
     Urls,
     error_of,
     first_to_end,
@@ -25,11 +25,11 @@ from scalable.client.connection import (
     logger,
     open_connection,
 )
-from scalable.client.producer.accumulator import Outbox, Settled
+from scalable.client.producer.accumulator import MessageAccumulator, Settled
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
-from scalable.client.producer.memory_limit import Room
+from scalable.client.producer.memory_limit import MemoryLimiter
 from scalable.client.producer.validation import MessageLimits, MessageOptions, Numbering, codec_of, make_entry
-from scalable.client.watch.topology import Topology, TopologyWatch, with_successors
+from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
     PermitsExceeded,
     TopicDeleted,
@@ -45,8 +45,8 @@ from scalable.wire.frames.control import (
     Hello,
     Publish,
     Receipt,
-    Refused,
     SegmentFrame,
+    SendError,
     count_parts,
     encode_publish,
 )
@@ -57,7 +57,7 @@ DEFAULT_MAX_PENDING_MESSAGES = 50_000
 SUBMITS_PER_TURN = 200
 
 
-class Producer:
+class AsyncProducer:
     """Sends messages to a topic; use it as `async with Producer(url, topic, token) as producer`.
 
     Messages of one key stay in order, whatever splits, merges and reconnects happen between. `send` waits
@@ -80,12 +80,14 @@ class Producer:
     ) -> None:
         self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
         self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
-        self._endpoint = Endpoint(url, token)
+        self._endpoint = ServiceAddress(url, token)
         self._codec = codec_of(compression)
         self._numbering = Numbering()
-        self._outbox = Outbox(limits or BatchLimits(), producer=self.name)
-        self._room = Room(max_bytes=max_pending_bytes, max_messages=max_pending_messages)
-        self._watch = TopologyWatch(self._endpoint, self.topic, client=self.name, on_change=self._reroute)
+        self._outbox = MessageAccumulator(limits or BatchLimits(), producer=self.name)
+        self._room = MemoryLimiter(max_bytes=max_pending_bytes, max_messages=max_pending_messages)
+        self._watch = AsyncTopologyWatch(
+            self._endpoint, self.topic, client=self.name, on_change=self._reroute
+        )
         self._routes: Topology | None = None
         self._wake = asyncio.Event()
         self._backoff = Backoff()
@@ -139,7 +141,7 @@ class Producer:
             await self._stop()
             raise
 
-    async def __aenter__(self) -> Producer:
+    async def __aenter__(self) -> AsyncProducer:
         await self.start()
         return self
 
@@ -323,7 +325,7 @@ class Producer:
             frame = await connection.receive()
             if isinstance(frame, Receipt):
                 self._settle(self._on_receipt(frame))
-            elif isinstance(frame, Refused):
+            elif isinstance(frame, SendError):
                 self._settle(self._on_refused(frame))
             elif isinstance(frame, ErrorFrame):
                 # A close with the error's code follows where the connection is broken.
@@ -334,7 +336,7 @@ class Producer:
             frame.segment_id, frame.request_id, frame.base_offset, duplicate=frame.duplicate
         )
 
-    def _on_refused(self, frame: Refused) -> list[Settled]:
+    def _on_refused(self, frame: SendError) -> list[Settled]:
         body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
         if frame.code == PermitsExceeded.code:
             raise error_from_json(body)

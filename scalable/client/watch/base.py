@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Generic, Self, TypeVar
 
 from scalable.client._utils import time_limit
-from scalable.client.connection import Backoff, ConnectionLost, Endpoint, keep_running, logger
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, keep_running, logger
 
 State = TypeVar("State")
 News = TypeVar("News")
@@ -27,7 +27,7 @@ class CallbackFailed(Exception):
 class Watch(Generic[State]):
     """Follows something over one socket, which is opened again when it is lost."""
 
-    def __init__(self, endpoint: Endpoint, followed: object, *, client: str) -> None:
+    def __init__(self, endpoint: ServiceAddress, followed: object, *, client: str) -> None:
         self._endpoint, self._followed, self._client = endpoint, followed, client
         self._session_id = uuid.uuid4().hex
         self.backoff = Backoff()

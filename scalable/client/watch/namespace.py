@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from scalable.client.connection import Connection, ConnectionLost, Endpoint, open_connection
+from scalable.client.connection import Connection, ConnectionLost, ServiceAddress, open_connection
 from scalable.client.watch.base import CLOSED, Watch
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.topics.topic_list import hash_of
@@ -56,7 +56,7 @@ class TopicsFeed:
         return TopicsChange(*(tuple(TopicName.parse(name) for name in names) for names in (removed, added)))
 
 
-class NamespaceWatch(Watch[frozenset[TopicName]]):
+class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
     """Follows the topics of a namespace that have all of some properties, over one socket.
 
     It reconnects by itself, and hears nothing then unless something changed meanwhile. `on_change` is called
@@ -66,7 +66,7 @@ class NamespaceWatch(Watch[frozenset[TopicName]]):
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: ServiceAddress,
         namespace: NamespaceName | str,
         *,
         properties: Mapping[str, str] | None = None,

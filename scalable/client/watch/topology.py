@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from scalable.client.connection import Connection, ConnectionLost, Endpoint, open_connection
+from scalable.client.connection import Connection, ConnectionLost, ServiceAddress, open_connection
 from scalable.client.watch.base import CLOSED, Watch
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
@@ -124,7 +124,7 @@ def with_successors(topology: Topology, epoch: int, successors: Iterable[Segment
     return after if fits and after.active != topology.active else None
 
 
-class TopologyWatch(Watch[Topology]):
+class AsyncTopologyWatch(Watch[Topology]):
     """Follows a topic's layout over one socket; reconnects by itself and never goes back to an older state.
 
     `on_change` is called in the event loop with each newer topology; what it raises ends the watch.
@@ -134,7 +134,7 @@ class TopologyWatch(Watch[Topology]):
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: ServiceAddress,
         topic: TopicName,
         *,
         client: str = "python",

@@ -23,7 +23,7 @@ _CODES: Mapping[Outcome, GuardCode] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Setback:
+class FailureBackoff:
     """How the last operation of a kind on a segment ended and when, and how many came to nothing so far."""
 
     outcome: Outcome
@@ -47,5 +47,5 @@ class Setback:
         return Guard(code, rule, (segment_id,), waited, self.wait_seconds, until_ms, times)
 
 
-Setbacks = Mapping[tuple[str, int], Setback]
+FailureBackoffs = Mapping[tuple[str, int], FailureBackoff]
 """By kind of operation and segment."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from scalable.domain.autoscale.policy import ATTRIBUTES, parse_override, resolve, validate
-from scalable.domain.errors import PolicyUnreadable
+from scalable.domain.errors import MalformedPolicy
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
 
 PREFIX = "scalableTopic"
@@ -42,7 +42,7 @@ SETTINGS: dict[str, str] = {setting_of(field): field for field in ATTRIBUTES}
 
 
 def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Read the settings that are there, as a policy; raises PolicyUnreadable, PolicyInvalid."""
+    """Read the settings that are there, as a policy; raises MalformedPolicy, PolicyInvalid."""
     given = {field: _value(environment[name]) for name, field in SETTINGS.items() if environment.get(name)}
     defaults = parse_override({field: _fitting(field, value) for field, value in given.items()})
     validate(resolve(defaults=defaults).policy)
@@ -50,11 +50,11 @@ def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def change_threshold(environment: Mapping[str, str]) -> float:
-    """Read which change of a rate is worth writing, as a share of it; raises PolicyUnreadable."""
+    """Read which change of a rate is worth writing, as a share of it; raises MalformedPolicy."""
     text = environment.get(CHANGE_THRESHOLD)
     value = _value(text) if text else DEFAULT_CHANGE_THRESHOLD
     if isinstance(value, bool) or not isinstance(value, int | float) or value < 0:
-        raise PolicyUnreadable(field=CHANGE_THRESHOLD, value=str(text), problem="it is no share, as in 25%")
+        raise MalformedPolicy(field=CHANGE_THRESHOLD, value=str(text), problem="it is no share, as in 25%")
     return float(value)
 
 

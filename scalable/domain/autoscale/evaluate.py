@@ -73,7 +73,7 @@ def _passes(view: View) -> Iterator[list[Wish]]:
     if not for_consumers:
         for_load = load_wishes(view)
         yield for_load
-        if view.policy.merge_makes_room and _want_room_alone(for_load):
+        if view.policy.merge_at_max_segments and _want_room_alone(for_load):
             yield room_wishes(view, for_load)
     yield merge_wishes(view)
 
@@ -90,7 +90,7 @@ def _held_back(view: View, wish: Wish) -> Wish:
         return wish
     told = {guard.code for guard in wish.guards}
     kind, ids = KINDS[type(wish.action)], wish.action.segment_ids
-    more = [guard for guard in view.setback_guards(wish.rule, kind, ids) if guard.code not in told]
+    more = [guard for guard in view.backoff_guards(wish.rule, kind, ids) if guard.code not in told]
     return replace(wish, guards=(*wish.guards, *more)) if more else wish
 
 

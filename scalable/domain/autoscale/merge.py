@@ -246,13 +246,13 @@ def _topic_guards(view: View) -> Iterator[Guard]:
 def _guards(view: View, segment: Segment) -> Iterator[Guard]:
     """Give what holds a segment's own merges back."""
     policy, ids = view.policy, (segment.segment_id,)
-    yield from view.setback_guards(COLD_RULE, KINDS[Merge], ids)
+    yield from view.backoff_guards(COLD_RULE, KINDS[Merge], ids)
     modified_ms = view.records[segment.segment_id].modified_at_ms
     yield from _since(view, GuardCode.MERGE_WINDOW, ids, modified_ms, policy.merge_window_seconds)
     created_ms = segment.created_at_ms
     yield from _since(view, GuardCode.SEGMENT_TOO_YOUNG, ids, created_ms, policy.merge_min_age_seconds)
     if _was_merged_in_vain(view, segment):
-        yield from _since(view, GuardCode.MERGED_IN_VAIN, ids, created_ms, policy.merge_repeat_seconds)
+        yield from _since(view, GuardCode.RECENT_MERGE_REVERTED, ids, created_ms, policy.merge_repeat_seconds)
     if policy.merge_peak_seconds and segment.segment_id not in view.snapshot.peaks:
         yield Guard(GuardCode.PEAK_UNKNOWN, COLD_RULE, ids)
     yield from depth_guards(view, segment, COLD_RULE)
@@ -366,7 +366,7 @@ def _room_wish(view: View, pair: Run, share: float) -> Wish:
 
 
 def _room_guards(view: View, pair: Run) -> Iterator[Guard]:
-    yield from view.setback_guards(ROOM_RULE, KINDS[Merge], ids_of(pair))
+    yield from view.backoff_guards(ROOM_RULE, KINDS[Merge], ids_of(pair))
     for segment in pair:
         yield from depth_guards(view, segment, ROOM_RULE)
     yield from isolation_guards(view, pair, ROOM_RULE)

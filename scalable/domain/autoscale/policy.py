@@ -18,7 +18,7 @@ from dataclasses import dataclass, fields
 from enum import StrEnum
 from typing import Any
 
-from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, UnknownField
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
 
 PULSAR_5: Mapping[str, Any] = {"entryBucketLane": True}
@@ -44,7 +44,7 @@ RECOMMENDED: Mapping[str, Any] = {
     "mergeMinAgeSeconds": 600,
     "mergeRepeatSeconds": 7_200,
     "mergeKeepsConsumers": True,
-    "mergeMakesRoom": True,
+    "mergeAtMaxSegments": True,
 }
 """Quick and wide splits ahead of the trend, slow and thrifty merges (docs/autoscale.md)."""
 
@@ -107,7 +107,7 @@ class AutoScalePolicy:
     merge_min_age_seconds: float = 0.0
     merge_repeat_seconds: float = 0.0
     merge_keeps_consumers: bool = False
-    merge_makes_room: bool = False
+    merge_at_max_segments: bool = False
 
     @property
     def split_thresholds(self) -> dict[str, float]:
@@ -183,12 +183,12 @@ class EffectivePolicy:
 def parse_override(body: object) -> dict[str, Any]:
     """Read an override: a JSON object of some policy fields; null means inherit and is left out.
 
-    Raises UnknownField; PolicyUnreadable for what has the wrong type, is not finite, or names no profile; and
+    Raises UnknownField; MalformedPolicy for what has the wrong type, is not finite, or names no profile; and
     PolicyInvalid for what nobody may set any more, but may have (it does not hold what was stored still), and
     for a least length of runs above the most.
     """
     if not isinstance(body, Mapping):
-        raise PolicyUnreadable(field="body", value=_shown(body), problem="it must be an object")
+        raise MalformedPolicy(field="body", value=_shown(body), problem="it must be an object")
     override: dict[str, Any] = {}
     for name, value in body.items():
         if name not in DEFAULTS:
@@ -216,7 +216,7 @@ def _readable(name: str, value: object) -> Any:
     expected = type(DEFAULTS[name])
     problem = _PROBLEMS[expected](value)
     if problem:
-        raise PolicyUnreadable(field=name, value=_shown(value), problem=problem)
+        raise MalformedPolicy(field=name, value=_shown(value), problem=problem)
     return _plain(value)
 
 

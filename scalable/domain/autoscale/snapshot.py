@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from scalable.domain.autoscale.backoff import Setbacks
+from scalable.domain.autoscale.backoff import FailureBackoffs
 from scalable.domain.autoscale.decision import Guard, GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.load.rates import METRICS, LoadRecord, Peak, Trend
@@ -47,7 +47,7 @@ class Snapshot:
     peaks: Mapping[int, Sequence[Peak]] = field(default_factory=dict)
     merged_for_ms: Mapping[int, int] = field(default_factory=dict)
     max_buckets: int = buckets.MAX_PER_SEGMENT
-    setbacks: Setbacks = field(default_factory=dict)
+    backoffs: FailureBackoffs = field(default_factory=dict)
 
 
 class View:
@@ -152,10 +152,10 @@ class View:
         if self.now_ms < until_ms:
             yield Guard(code, rule, (), (self.now_ms - last_ms) / 1000, seconds, until_ms)
 
-    def setback_guards(self, rule: str, kind: str, segment_ids: Iterable[int]) -> Iterator[Guard]:
+    def backoff_guards(self, rule: str, kind: str, segment_ids: Iterable[int]) -> Iterator[Guard]:
         """Yield a guard for each segment on which an operation of this kind came to nothing lately."""
         for segment_id in segment_ids:
-            setback = self.snapshot.setbacks.get((kind, segment_id))
+            setback = self.snapshot.backoffs.get((kind, segment_id))
             guard = setback.guard(rule, segment_id, self.now_ms) if setback else None
             if guard:
                 yield guard

@@ -37,7 +37,7 @@ def consumer_wishes(view: View) -> list[Wish]:
 
     def busiest_first(segment: Segment) -> tuple[bool, float, int]:
         record, key = view.records.get(segment.segment_id), segment.segment_id
-        in_vain = any(view.setback_guards(CONSUMER_RULE, KINDS[Split], (key,)))
+        in_vain = any(view.backoff_guards(CONSUMER_RULE, KINDS[Split], (key,)))
         return in_vain, -record.rates.msg_rate_in if record else 0.0, key
 
     missing = int(margin.current - margin.threshold)
@@ -213,7 +213,7 @@ def bucket_wishes(view: View) -> list[Wish]:
 
 def _without_setbacks(view: View, rule: str, ids: list[int]) -> list[int]:
     """Leave out the segments where that came to nothing lately: the others need not wait for them."""
-    return [key for key in ids if not any(view.setback_guards(rule, KINDS[Rebucket], (key,)))]
+    return [key for key in ids if not any(view.backoff_guards(rule, KINDS[Rebucket], (key,)))]
 
 
 def _next_power_of_two(number: int) -> int:

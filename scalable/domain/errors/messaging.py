@@ -209,10 +209,10 @@ class CheckpointSuperseded(ScalableError):
     checkpoint_restored: int
 
 
-class CursorSought(ScalableError):
+class CursorReset(ScalableError):
     """The cursor of {subscription} on segment {segment_id} is of incarnation {current}, not {incarnation}."""
 
-    code = "cursor_sought"
+    code = "cursor_reset"
     hint_template = "It was sought or made anew: read again from its position; nothing was acknowledged."
     segment_id: int
     subscription: str

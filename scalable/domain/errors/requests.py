@@ -46,10 +46,10 @@ class SegmentNotLoaded(ScalableError):
     segment_id: int
 
 
-class CursorNeeded(ScalableError):
+class CursorInUse(ScalableError):
     """The subscription {subscription} reads the whole topic, the segment {segment_id} too."""
 
-    code = "cursor_needed"
+    code = "cursor_in_use"
     hint_template = "Delete the subscription; a segment's cursor goes alone only once nothing reads by it."
     subscription: str
     segment_id: int
@@ -73,10 +73,10 @@ class IdempotencyKeyBusy(ScalableError):
     key: str
 
 
-class IdempotencyAnswerLost(ScalableError):
+class IdempotencyResponseLost(ScalableError):
     """The request with the idempotency key {key!r} was done, but its answer was lost."""
 
-    code = "idempotency_answer_lost"
+    code = "idempotency_response_lost"
     hint_template = "Do not send it again: read its target to see what was done."
     key: str
 

@@ -56,18 +56,18 @@ class NamespaceDeleting(ScalableError):
     namespace: str
 
 
-class NamespaceFixed(ScalableError):
+class NamespaceProtected(ScalableError):
     """The namespace {namespace} is the system's: it stays as it is."""
 
-    code = "namespace_fixed"
+    code = "namespace_protected"
     hint_template = "Namespaces of the tenant 'system' are not made or deleted; use another tenant."
     namespace: str
 
 
-class TopicsSwitchedOff(ScalableError):
+class TopicsDisabled(ScalableError):
     """Scalable topics are switched off, and the namespace {namespace} keeps its {topics} topics."""
 
-    code = "topics_switched_off"
+    code = "topics_disabled"
     hint_template = "Start the node with SCALABLE_TOPICS_ENABLED=true to delete what it keeps."
     namespace: str
     topics: int
@@ -98,10 +98,10 @@ class TenantNotEmpty(ScalableError):
     namespaces: int
 
 
-class TenantFixed(ScalableError):
+class TenantProtected(ScalableError):
     """The tenant {tenant} belongs to the system and stays as it is."""
 
-    code = "tenant_fixed"
+    code = "tenant_protected"
     hint_template = "Nobody else is granted anything in the tenant 'system'."
     tenant: str
 
@@ -114,10 +114,10 @@ class TokenNotFound(ScalableError):
     token_id: str
 
 
-class AccessFull(ScalableError):
+class AccessQuotaExceeded(ScalableError):
     """There are {limit} {kind} already, which is as many as there may be."""
 
-    code = "access_full"
+    code = "access_quota_exceeded"
     hint_template = (
         "Grants: revoke what nobody needs; one on a namespace can stand for many on its topics. "
         "Tokens: a revoked one is remembered for as long as it could open a door; give them a time to live."
@@ -164,10 +164,10 @@ class UnknownField(ScalableError):
     known: list[str]
 
 
-class UnreadableBody(ScalableError):
+class MalformedBody(ScalableError):
     """The body cannot be read: {problem}."""
 
-    code = "unreadable_body"
+    code = "malformed_body"
     hint_template = "Send JSON of the documented shape."
     problem: str
 
@@ -244,10 +244,10 @@ class TooManyParts(ScalableError):
     limit: int
 
 
-class SegmentsFixed(ScalableError):
+class SegmentsProtected(ScalableError):
     """{topic} is the system's: it stays as it is."""
 
-    code = "segments_fixed"
+    code = "segments_protected"
     hint_template = "Topics of the tenant 'system' are never reshaped, and the load pipeline needs its own."
     topic: str
 
@@ -300,10 +300,10 @@ class LayoutCorrupt(ScalableError):
     problem: str
 
 
-class PolicyUnreadable(ScalableError):
+class MalformedPolicy(ScalableError):
     """The policy's {field} cannot be {value}: {problem}."""
 
-    code = "policy_unreadable"
+    code = "malformed_policy"
     hint_template = "See the list of policy fields; a field that is left out is inherited."
     field: str
     value: str
@@ -321,10 +321,10 @@ class PolicyInvalid(ScalableError):
     violations: list[str]
 
 
-class LoadReportUnreadable(ScalableError):
+class MalformedLoadReport(ScalableError):
     """The load report cannot be read: {problem}."""
 
-    code = "load_report_unreadable"
+    code = "malformed_load_report"
     hint_template = (
         "Rates are finite numbers that are not negative; windows and times are whole milliseconds."
     )
@@ -340,10 +340,10 @@ class SegmentClaimed(ScalableError):
     operation_id: str
 
 
-class EpochMoved(ScalableError):
+class EpochMismatch(ScalableError):
     """The layout is at epoch {current_epoch}, not at {expected_epoch} as the request expects."""
 
-    code = "epoch_moved"
+    code = "epoch_mismatch"
     hint_template = "Read the topic again and decide anew."
     expected_epoch: int
     current_epoch: int

@@ -6,7 +6,7 @@ import math
 import sys
 from dataclasses import dataclass
 
-from scalable.domain.errors import LoadReportUnreadable
+from scalable.domain.errors import MalformedLoadReport
 
 DEFAULT_CHANGE_THRESHOLD = 0.25
 IDLE_INTERVAL_SECONDS = 10
@@ -20,7 +20,7 @@ METRICS = ("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
 
 @dataclass(frozen=True, slots=True)
 class SegmentRates:
-    """Messages and bytes per second, in and out: finite, not negative, else LoadReportUnreadable."""
+    """Messages and bytes per second, in and out: finite, not negative, else MalformedLoadReport."""
 
     msg_rate_in: float = 0.0
     bytes_rate_in: float = 0.0
@@ -30,7 +30,7 @@ class SegmentRates:
     def __post_init__(self) -> None:
         if not all(0 <= rate < math.inf for rate in self.values):
             wrong = ((metric, rate) for metric, rate in self.by_metric().items() if not 0 <= rate < math.inf)
-            raise LoadReportUnreadable(problem="{} is {}".format(*next(wrong)))
+            raise MalformedLoadReport(problem="{} is {}".format(*next(wrong)))
 
     @property
     def values(self) -> tuple[float, float, float, float]:

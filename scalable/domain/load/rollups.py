@@ -14,7 +14,7 @@ DAY_MS = 24 * HOUR_MS
 
 
 @dataclass(frozen=True, slots=True)
-class Ring:
+class RollupTier:
     """Tiles of one width, and for how long they are kept."""
 
     minutes: int
@@ -35,10 +35,10 @@ class Ring:
         return time_ms - time_ms % self.width_ms
 
 
-MINUTES = Ring(1, 2 * HOUR_MS)
-TENS = Ring(10, 2 * DAY_MS)
-HOURS = Ring(60, 30 * DAY_MS)
-RINGS = (MINUTES, TENS, HOURS)
+MINUTES = RollupTier(1, 2 * HOUR_MS)
+TENS = RollupTier(10, 2 * DAY_MS)
+HOURS = RollupTier(60, 30 * DAY_MS)
+TIERS = (MINUTES, TENS, HOURS)
 COARSER = ((TENS, MINUTES), (HOURS, TENS))
 """Each ring that is rolled up, with the one that it is made of."""
 
@@ -47,16 +47,16 @@ COARSER = ((TENS, MINUTES), (HOURS, TENS))
 class Layer:
     """A span of time, and the ring that tells it best; `to_ms` is not in it, None is without end."""
 
-    ring: Ring
+    ring: RollupTier
     from_ms: int
     to_ms: int | None
 
 
 def layers(now_ms: int) -> Iterator[Layer]:
     """Divide the past among the rings, the oldest first: the finest ring that has a moment tells it."""
-    starts = [ring.start_ms(now_ms) for ring in RINGS]
+    starts = [ring.start_ms(now_ms) for ring in TIERS]
     ends = [None, *starts[:-1]]
-    for ring, start, end in reversed(list(zip(RINGS, starts, ends, strict=True))):
+    for ring, start, end in reversed(list(zip(TIERS, starts, ends, strict=True))):
         yield Layer(ring, start, end)
 
 

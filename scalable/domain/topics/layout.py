@@ -35,8 +35,8 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.domain.topics.segment import (
     NOT_SEALED_EPOCH,
     NOT_SEALED_MS,
+    LayoutChange,
     PlannedSegment,
-    ReshapePlan,
     Segment,
     SegmentState,
     segment_from_json,
@@ -96,8 +96,8 @@ def _parent_problems(segment: Segment, parent: Segment | None) -> Iterator[str]:
 
 __all__ = [
     "Layout",
+    "LayoutChange",
     "PlannedSegment",
-    "ReshapePlan",
     "Segment",
     "SegmentState",
     "layout_from_json",
@@ -175,7 +175,7 @@ class Layout:
 
     # Plans.
 
-    def plan_split(self, segment_id: int, boundaries: Sequence[int] | None = None) -> ReshapePlan:
+    def plan_split(self, segment_id: int, boundaries: Sequence[int] | None = None) -> LayoutChange:
         """Plan a split at the midpoint, or before each of the given first hashes of later children.
 
         Raises SegmentNotFound, SegmentNotActive, SegmentTooNarrow, TooManyParts, InvalidBoundaries.
@@ -193,7 +193,7 @@ class Layout:
 
     def plan_merge(
         self, segment_ids: Sequence[int], *, max_buckets: int = buckets.MAX_PER_SEGMENT
-    ) -> ReshapePlan:
+    ) -> LayoutChange:
         """Plan the union of two or more neighbours, given in any order, with all their entry buckets.
 
         Raises TooManyParts, SegmentNotFound, SegmentNotActive, SegmentsNotAdjacent.
@@ -210,7 +210,7 @@ class Layout:
 
     def plan_rebucket(
         self, segment_id: int, bucket_count: int, *, max_buckets: int = buckets.MAX_PER_SEGMENT
-    ) -> ReshapePlan:
+    ) -> LayoutChange:
         """Plan a successor of the same range with another number of entry buckets, equally wide.
 
         Raises InvalidBucketCount, SegmentNotFound, SegmentNotActive, BucketCountUnchanged, TooManyBuckets.
@@ -225,7 +225,7 @@ class Layout:
         self.check_buckets(plan)
         return plan
 
-    def check_buckets(self, plan: ReshapePlan, under_way: Iterable[ReshapePlan] = ()) -> None:
+    def check_buckets(self, plan: LayoutChange, under_way: Iterable[LayoutChange] = ()) -> None:
         """Raise TooManyBuckets when a plan adds more entry buckets than a topic may have in all.
 
         `under_way` are plans for other parents, which are counted as if they were applied.
@@ -236,7 +236,7 @@ class Layout:
         if more > 0 and count > buckets.MAX_PER_TOPIC:
             raise TooManyBuckets(count=count, limit=buckets.MAX_PER_TOPIC)
 
-    def _more_buckets(self, plan: ReshapePlan) -> int:
+    def _more_buckets(self, plan: LayoutChange) -> int:
         after = sum(buckets.bucket_count(child.entry_bucket_splits) for child in plan.children)
         return after - sum(self.segments[key].bucket_count for key in plan.parent_ids if key in self.segments)
 
@@ -246,20 +246,20 @@ class Layout:
         parent_ids: tuple[int, ...],
         child_ranges: Iterable[HashRange],
         splits: tuple[int, ...],
-    ) -> ReshapePlan:
+    ) -> LayoutChange:
         children = (
             PlannedSegment(self.next_segment_id + index, hash_range, splits)
             for index, hash_range in enumerate(child_ranges)
         )
-        return ReshapePlan(kind, parent_ids, tuple(children))
+        return LayoutChange(kind, parent_ids, tuple(children))
 
     # Changes.
 
-    def reserve(self, plan: ReshapePlan) -> Layout:
+    def reserve(self, plan: LayoutChange) -> Layout:
         """Burn the plan's ids, so that no later plan uses them, whether this one is applied or not."""
         return replace(self, next_segment_id=max(self.next_segment_id, plan.first_free_id))
 
-    def apply(self, plan: ReshapePlan, now_ms: int) -> Layout:
+    def apply(self, plan: LayoutChange, now_ms: int) -> Layout:
         """Seal the plan's parents and add its children, one epoch later.
 
         Raises SegmentNotFound or SegmentNotActive when a parent is gone, LayoutCorrupt when the plan misfits.
@@ -283,7 +283,7 @@ class Layout:
         reserved = self.reserve(plan)
         return replace(reserved, epoch=epoch, segments={**self.segments, **changed})
 
-    def _check_fit(self, plan: ReshapePlan, parents: Sequence[Segment]) -> None:
+    def _check_fit(self, plan: LayoutChange, parents: Sequence[Segment]) -> None:
         used = [child_id for child_id in plan.child_ids if child_id in self.segments]
         if used:
             raise LayoutCorrupt(problem=f"the ids {used} of planned children are in use")

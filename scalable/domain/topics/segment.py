@@ -113,7 +113,7 @@ class PlannedSegment:
 
 
 @dataclass(frozen=True, slots=True)
-class ReshapePlan:
+class LayoutChange:
     """A change as written down before its first effect; `parent_ids` keep the request's order."""
 
     kind: OperationKind
@@ -130,7 +130,7 @@ class ReshapePlan:
         """Give the lowest id that lies above all of the plan's children."""
         return max(self.child_ids) + 1
 
-    def same_request_as(self, other: ReshapePlan) -> bool:
+    def same_request_as(self, other: LayoutChange) -> bool:
         """Tell whether both would do the same, whatever ids they burn and in which order parents stand."""
         return self._effect() == other._effect()
 
@@ -144,7 +144,7 @@ class ReshapePlan:
         return {"kind": self.kind.value, "parentIds": list(self.parent_ids), "children": children}
 
     @classmethod
-    def from_json(cls, body: Mapping[str, Any]) -> ReshapePlan:
+    def from_json(cls, body: Mapping[str, Any]) -> LayoutChange:
         """Read what `to_json` gives."""
         children = (PlannedSegment.from_json(child) for child in body["children"])
         return cls(OperationKind(body["kind"]), tuple(body["parentIds"]), tuple(children))

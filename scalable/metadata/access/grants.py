@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from scalable.domain.access import Grants, Right, Scope
+from scalable.domain.access import Grants, Permission, Scope
 from scalable.metadata.clock import ClockTimestamp
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
 
@@ -31,15 +31,15 @@ def read_stamp() -> UUID | None:
 def read_rules() -> Rules:
     """Read everything; what is committed meanwhile comes under a later stamp."""
     stamp = read_stamp()
-    granted: defaultdict[str, dict[Scope, frozenset[Right]]] = defaultdict(dict)
+    granted: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
     for tenant, namespace, topic, role, actions in Grant.objects.values_list(
         "tenant", "namespace", "topic", "role", "actions"
     ).iterator():
-        granted[role][Scope(tenant, namespace, topic)] = frozenset(map(Right, actions))
+        granted[role][Scope(tenant, namespace, topic)] = frozenset(map(Permission, actions))
     for tenant, roles in Tenant.objects.exclude(admin_roles=[]).values_list("name", "admin_roles"):
         for role in roles:
             scopes = granted[role]
-            scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Right.ADMIN}
+            scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
     return Rules(stamp, dict(granted), _revoked())
 
 
@@ -49,10 +49,10 @@ def _revoked() -> frozenset[str]:
     return frozenset(tokens.values_list("token_id", flat=True))
 
 
-def grants_at(scope: Scope) -> dict[str, frozenset[Right]]:
+def grants_at(scope: Scope) -> dict[str, frozenset[Permission]]:
     """What each role was granted in exactly this scope."""
     rows = _at(scope).order_by("role").values_list("role", "actions")
-    return {role: frozenset(map(Right, actions)) for role, actions in rows}
+    return {role: frozenset(map(Permission, actions)) for role, actions in rows}
 
 
 def count_grants() -> int:
@@ -70,7 +70,7 @@ def has_grant(scope: Scope, role: str) -> bool:
     return _at(scope).filter(role=role).exists()
 
 
-def put_grant(scope: Scope, role: str, actions: Iterable[Right]) -> None:
+def put_grant(scope: Scope, role: str, actions: Iterable[Permission]) -> None:
     """Write what a role may do in a scope, in place of what it could."""
     listed = sorted(action.value for action in actions)
     if not _at(scope).filter(role=role).update(actions=listed):

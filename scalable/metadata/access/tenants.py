@@ -12,7 +12,7 @@ from scalable.models.access import Grant, Tenant
 
 
 @dataclass(frozen=True, slots=True)
-class TenantView:
+class TenantRecord:
     """A tenant with the roles that administer it."""
 
     name: str
@@ -28,7 +28,7 @@ def insert(name: str, admin_roles: Sequence[str]) -> bool:
     return made
 
 
-def read(name: str) -> TenantView:
+def read(name: str) -> TenantRecord:
     """Read a tenant; raises TenantNotFound."""
     row = Tenant.objects.filter(name=name).first()
     if row is None:
@@ -36,7 +36,7 @@ def read(name: str) -> TenantView:
     return _view(row)
 
 
-def lock(name: str) -> TenantView:
+def lock(name: str) -> TenantRecord:
     """Lock a tenant until the transaction ends: no namespace or grant is made in it meanwhile.
 
     Raises TenantNotFound.
@@ -47,7 +47,7 @@ def lock(name: str) -> TenantView:
     return _view(row)
 
 
-def lock_of_roles(roles: Collection[str]) -> list[TenantView]:
+def lock_of_roles(roles: Collection[str]) -> list[TenantRecord]:
     """Lock the tenants that any of these roles administers or was granted anything in, by name."""
     granted = Grant.objects.filter(role__in=list(roles)).values("tenant")
     concerned = Q(admin_roles__overlap=list(roles)) | Q(name__in=granted)
@@ -78,7 +78,7 @@ def count_namespaces(name: str) -> int:
     return Namespace.objects.filter(tenant=name).count()
 
 
-def page(*, only: Collection[str] | None, limit: int, offset: int) -> tuple[list[TenantView], int]:
+def page(*, only: Collection[str] | None, limit: int, offset: int) -> tuple[list[TenantRecord], int]:
     """A page of the tenants by name (of these alone, if given), and how many there are."""
     rows = Tenant.objects.order_by("name")
     if only is not None:
@@ -94,5 +94,5 @@ def namespaces(name: str, *, only: Collection[str] | None, limit: int, offset: i
     return list(rows.values_list("name", flat=True)[offset : offset + limit]), rows.count()
 
 
-def _view(row: Tenant) -> TenantView:
-    return TenantView(row.name, tuple(row.admin_roles), milliseconds(row.created_at))
+def _view(row: Tenant) -> TenantRecord:
+    return TenantRecord(row.name, tuple(row.admin_roles), milliseconds(row.created_at))

@@ -10,7 +10,7 @@ from scalable.models.access import ServiceToken
 
 
 @dataclass(frozen=True, slots=True)
-class TokenView:
+class TokenRecord:
     """A token by its id, the `jti` of its claims."""
 
     token_id: str
@@ -48,12 +48,12 @@ def count() -> int:
     return ServiceToken.objects.count()
 
 
-def page(*, limit: int, offset: int) -> list[TokenView]:
+def page(*, limit: int, offset: int) -> list[TokenRecord]:
     """A page of the tokens, the newest first."""
     return [_view(row) for row in ServiceToken.objects.order_by("-pk")[offset : offset + limit]]
 
 
-def revoke(token_id: str) -> tuple[TokenView, bool]:
+def revoke(token_id: str) -> tuple[TokenRecord, bool]:
     """Revoke a token for ever, and tell whether that is new; raises TokenNotFound."""
     revoked = ServiceToken.objects.filter(token_id=token_id, revoked_at=None).update(
         revoked_at=ClockTimestamp()
@@ -77,8 +77,8 @@ def forget_expired(*, before: datetime) -> int:
     return rows.delete()[0]
 
 
-def _view(row: ServiceToken) -> TokenView:
-    return TokenView(
+def _view(row: ServiceToken) -> TokenRecord:
+    return TokenRecord(
         row.token_id,
         row.role,
         row.created_by,

@@ -29,7 +29,7 @@ SELECT value FROM found WHERE value IS NOT NULL LIMIT %s
 
 
 @dataclass(frozen=True, slots=True)
-class AuditView:
+class AuditRecord:
     """One event; `before` and `after` hold what the action changed, where it changed a value."""
 
     event_id: int
@@ -79,7 +79,7 @@ def insert(
     )
 
 
-def page(wanted: AuditFilter, *, limit: int) -> list[AuditView]:
+def page(wanted: AuditFilter, *, limit: int) -> list[AuditRecord]:
     """Give events, the newest first."""
     rows = AuditEvent.objects.order_by("-id")
     exact = {"actor": wanted.actor, "action": wanted.action, "outcome": wanted.outcome}
@@ -102,14 +102,14 @@ def values_of(column: Sorted, *, limit: int) -> list[str]:
         return [value for (value,) in cursor.fetchall()]
 
 
-def forget(*, before: datetime, limit: int) -> int:
+def delete_expired(*, before: datetime, limit: int) -> int:
     """Drop the oldest events from before a time, so many at most."""
     oldest = AuditEvent.objects.filter(at__lt=before).order_by("id").values("id")[:limit]
     return AuditEvent.objects.filter(id__in=oldest).delete()[0]
 
 
-def _view(row: AuditEvent) -> AuditView:
-    return AuditView(
+def _view(row: AuditEvent) -> AuditRecord:
+    return AuditRecord(
         row.pk,
         milliseconds(row.at),
         row.actor,

@@ -31,7 +31,7 @@ DELETE FROM scalable_decision AS old
 
 
 @dataclass(frozen=True, slots=True)
-class DecisionView:
+class DecisionRecord:
     """A decision of the autoscaler: action None means that it left the topic alone."""
 
     decision_id: int
@@ -96,7 +96,7 @@ def operations_in_flight(incarnations: Collection[int]) -> dict[int, int]:
     return dict(rows.values_list("topic_id").annotate(count=Count("pk")))
 
 
-def newest(name: TopicName, *, limit: int, before: int | None = None) -> list[DecisionView]:
+def newest(name: TopicName, *, limit: int, before: int | None = None) -> list[DecisionRecord]:
     """List a topic's decisions, newest first; ids rise with time, so that `before` is where a page ended."""
     rows = DecisionRow.objects.filter(
         topic__namespace__tenant=name.tenant, topic__namespace__name=name.namespace, topic__name=name.name
@@ -106,7 +106,7 @@ def newest(name: TopicName, *, limit: int, before: int | None = None) -> list[De
     return [_view(row) for row in rows.order_by("-at", "-pk")[:limit]]
 
 
-def last_of(incarnations: Collection[int]) -> dict[int, DecisionView]:
+def last_of(incarnations: Collection[int]) -> dict[int, DecisionRecord]:
     """Give the newest decision of each of these topics that has one, by incarnation."""
     rows = DecisionRow.objects.filter(topic_id__in=incarnations).order_by("topic_id", "-at", "-pk")
     return {row.topic_id: _view(row) for row in rows.distinct("topic_id")}
@@ -137,8 +137,8 @@ def _row(entry: Entry) -> DecisionRow:
     )
 
 
-def _view(row: DecisionRow) -> DecisionView:
-    return DecisionView(
+def _view(row: DecisionRow) -> DecisionRecord:
+    return DecisionRecord(
         decision_id=row.pk,
         at_ms=milliseconds(row.at),
         action=row.action,

@@ -129,7 +129,7 @@ def mark_loads(incarnations: Collection[int]) -> None:
     _mark("topic_id = ANY(%s)", [list(incarnations)], due=_IN_ITS_RHYTHM)
 
 
-def mark_tiles(incarnations: Collection[int]) -> None:
+def mark_rollups(incarnations: Collection[int]) -> None:
     """Have those of the topics evaluated in their rhythm whose policy looks at parts of segments."""
     _mark("topic_id = ANY(%s) AND wants_tiles", [list(incarnations)], due=_IN_ITS_RHYTHM)
 

@@ -14,7 +14,7 @@ from scalable.models import ControllerLease
 
 
 @dataclass(frozen=True, slots=True)
-class ControllerLeaseView:
+class ControllerLeaseRecord:
     """Who leads a topic; without a living node nobody does, and the next one may take over."""
 
     term: int
@@ -32,10 +32,10 @@ class LedTopic:
     since_ms: int | None
 
 
-NO_LEASE = ControllerLeaseView(term=0, node_id=None, url=None, alive=False)
+NO_LEASE = ControllerLeaseRecord(term=0, node_id=None, url=None, alive=False)
 
 
-def read(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseView:
+def read(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
     """The leadership of a topic as of now."""
     row = (
         ControllerLease.objects.filter(topic_id=incarnation)
@@ -43,10 +43,10 @@ def read(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseView:
         .values_list("term", "node_id", "node__url", "alive")
         .first()
     )
-    return NO_LEASE if row is None else ControllerLeaseView(*row)
+    return NO_LEASE if row is None else ControllerLeaseRecord(*row)
 
 
-def lock(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseView:
+def lock(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
     """Lock the leadership's row, made if need be, and read it; the caller holds the topic's lock."""
     ControllerLease.objects.bulk_create([ControllerLease(topic_id=incarnation)], ignore_conflicts=True)
     ControllerLease.objects.select_for_update(no_key=True).get(topic_id=incarnation)

@@ -22,14 +22,14 @@ from scalable.models import ControllerLease, Node
 
 
 @dataclass(frozen=True, slots=True)
-class NodeView:
+class NodeRecord:
     """A web process by its row; `heartbeat_age_seconds` is on the database's clock."""
 
     node_id: uuid.UUID
     url: str
     started_at_ms: int
     heartbeat_age_seconds: float
-    topics_led: int
+    list_led_topics: int
 
 
 def oldest_living_heartbeat(timeout_seconds: float) -> "ExpressionWrapper[Any]":
@@ -63,7 +63,7 @@ def is_alive(node_id: uuid.UUID, *, timeout_seconds: float) -> bool:
     ).exists()
 
 
-def page(*, limit: int, offset: int) -> tuple[list[NodeView], int]:
+def page(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
     """A page of all nodes, the oldest first, and how many there are."""
     age = ExpressionWrapper(ClockTimestamp() - F("heartbeat_at"), output_field=DurationField())
     # A join would group by the age too, which differs from row to row: a node would come once for each topic.
@@ -71,7 +71,7 @@ def page(*, limit: int, offset: int) -> tuple[list[NodeView], int]:
     led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
     rows = Node.objects.annotate(age=age, led=led).order_by("started_at", "pk")
     found = [
-        NodeView(row.pk, row.url, milliseconds(row.started_at), row.age.total_seconds(), row.led)
+        NodeRecord(row.pk, row.url, milliseconds(row.started_at), row.age.total_seconds(), row.led)
         for row in rows[offset : offset + limit]
     ]
     return found, Node.objects.count()

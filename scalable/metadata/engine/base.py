@@ -16,7 +16,7 @@ from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
-LOOK_SECONDS = 0.5
+POLL_INTERVAL_SECONDS = 0.5
 """The time-out of the pool: for so long a caller waits before it looks whether that is in vain."""
 PATIENCE_SECONDS = 10.0
 """For so long it waits for a connection that others use."""
@@ -46,7 +46,7 @@ class PoolConnection(psycopg.Connection[Any]):
 
 POOL_OPTIONS: dict[str, Any] = {
     "connection_class": PoolConnection,
-    "timeout": LOOK_SECONDS,
+    "timeout": POLL_INTERVAL_SECONDS,
     "reconnect_timeout": RECONNECT_SECONDS,
 }
 """What a pool is given for that."""
@@ -76,7 +76,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
 def _is_away(place: Place) -> bool:
     """Tell a server that is away from a full one, which refuses more connections and serves those it has."""
-    return place in _refusing and monotonic() - _given_at.get(place, -inf) >= LOOK_SECONDS
+    return place in _refusing and monotonic() - _given_at.get(place, -inf) >= POLL_INTERVAL_SECONDS
 
 
 def _place_of(parameters: Mapping[str, Any]) -> Place:

@@ -167,7 +167,7 @@ def observed_minutes(minutes: Collection[tuple[SegmentRef, int]]) -> dict[tuple[
     }
 
 
-def write_tiles(tiles: Iterable[tuple[int, Tile]]) -> None:
+def write_rollups(tiles: Iterable[tuple[int, Tile]]) -> None:
     """Set tiles by (topic, minute, segment); a tile that was there is replaced."""
     LoadTile.objects.bulk_create(
         [_tile_row(topic_id, tile) for topic_id, tile in tiles],
@@ -177,7 +177,7 @@ def write_tiles(tiles: Iterable[tuple[int, Tile]]) -> None:
     )
 
 
-def read_tiles(topic_id: int, *, first: datetime, last: datetime, limit: int) -> Sequence[Tile]:
+def read_rollups(topic_id: int, *, first: datetime, last: datetime, limit: int) -> Sequence[Tile]:
     """The newest `limit` one-minute tiles of a span, both ends included, ascending by minute and segment."""
     span = LoadTile.objects.filter(topic_id=topic_id, span_minutes=1).filter(
         Q(minute__gte=first), Q(minute__lte=last)
@@ -189,7 +189,7 @@ def read_tiles(topic_id: int, *, first: datetime, last: datetime, limit: int) ->
     ]
 
 
-def recent_tiles(
+def recent_rollups(
     since: Mapping[int, datetime], *, active: Collection[SegmentRef], parts_since: datetime
 ) -> Iterator[tuple[int, Tile]]:
     """All one-minute tiles of each topic since a minute of its own, each with its topic, without peaks.

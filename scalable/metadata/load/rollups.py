@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from django.db import connection
 from django.db.models import Q
 
-from scalable.domain.load.rollups import RINGS, Layer, Ring
+from scalable.domain.load.rollups import TIERS, Layer, RollupTier
 from scalable.metadata.clock import milliseconds, moment
 from scalable.metadata.load.reports import SegmentRef, Tile
 from scalable.models import LoadTile
@@ -44,7 +44,7 @@ DELETE FROM scalable_loadtile WHERE id = ANY(ARRAY(
 """
 
 
-def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, ring: Ring, finer: Ring) -> None:
+def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, ring: RollupTier, finer: RollupTier) -> None:
     """Make tiles of a ring anew, each by its segment and start, from all that the finer ring has of them.
 
     The caller holds the locks of the topics.
@@ -68,7 +68,7 @@ def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, ring: Ring, finer: Ri
 def trim(*, now_ms: int, limit: int) -> None:
     """Let tiles go that are older than their rings, of each ring so many at most."""
     with connection.cursor() as cursor:
-        for ring in RINGS:
+        for ring in TIERS:
             cursor.execute(_TRIM, [ring.minutes, moment(ring.start_ms(now_ms)), limit])
 
 

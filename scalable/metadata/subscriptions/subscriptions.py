@@ -42,7 +42,7 @@ _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
 
 @dataclass(frozen=True, slots=True)
-class SubscriptionView:
+class SubscriptionRecord:
     """A subscription; `generation` rises with any change of its owners."""
 
     subscription_id: int
@@ -64,7 +64,7 @@ class Ownerships:
     drained: frozenset[int]
 
 
-class ConsumerView(NamedTuple):
+class ConsumerRecord(NamedTuple):
     """A registered consumer, there or in its grace period."""
 
     name: str
@@ -127,13 +127,13 @@ def find_segment(incarnation: int, segment_id: int) -> SegmentInTopic | None:
 # Subscriptions.
 
 
-def find(incarnation: int, name: str) -> SubscriptionView | None:
+def find(incarnation: int, name: str) -> SubscriptionRecord | None:
     """A subscription by name, or None."""
     row = Subscription.objects.filter(topic_id=incarnation, name=name).first()
     return None if row is None else _view(row)
 
 
-def check_type(subscription: SubscriptionView, expected: SubscriptionType) -> None:
+def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> None:
     """Raise SubscriptionTypeMismatch when the subscription has another type, for a type never changes."""
     if subscription.type is not expected:
         raise SubscriptionTypeMismatch(
@@ -143,7 +143,7 @@ def check_type(subscription: SubscriptionView, expected: SubscriptionType) -> No
         )
 
 
-def lock(subscription_id: int) -> SubscriptionView:
+def lock(subscription_id: int) -> SubscriptionRecord:
     """Lock a subscription until the transaction ends and read it; raises SubscriptionNotFound."""
     row = Subscription.objects.select_for_update(no_key=True).filter(pk=subscription_id).first()
     if row is None:
@@ -151,7 +151,7 @@ def lock(subscription_id: int) -> SubscriptionView:
     return _view(row)
 
 
-def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionView]:
+def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionRecord]:
     """Lock those of the subscriptions that exist, in the order of their ids, and read them."""
     rows = Subscription.objects.select_for_update(no_key=True).filter(pk__in=subscription_ids)
     return [_view(row) for row in rows.order_by("pk")]
@@ -163,7 +163,7 @@ def assigned_of_topic(incarnation: int) -> list[int]:
     return list(rows.order_by("pk").values_list("pk", flat=True))
 
 
-def of_topic(incarnation: int) -> list[SubscriptionView]:
+def of_topic(incarnation: int) -> list[SubscriptionRecord]:
     """The subscriptions of a topic by name."""
     return [_view(row) for row in Subscription.objects.filter(topic_id=incarnation).order_by("name")]
 
@@ -175,7 +175,7 @@ def insert(
     *,
     key_shared: bool = False,
     holds_pruning: bool = True,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """Add a subscription; the caller holds the topic's lock and found none of this name."""
     row = Subscription.objects.create(
         topic_id=incarnation,
@@ -226,11 +226,11 @@ def consumers_of(subscription_ids: Collection[int]) -> dict[int, list[str]]:
     return found
 
 
-def consumer_views(subscription_id: int) -> list[ConsumerView]:
+def consumer_records(subscription_id: int) -> list[ConsumerRecord]:
     """The registered consumers by name, with the time of their registration."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id).order_by("name")
     found = rows.values_list("name", "created_at")
-    return [ConsumerView(name, milliseconds(created_at)) for name, created_at in found]
+    return [ConsumerRecord(name, milliseconds(created_at)) for name, created_at in found]
 
 
 def registrations(incarnation: int) -> list[tuple[int, str]]:
@@ -338,8 +338,8 @@ def assignment_version(subscription_id: int) -> AssignmentVersion:
 # Rows and values.
 
 
-def _view(row: Subscription) -> SubscriptionView:
-    return SubscriptionView(
+def _view(row: Subscription) -> SubscriptionRecord:
+    return SubscriptionRecord(
         subscription_id=row.pk,
         incarnation=row.topic_id,
         name=row.name,

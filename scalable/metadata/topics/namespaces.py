@@ -11,7 +11,7 @@ from scalable.models import Namespace, Topic
 
 
 @dataclass(frozen=True, slots=True)
-class NamespaceView:
+class NamespaceRecord:
     """A namespace; while it is `deleting` no topic is made in it."""
 
     namespace_id: int
@@ -24,7 +24,7 @@ class NamespaceView:
 
 
 @dataclass(frozen=True, slots=True)
-class NamespaceSettingsView:
+class NamespaceSettingsRecord:
     """What a namespace sets for its topics, None where it sets nothing."""
 
     auto_scale_policy: dict[str, Any] | None
@@ -34,12 +34,12 @@ class NamespaceSettingsView:
     created_at_ms: int
 
 
-def settings_of(tenant: str, name: str) -> NamespaceSettingsView:
+def settings_of(tenant: str, name: str) -> NamespaceSettingsRecord:
     """Read what a namespace sets; raises NamespaceNotFound."""
     row = Namespace.objects.filter(tenant=tenant, name=name).first()
     if row is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{name}")
-    return NamespaceSettingsView(
+    return NamespaceSettingsRecord(
         row.auto_scale_policy,
         row.retention_seconds,
         row.session_grace_seconds,
@@ -54,7 +54,7 @@ def write_auto_scale_policy(namespace_id: int, override: dict[str, Any] | None) 
     evaluations.mark_namespace(namespace_id)
 
 
-def insert(tenant: str, name: str) -> tuple[NamespaceView, bool]:
+def insert(tenant: str, name: str) -> tuple[NamespaceRecord, bool]:
     """Add a namespace, or give the one that exists; and whether it is new."""
     row, is_new = Namespace.objects.get_or_create(
         tenant=tenant, name=name, defaults={"created_at": ClockTimestamp()}
@@ -62,7 +62,7 @@ def insert(tenant: str, name: str) -> tuple[NamespaceView, bool]:
     return _view(row), is_new
 
 
-def lock(tenant: str, name: str) -> NamespaceView:
+def lock(tenant: str, name: str) -> NamespaceRecord:
     """Lock a namespace until the transaction ends: no topic is made in it meanwhile.
 
     Raises NamespaceNotFound.
@@ -73,7 +73,7 @@ def lock(tenant: str, name: str) -> NamespaceView:
     return _view(row)
 
 
-def read(tenant: str, name: str) -> NamespaceView:
+def read(tenant: str, name: str) -> NamespaceRecord:
     """Read a namespace; raises NamespaceNotFound."""
     row = Namespace.objects.filter(tenant=tenant, name=name).first()
     if row is None:
@@ -81,7 +81,7 @@ def read(tenant: str, name: str) -> NamespaceView:
     return _view(row)
 
 
-def deleting(*, limit: int) -> list[NamespaceView]:
+def deleting(*, limit: int) -> list[NamespaceRecord]:
     """Namespaces whose deletion has begun, oldest first."""
     return [_view(row) for row in Namespace.objects.filter(deleting=True).order_by("pk")[:limit]]
 
@@ -96,7 +96,7 @@ def count_topics(namespace_id: int) -> int:
     return Topic.objects.filter(namespace_id=namespace_id).count()
 
 
-def some_topics(namespace: NamespaceView, *, limit: int) -> list[tuple[TopicName, int]]:
+def some_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicName, int]]:
     """Give some topics of a namespace with their incarnations, in the order of their making."""
     rows = Topic.objects.filter(namespace_id=namespace.namespace_id).order_by("pk")
     return [
@@ -110,5 +110,5 @@ def delete(namespace_id: int) -> None:
     Namespace.objects.filter(pk=namespace_id).delete()
 
 
-def _view(row: Namespace) -> NamespaceView:
-    return NamespaceView(row.pk, row.tenant, row.name, row.deleting)
+def _view(row: Namespace) -> NamespaceRecord:
+    return NamespaceRecord(row.pk, row.tenant, row.name, row.deleting)

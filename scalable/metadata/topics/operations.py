@@ -13,10 +13,10 @@ from django.db import connection
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Greatest
 
-from scalable.domain.autoscale.backoff import REMEMBERED_SECONDS, Setback
+from scalable.domain.autoscale.backoff import REMEMBERED_SECONDS, FailureBackoff
 from scalable.domain.errors import LeaseLost, OperationNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.topics.layout import ReshapePlan
+from scalable.domain.topics.layout import LayoutChange
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import (
@@ -31,7 +31,7 @@ from scalable.models import OperationClaim
 
 
 @dataclass(frozen=True, slots=True)
-class OperationView:
+class OperationRecord:
     """A split or merge: what it will do, how far it got, who asked for it and why.
 
     `timings` are the milliseconds that each phase took; PLANNED is the time until somebody began to drive it.
@@ -41,7 +41,7 @@ class OperationView:
     kind: OperationKind
     topic: TopicName
     incarnation: int
-    plan: ReshapePlan
+    plan: LayoutChange
     phase: Phase
     outcome: Outcome | None
     results: Mapping[str, Any]
@@ -119,23 +119,23 @@ SELECT operation.topic_id, operation.kind, parent.id::bigint,
 # Reading.
 
 
-def read(operation_id: str) -> OperationView:
+def read(operation_id: str) -> OperationRecord:
     """Read an operation; raises OperationNotFound."""
     return _one(_rows().filter(pk=_key(operation_id)), operation_id)
 
 
-def lock(operation_id: str, *, incarnation: int) -> OperationView:
+def lock(operation_id: str, *, incarnation: int) -> OperationRecord:
     """Lock an operation of a topic whose lock the caller holds; raises OperationNotFound."""
     rows = _rows().filter(pk=_key(operation_id), topic_id=incarnation)
     return _one(rows.select_for_update(no_key=True, of=("self",)), operation_id)
 
 
-def of_topic(name: TopicName, operation_id: str) -> OperationView:
+def of_topic(name: TopicName, operation_id: str) -> OperationRecord:
     """Read an operation of a topic; raises OperationNotFound."""
     return _one(_of_topic(name).filter(pk=_key(operation_id)), operation_id)
 
 
-def newest(name: TopicName, *, limit: int, unfinished_only: bool) -> list[OperationView]:
+def newest(name: TopicName, *, limit: int, unfinished_only: bool) -> list[OperationRecord]:
     """List a topic's operations, newest first."""
     rows = _of_topic(name)
     if unfinished_only:
@@ -143,14 +143,14 @@ def newest(name: TopicName, *, limit: int, unfinished_only: bool) -> list[Operat
     return [_view(row) for row in rows.order_by("-created_at", "-pk")[:limit]]
 
 
-def unfinished(incarnations: Collection[int]) -> list[OperationView]:
+def unfinished(incarnations: Collection[int]) -> list[OperationRecord]:
     """List the unfinished operations of these topics."""
     return [
         _view(row) for row in _rows().filter(topic_id__in=incarnations, outcome=None).order_by("created_at")
     ]
 
 
-def claiming(incarnation: int, segment_ids: Collection[int]) -> dict[int, OperationView]:
+def claiming(incarnation: int, segment_ids: Collection[int]) -> dict[int, OperationRecord]:
     """Give the unfinished operation of each of these segments that has one."""
     claims = OperationClaim.objects.filter(topic_id=incarnation, segment_id__in=segment_ids)
     keys = dict(claims.values_list("segment_id", "operation_id"))
@@ -158,13 +158,15 @@ def claiming(incarnation: int, segment_ids: Collection[int]) -> dict[int, Operat
     return {segment_id: operations[key] for segment_id, key in sorted(keys.items())}
 
 
-def setbacks(incarnations: Collection[int], *, actor: str) -> dict[int, dict[tuple[str, int], Setback]]:
+def backoffs(
+    incarnations: Collection[int], *, actor: str
+) -> dict[int, dict[tuple[str, int], FailureBackoff]]:
     """Give what an actor asked for in vain of late, by topic, by kind and segment."""
-    found: dict[int, dict[tuple[str, int], Setback]] = {}
+    found: dict[int, dict[tuple[str, int], FailureBackoff]] = {}
     with connection.cursor() as cursor:
         cursor.execute(_SETBACKS, [list(incarnations), actor, REMEMBERED_SECONDS])
         for topic_id, kind, segment_id, outcome, count, at in cursor.fetchall():
-            setback = Setback(Outcome(outcome), count, milliseconds(at))
+            setback = FailureBackoff(Outcome(outcome), count, milliseconds(at))
             found.setdefault(topic_id, {})[kind, segment_id] = setback
     return found
 
@@ -182,8 +184,8 @@ def waiting_for_a_runner(*, idle_seconds: float, limit: int) -> list[str]:
 
 
 def insert(
-    *, incarnation: int, topic: TopicName, plan: ReshapePlan, actor: str, reason: str
-) -> OperationView:
+    *, incarnation: int, topic: TopicName, plan: LayoutChange, actor: str, reason: str
+) -> OperationRecord:
     """Write down a plan and claim its parents; the caller holds the topic's lock."""
     row = OperationRow.objects.create(
         id=uuid4(),
@@ -215,7 +217,7 @@ def renew(lease: OperationLease, *, seconds: float) -> None:
     _write(lease, lease_expires_at=seconds_from_now(seconds))
 
 
-def advance(lease: OperationLease, operation: OperationView, *, seconds: float) -> None:
+def advance(lease: OperationLease, operation: OperationRecord, *, seconds: float) -> None:
     """Record the operation's present phase and what it found out, and renew the lease; raises LeaseLost."""
     _write(
         lease,
@@ -228,7 +230,7 @@ def advance(lease: OperationLease, operation: OperationView, *, seconds: float) 
     )
 
 
-def succeed(lease: OperationLease, operation: OperationView) -> None:
+def succeed(lease: OperationLease, operation: OperationRecord) -> None:
     """Record the last phase and the success, and give up the claims; raises LeaseLost."""
     _write(
         lease,
@@ -306,22 +308,22 @@ def _of_topic(name: TopicName) -> QuerySet[OperationRow]:
     )
 
 
-def _one(rows: QuerySet[OperationRow], operation_id: str) -> OperationView:
+def _one(rows: QuerySet[OperationRow], operation_id: str) -> OperationRecord:
     row = rows.first()
     if row is None:
         raise OperationNotFound(operation_id=operation_id)
     return _view(row)
 
 
-def _view(row: OperationRow, topic: TopicName | None = None) -> OperationView:
+def _view(row: OperationRow, topic: TopicName | None = None) -> OperationRecord:
     if topic is None:
         topic = TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name)
-    return OperationView(
+    return OperationRecord(
         operation_id=str(row.pk),
         kind=OperationKind(row.kind),
         topic=topic,
         incarnation=row.topic_id,
-        plan=ReshapePlan.from_json(row.plan),
+        plan=LayoutChange.from_json(row.plan),
         phase=Phase(row.phase),
         outcome=None if row.outcome is None else Outcome(row.outcome),
         results=row.results,

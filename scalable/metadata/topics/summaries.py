@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from django.db.models import Exists, OuterRef, QuerySet
 
 from scalable.metadata.autoscale import decisions
-from scalable.metadata.autoscale.decisions import DecisionView
+from scalable.metadata.autoscale.decisions import DecisionRecord
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.topics.topics import namespace_id
 from scalable.models import Operation, Topic
@@ -29,7 +29,7 @@ class TopicFigures:
     active_segments: int
     sealed_segments: int
     created_at_ms: int
-    last_decision: DecisionView | None
+    last_decision: DecisionRecord | None
     reshaping: bool
     msg_rate_in: float
     properties: Mapping[str, str]
@@ -92,7 +92,7 @@ def _sorted(rows: QuerySet[Topic], wanted: Wanted) -> QuerySet[Topic]:
     return rows.order_by(*(f"{sign}{column}" for column in columns))
 
 
-def _figures(row: Topic, decision: DecisionView | None) -> TopicFigures:
+def _figures(row: Topic, decision: DecisionRecord | None) -> TopicFigures:
     return TopicFigures(
         name=row.name,
         epoch=row.epoch,

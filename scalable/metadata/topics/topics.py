@@ -9,7 +9,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import QuerySet
 
 from scalable.domain.errors import (
-    EpochMoved,
+    EpochMismatch,
     NamespaceDeleting,
     NamespaceNotFound,
     TopicExists,
@@ -31,7 +31,7 @@ _NAMESPACE_TO_USE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = 
 
 
 @dataclass(frozen=True, slots=True)
-class TopicView:
+class TopicRecord:
     """A topic as of one moment; `incarnation` is its row's primary key and is never used again."""
 
     name: TopicName
@@ -52,15 +52,15 @@ class TopicView:
         return self.layout.epoch
 
     def check_epoch(self, expected: int | None) -> None:
-        """Raise EpochMoved when a caller expects another version; None expects nothing."""
+        """Raise EpochMismatch when a caller expects another version; None expects nothing."""
         if expected not in (None, self.epoch):
-            raise EpochMoved(expected_epoch=expected, current_epoch=self.epoch)
+            raise EpochMismatch(expected_epoch=expected, current_epoch=self.epoch)
 
 
 # Reading.
 
 
-def read(name: TopicName) -> TopicView:
+def read(name: TopicName) -> TopicRecord:
     """Read a topic; layout, epoch and revision are of one moment. Raises TopicNotFound."""
     rows = read_segments(
         SegmentRow.objects.filter(**_named(name, "topic__")),
@@ -89,28 +89,28 @@ def ever_had(incarnation: int, segment_id: int) -> bool:
     return TopicRow.objects.filter(pk=incarnation, next_segment_id__gt=segment_id).exists()
 
 
-def lock(name: TopicName) -> TopicView:
+def lock(name: TopicName) -> TopicRecord:
     """Lock a topic's row until the transaction ends and read it; raises TopicNotFound."""
     return _lock(TopicRow.objects.filter(**_named(name)), str(name))
 
 
-def lock_incarnation(incarnation: int) -> TopicView:
+def lock_incarnation(incarnation: int) -> TopicRecord:
     """Lock a topic's row by its incarnation and read it; raises TopicNotFound."""
     return _lock(TopicRow.objects.filter(pk=incarnation), f"#{incarnation}")
 
 
-def lock_many(incarnations: Collection[int], *, skip_locked: bool) -> list[TopicView]:
+def lock_many(incarnations: Collection[int], *, skip_locked: bool) -> list[TopicRecord]:
     """Lock those of the topics that exist, in the order of their incarnations, and read them."""
     rows = TopicRow.objects.filter(pk__in=incarnations).select_related("namespace").order_by("pk")
     return _views(list(rows.select_for_update(no_key=True, of=("self",), skip_locked=skip_locked)))
 
 
-def read_many(incarnations: Collection[int]) -> list[TopicView]:
+def read_many(incarnations: Collection[int]) -> list[TopicRecord]:
     """Read those of the topics that exist; each layout may be younger than the row that it came with."""
     return _views(list(TopicRow.objects.filter(pk__in=incarnations).select_related("namespace")))
 
 
-def _views(rows: Sequence[TopicRow]) -> list[TopicView]:
+def _views(rows: Sequence[TopicRow]) -> list[TopicRecord]:
     segments: dict[int, list[Segment]] = {row.pk: [] for row in rows}
     for segment, (incarnation,) in read_segments(
         SegmentRow.objects.filter(topic_id__in=segments), "topic_id"
@@ -125,7 +125,7 @@ def hold(incarnation: int) -> None:
         raise TopicNotFound(topic=f"#{incarnation}")
 
 
-def lock_to_delete(name: TopicName) -> TopicView:
+def lock_to_delete(name: TopicName) -> TopicRecord:
     """Lock a topic, its leadership and its subscriptions, in the order of all, and read it.
 
     The deletion takes each of these rows; in an order of its own it could wait for those who wait for it, and
@@ -190,7 +190,7 @@ def active_segment_ids(*, after: int, topics: int) -> dict[int, list[int]]:
 
 def insert(
     *, name: TopicName, layout: Layout, properties: Mapping[str, str], created_at: datetime
-) -> TopicView:
+) -> TopicRecord:
     """Add a topic with its first segments; raises NamespaceNotFound, NamespaceDeleting, TopicExists."""
     row = TopicRow(
         namespace_id=_open_namespace_id(name.tenant, name.namespace),
@@ -214,13 +214,13 @@ def insert(
     return _view(TopicRow.objects.select_related("namespace").get(pk=row.pk), layout.segments.values())
 
 
-def reserve(topic: TopicView, layout: Layout) -> int:
+def reserve(topic: TopicRecord, layout: Layout) -> int:
     """Record which segment ids are burnt, and give the new revision."""
     return raise_revision(topic.incarnation, next_segment_id=layout.next_segment_id)
 
 
 def write_layout(
-    topic: TopicView, layout: Layout, *, end_offsets: Mapping[int, int] | None = None, **columns: Any
+    topic: TopicRecord, layout: Layout, *, end_offsets: Mapping[int, int] | None = None, **columns: Any
 ) -> int:
     """Replace the topic's layout by a later one, row by changed row, and give the new revision.
 
@@ -252,8 +252,8 @@ def write_layout(
     return raise_revision(topic.incarnation, **counters, **columns)
 
 
-def write_reshaped_layout(
-    topic: TopicView, layout: Layout, *, kind: OperationKind, started_at_ms: int
+def write_layout_change(
+    topic: TopicRecord, layout: Layout, *, kind: OperationKind, started_at_ms: int
 ) -> int:
     """Replace the layout after an operation, and remember when that was started, for the cooldowns."""
     columns: dict[str, Any] = {f"last_{kind.value.lower()}_at": moment(started_at_ms)}
@@ -330,7 +330,7 @@ def _open_namespace_id(tenant: str, namespace: str) -> int:
     return row[0]
 
 
-def _lock(rows: QuerySet[TopicRow], title: str, *, to_delete: bool = False) -> TopicView:
+def _lock(rows: QuerySet[TopicRow], title: str, *, to_delete: bool = False) -> TopicRecord:
     topic = rows.select_related("namespace").select_for_update(no_key=not to_delete, of=("self",)).first()
     if topic is None:
         raise TopicNotFound(topic=title)
@@ -344,9 +344,9 @@ def _name(topic: TopicRow) -> TopicName:
     return TopicName(topic.namespace.tenant, topic.namespace.name, topic.name)
 
 
-def _view(topic: TopicRow, segments: Iterable[Segment]) -> TopicView:
+def _view(topic: TopicRow, segments: Iterable[Segment]) -> TopicRecord:
     by_id = {segment.segment_id: segment for segment in segments}
-    return TopicView(
+    return TopicRecord(
         name=_name(topic),
         incarnation=topic.pk,
         revision=topic.revision,

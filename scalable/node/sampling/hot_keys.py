@@ -21,7 +21,7 @@ RECORDS_OF_A_LOOK = 20
 """What a look costs besides its records, in records."""
 
 
-class Looker:
+class HotKeySampler:
     """The budget of a process."""
 
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:

@@ -20,8 +20,8 @@ from scalable.domain.load.hot_keys import HotKeys
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
 from scalable.node.executor import Call
-from scalable.node.notifier import Watch, hub, policy_key, topic_key
-from scalable.node.sampling.hot_keys import Looker
+from scalable.node.notifier import Watch, notifier, policy_key, topic_key
+from scalable.node.sampling.hot_keys import HotKeySampler
 from scalable.node.sampling.publisher import KeyCounts, Sample, SampleFeed
 from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import UNSAMPLED_TENANT, NewSegment, TopicSampling
@@ -100,7 +100,7 @@ def spread(span: Span, messages: int, hash_range: HashRange) -> Mapping[int, int
 
 
 IDLE_INTERVAL_MS = IDLE_INTERVAL_SECONDS * 1_000
-LOOK_SECONDS = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 """How long counts of a topic that is new to this node wait until its interval is asked for."""
 NEW_SEGMENTS_MS = 5_000
 NEW_SEGMENTS_OVERLAP = 200
@@ -158,7 +158,7 @@ class Sampler:
     def __init__(self, *, clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self.totals = Totals()
         self._clock_ms = clock_ms
-        self._looker = Looker()
+        self._looker = HotKeySampler()
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
         self._topics: dict[int, SampledTopic] = {}
         self._sharing: dict[str, set[int]] = {}
@@ -191,7 +191,7 @@ class Sampler:
     async def run(self, feed: SampleFeed, call: Call) -> None:
         """Sample until cancelled; may be called again after an error, with nothing lost."""
         topics = (topic_key(incarnation) for incarnation in self._topics)
-        with hub.watch(*topics, *self._sharing) as watch:
+        with notifier.watch(*topics, *self._sharing) as watch:
             self._changed.update(self._topics)  # nobody watched them just now
             while True:
                 await self._learn(call, watch)
@@ -350,7 +350,7 @@ class Sampler:
         if self._changed:
             return 0.0
         due_ms = min([self._idle_due_ms, *(known.due_ms for known in self._topics.values())])
-        return min(LOOK_SECONDS, max(0.0, (due_ms - self._clock_ms()) / 1000))
+        return min(POLL_INTERVAL_SECONDS, max(0.0, (due_ms - self._clock_ms()) / 1000))
 
 
 def _sample(topic: TopicSampling, segment_id: int, counts: SegmentCounts, *, covered_ms: int) -> Sample:

@@ -15,7 +15,7 @@ from django.conf import settings
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import Difference, difference, hash_of, matches
-from scalable.node.notifier import Watch, hub, namespace_key
+from scalable.node.notifier import Watch, namespace_key, notifier
 from scalable.node.runtime import node
 from scalable.services.topics import watch as namespace_watching
 from scalable.services.topics.watch import Change, Position, TopicList
@@ -211,7 +211,7 @@ class NamespaceFeed:
 
     async def _follow(self) -> None:
         key = namespace_key(self.name.tenant, self.name.namespace)
-        with hub.watch(key) as self._watch:
+        with notifier.watch(key) as self._watch:
             while await self._refresh(self._watch):
                 if key in await self._watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS):
                     await asyncio.sleep(COALESCING_SECONDS)

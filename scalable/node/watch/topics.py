@@ -12,8 +12,8 @@ import msgspec
 from django.conf import settings
 
 from scalable.domain.names import TopicName
-from scalable.node.coalescing import SharedReads
-from scalable.node.notifier import activity_key, hub, topic_key
+from scalable.node.coalescing import ReadCoalescer
+from scalable.node.notifier import activity_key, notifier, topic_key
 from scalable.node.runtime import node
 from scalable.services.topics import watch as watching
 from scalable.services.topics.watch import Topology
@@ -84,7 +84,7 @@ class Feed:
 
     async def _follow(self) -> None:
         keys = [topic_key(self.incarnation), *([activity_key(self.incarnation)] if self.detail else [])]
-        with hub.watch(*keys) as watch:
+        with notifier.watch(*keys) as watch:
             while await self._refresh():
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
@@ -129,7 +129,7 @@ class Feeds:
 
     def __init__(self) -> None:
         self._feeds: dict[tuple[int, bool], Feed] = {}
-        self._names: SharedReads[TopicName, int] = SharedReads()
+        self._names: ReadCoalescer[TopicName, int] = ReadCoalescer()
 
     def __len__(self) -> int:
         return len(self._feeds)

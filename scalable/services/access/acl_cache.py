@@ -92,7 +92,7 @@ def changed() -> None:
     events.publish(events.AccessChanged())
 
 
-def hear(notice: events.Notice) -> None:
+def hear(notice: events.Event) -> None:
     """Outdate the rules of this process when a change of access was committed; joined at start-up."""
     if isinstance(notice, events.AccessChanged):
         rules.outdate()

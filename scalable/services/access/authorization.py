@@ -6,7 +6,7 @@ from typing import Any
 import jwt
 from django.conf import settings
 
-from scalable.domain.access import GRANTABLE, Right, Scope, Subject, allowed, validate_role
+from scalable.domain.access import GRANTABLE, Permission, Scope, Subject, allowed, validate_role
 from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
 from scalable.domain.names import validate_part
 from scalable.metadata.access.grants import Rules
@@ -77,20 +77,20 @@ def authenticate(*, token: str) -> Subject:
     return subject
 
 
-def may(*, subject: Subject, right: Right, scope: Scope = ANYWHERE, known: Rules | None = None) -> bool:
+def may(*, subject: Subject, right: Permission, scope: Scope = ANYWHERE, known: Rules | None = None) -> bool:
     """True when the subject has the right in the scope; `known` are the rules, if at hand."""
     if needs_rules(subject, right):
         return allowed(subject, right, scope, (known or rules.current()).grants.get(subject.role, {}))
     return allowed(subject, right, scope, {})
 
 
-def needs_rules(subject: Subject, right: Right) -> bool:
+def needs_rules(subject: Subject, right: Permission) -> bool:
     """True when what was granted decides; superusers and the system role depend on no grant."""
     return right in GRANTABLE and not (subject.superuser or subject.system)
 
 
 def require(
-    *, subject: Subject | None, right: Right, scope: Scope = ANYWHERE, known: Rules | None = None
+    *, subject: Subject | None, right: Permission, scope: Scope = ANYWHERE, known: Rules | None = None
 ) -> Subject:
     """Give the subject back if it has the right in the scope; raises Unauthenticated, Forbidden.
 

@@ -5,8 +5,8 @@ from collections.abc import Collection
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.access import GRANTABLE, Right, Scope, validate_role
-from scalable.domain.errors import AccessFull, InvalidParameter, NamespaceDeleting, TenantFixed
+from scalable.domain.access import GRANTABLE, Permission, Scope, validate_role
+from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, NamespaceDeleting, TenantProtected
 from scalable.domain.names import validate_part
 from scalable.metadata.access import grants as metadata
 from scalable.metadata.access import tenants
@@ -17,16 +17,16 @@ from scalable.services.audit import log as audit_log
 ROLES_PER_SCOPE = 1_000
 
 
-def list_grants(*, scope: Scope) -> dict[str, frozenset[Right]]:
+def list_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
     """What each role was granted in exactly this scope; raises TenantNotFound, NamespaceNotFound."""
     _check_exists(scope)
     return metadata.grants_at(scope)
 
 
-def effective_grants(*, scope: Scope) -> dict[str, frozenset[Right]]:
+def effective_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
     """What each role was granted in this scope or around it; raises TenantNotFound, NamespaceNotFound."""
     _check_exists(scope)
-    united: dict[str, frozenset[Right]] = {}
+    united: dict[str, frozenset[Permission]] = {}
     for each in scope.around:
         for role, actions in metadata.grants_at(each).items():
             united[role] = united.get(role, frozenset()) | actions
@@ -36,13 +36,13 @@ def effective_grants(*, scope: Scope) -> dict[str, frozenset[Right]]:
 def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> None:
     """Let a role do this, and no more, in a scope and all below it; a topic need not exist yet.
 
-    Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting, TenantFixed,
-    AccessFull.
+    Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting, TenantProtected,
+    AccessQuotaExceeded.
     """
     rights = _rights_of(actions)
     _check_names(scope, role)
     if scope.is_system:
-        raise TenantFixed(tenant=scope.tenant)
+        raise TenantProtected(tenant=scope.tenant)
     with transaction.atomic():
         _hold(scope)
         if not metadata.has_grant(scope, role):
@@ -107,7 +107,7 @@ def forget(*, scope: Scope) -> None:
 
 
 def _put(
-    scope: Scope, role: str, rights: frozenset[Right], before: frozenset[Right] | None, actor: str
+    scope: Scope, role: str, rights: frozenset[Permission], before: frozenset[Permission] | None, actor: str
 ) -> None:
     metadata.put_grant(scope, role, rights)
     audit_log.record(
@@ -120,7 +120,7 @@ def _named(scope: Scope, role: str) -> str:
     return f"{'/'.join(part for part in parts if part)}/permissions/{role}"
 
 
-def _actions(rights: Collection[Right] | None) -> dict[str, list[str]] | None:
+def _actions(rights: Collection[Permission] | None) -> dict[str, list[str]] | None:
     return None if rights is None else {"actions": sorted(right.value for right in rights)}
 
 
@@ -148,15 +148,15 @@ def _hold(*scopes: Scope) -> None:
 
 def _check_room(scope: Scope) -> None:
     if metadata.count_grants_at(scope) >= ROLES_PER_SCOPE:
-        raise AccessFull(kind="grants here", limit=ROLES_PER_SCOPE)
+        raise AccessQuotaExceeded(kind="grants here", limit=ROLES_PER_SCOPE)
     if metadata.count_grants() >= settings.SCALABLE_MAX_GRANTS:
-        raise AccessFull(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
+        raise AccessQuotaExceeded(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
 
 
-def _rights_of(actions: Collection[str]) -> frozenset[Right]:
+def _rights_of(actions: Collection[str]) -> frozenset[Permission]:
     known = {right.value for right in GRANTABLE}
     unknown = sorted(set(actions) - known)
     if unknown or not actions:
         problem = f"the actions are {', '.join(sorted(known))}" if unknown else "there must be one"
         raise InvalidParameter(parameter="actions", value=unknown, problem=problem)
-    return frozenset(map(Right, actions))
+    return frozenset(map(Permission, actions))

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from django.db import transaction
 
 from scalable.domain.access import SYSTEM_TENANT, Scope, Subject, validate_role
-from scalable.domain.errors import TenantExists, TenantFixed, TenantNotEmpty
+from scalable.domain.errors import TenantExists, TenantNotEmpty, TenantProtected
 from scalable.domain.names import validate_part
 from scalable.metadata.access import tenants as metadata
-from scalable.metadata.access.tenants import TenantView
+from scalable.metadata.access.tenants import TenantRecord
 from scalable.services.access import acl_cache, authorization, grants
 from scalable.services.audit import log as audit_log
 
@@ -24,12 +24,12 @@ def create_tenant(*, tenant: str, admin_roles: Sequence[str] = (), actor: str) -
 
 
 def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> None:
-    """Replace the roles that administer a tenant; raises InvalidName, TenantNotFound, TenantFixed."""
+    """Replace the roles that administer a tenant; raises InvalidName, TenantNotFound, TenantProtected."""
     with transaction.atomic():
         before = metadata.lock(tenant).admin_roles
         roles = _roles(admin_roles, known=before)
         if tenant == SYSTEM_TENANT:
-            raise TenantFixed(tenant=tenant)
+            raise TenantProtected(tenant=tenant)
         metadata.set_admin_roles(tenant, roles)
         audit_log.record(  # last: it takes the row of a key, for which a rename waits that has the stamp
             "tenant.update",
@@ -42,11 +42,11 @@ def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> Non
 
 
 def delete_tenant(*, tenant: str, actor: str) -> None:
-    """Delete a tenant without namespaces; raises TenantNotFound, TenantFixed, TenantNotEmpty."""
+    """Delete a tenant without namespaces; raises TenantNotFound, TenantProtected, TenantNotEmpty."""
     with transaction.atomic():
         before = metadata.lock(tenant).admin_roles
         if tenant == SYSTEM_TENANT:
-            raise TenantFixed(tenant=tenant)
+            raise TenantProtected(tenant=tenant)
         namespaces = metadata.count_namespaces(tenant)
         if namespaces:
             raise TenantNotEmpty(tenant=tenant, namespaces=namespaces)
@@ -56,12 +56,12 @@ def delete_tenant(*, tenant: str, actor: str) -> None:
         acl_cache.changed()
 
 
-def get_tenant(*, tenant: str) -> TenantView:
+def get_tenant(*, tenant: str) -> TenantRecord:
     """Read a tenant; raises TenantNotFound."""
     return metadata.read(tenant)
 
 
-def list_tenants(*, subject: Subject, limit: int, offset: int = 0) -> tuple[list[TenantView], int]:
+def list_tenants(*, subject: Subject, limit: int, offset: int = 0) -> tuple[list[TenantRecord], int]:
     """A page of the tenants in which the subject may see anything, by name, and how many those are."""
     scopes = authorization.visible_scopes(subject=subject)
     only = None if scopes is None else {scope.tenant for scope in scopes}

@@ -9,10 +9,10 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.access import Subject, validate_role
-from scalable.domain.errors import AccessFull, TokenNotFound, Unauthenticated
+from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
 from scalable.domain.names import validate_part
 from scalable.metadata.access import tokens as metadata
-from scalable.metadata.access.tokens import TokenView
+from scalable.metadata.access.tokens import TokenRecord
 from scalable.metadata.clock import database_now, moment
 from scalable.services.access import acl_cache, authorization
 from scalable.services.audit import log as audit_log
@@ -34,7 +34,7 @@ class IssuedToken:
 def issue_token(
     *, role: str, ttl_seconds: float | None = None, actor: str, is_limited: bool = True
 ) -> IssuedToken:
-    """Give out a token for a role, for ever or for `ttl_seconds`; raises InvalidName, AccessFull.
+    """Give out a token for a role, for ever or for `ttl_seconds`; raises InvalidName, AccessQuotaExceeded.
 
     Without the limit for those few without which nothing starts.
     """
@@ -68,12 +68,12 @@ def listed(*, token: str) -> Subject | None:
     return subject if subject.token_id and metadata.knows(subject.token_id) else None
 
 
-def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenView], int]:
+def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenRecord], int]:
     """A page of the tokens that were given out, the newest first, and how many there are."""
     return metadata.page(limit=limit, offset=offset), metadata.count()
 
 
-def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenView:
+def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
     """Let a token open no door any more, and close what it opened.
 
     With a role also one that somebody else signed, which is listed from then on, for ever. Raises
@@ -96,4 +96,4 @@ def _make_room() -> None:
     if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
         metadata.forget_expired(before=database_now() - KEPT_AFTER_EXPIRY)
         if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
-            raise AccessFull(kind="tokens", limit=settings.SCALABLE_MAX_TOKENS)
+            raise AccessQuotaExceeded(kind="tokens", limit=settings.SCALABLE_MAX_TOKENS)

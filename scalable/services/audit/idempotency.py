@@ -12,10 +12,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 from scalable.domain.errors import (
-    IdempotencyAnswerLost,
     IdempotencyKeyBusy,
     IdempotencyKeyReused,
     IdempotencyKeysFull,
+    IdempotencyResponseLost,
     InvalidParameter,
 )
 from scalable.metadata.audit import idempotency as metadata
@@ -49,7 +49,7 @@ _in_work: ContextVar[_InWork | None] = ContextVar("scalable_idempotency", defaul
 def begin(*, role: str, key: str, fingerprint: str) -> int | KeptRequest:
     """Take a key for a request, or give the answer that the same request got.
 
-    Raises InvalidParameter, IdempotencyKeyReused, IdempotencyKeyBusy, IdempotencyAnswerLost,
+    Raises InvalidParameter, IdempotencyKeyReused, IdempotencyKeyBusy, IdempotencyResponseLost,
     IdempotencyKeysFull.
     """
     if not (1 <= len(key) <= MAX_KEY_CHARACTERS and key.isascii() and key.isprintable()):
@@ -125,5 +125,5 @@ def _answer_of(known: KeptRequest | None, *, key: str, fingerprint: str) -> Kept
     if known.status is not None:
         return known
     if known.is_done and known.is_over:
-        raise IdempotencyAnswerLost(key=key)
+        raise IdempotencyResponseLost(key=key)
     raise IdempotencyKeyBusy(key=key)

@@ -11,7 +11,7 @@ from django.conf import settings
 from django.db import Error, transaction
 
 from scalable.metadata.audit import log as metadata
-from scalable.metadata.audit.log import AuditFilter, AuditView
+from scalable.metadata.audit.log import AuditFilter, AuditRecord
 from scalable.metadata.clock import database_now
 from scalable.services.audit import idempotency
 from scalable.utils import log_context
@@ -53,7 +53,7 @@ def record(
     )
 
 
-def record_refusal(*, action: str, target: str, outcome: str, actor: str = "") -> None:
+def record_denied(*, action: str, target: str, outcome: str, actor: str = "") -> None:
     """Note that something was tried and refused; trouble with that is logged and changes nothing.
 
     Whoever asked counts as for `record`.
@@ -74,7 +74,7 @@ def record_refusal(*, action: str, target: str, outcome: str, actor: str = "") -
         logger.warning("A refusal is missing in the audit: %s of %s", action, target, exc_info=True)
 
 
-def list_events(*, wanted: AuditFilter, limit: int) -> list[AuditView]:
+def list_events(*, wanted: AuditFilter, limit: int) -> list[AuditRecord]:
     """Give events, the newest first; read on with `below_id`."""
     return metadata.page(wanted, limit=limit)
 
@@ -83,4 +83,4 @@ def forget_old() -> int:
     """Drop what is older than the setting allows, never what is younger than thirty days; give how many."""
     kept = max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), LEAST_RETENTION)
     with transaction.atomic():
-        return metadata.forget(before=database_now() - kept, limit=FORGET_AT_ONCE)
+        return metadata.delete_expired(before=database_now() - kept, limit=FORGET_AT_ONCE)

@@ -23,19 +23,19 @@ from scalable.domain.autoscale.policy import (
     parse_override,
     validate,
 )
-from scalable.domain.errors import ScalableError, SegmentsFixed, TopicNotFound
+from scalable.domain.errors import ScalableError, SegmentsProtected, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import decisions as metadata
 from scalable.metadata.autoscale import evaluations
-from scalable.metadata.autoscale.decisions import DecisionView
+from scalable.metadata.autoscale.decisions import DecisionRecord
 from scalable.metadata.autoscale.evaluations import Begun, Settled
 from scalable.metadata.clock import database_now, milliseconds, moment
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.topics import pruned_segments, topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.autoscale.snapshot import Inputs, inputs_under, read_inputs
 from scalable.services.operations.requests import (
-    OperationView,
+    OperationRecord,
     request_merge,
     request_rebucket,
     request_split,
@@ -60,12 +60,12 @@ class Judged:
     inputs: Inputs
     begun: Begun
     decision: Decision
-    operations: list[OperationView] = field(default_factory=list)
+    operations: list[OperationRecord] = field(default_factory=list)
     refused: list[ScalableError] = field(default_factory=list)
     flaps: int = 0
 
     @property
-    def topic(self) -> TopicView:
+    def topic(self) -> TopicRecord:
         return self.inputs.topic
 
     @property
@@ -120,13 +120,13 @@ def evaluate_topics(*, incarnations: Collection[int]) -> list[Decision]:
 def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decision, EffectivePolicy]:
     """Tell what would be decided about a topic now, under another policy of its own if one is given.
 
-    Nothing is changed. Raises TopicNotFound, SegmentsFixed; UnknownField, PolicyUnreadable and PolicyInvalid
+    Nothing is changed. Raises TopicNotFound, SegmentsProtected; UnknownField, MalformedPolicy and PolicyInvalid
     as the setting of that policy.
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)
     if name.tenant == metadata.SYSTEM_TENANT:
-        raise SegmentsFixed(topic=str(name))
+        raise SegmentsProtected(topic=str(name))
     own = topic.auto_scale_policy if parsed is None else parsed
     effective = resolve(topic=own, namespace=topic.namespace_policy)
     if parsed is not None:
@@ -135,7 +135,7 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     return decide(inputs_under(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
 
 
-def list_decisions(*, name: TopicName, limit: int, before: int | None = None) -> list[DecisionView]:
+def list_decisions(*, name: TopicName, limit: int, before: int | None = None) -> list[DecisionRecord]:
     """List what was decided about a topic, the newest first, behind the one with the id `before`.
 
     Raises TopicNotFound.
@@ -194,7 +194,7 @@ def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[Judge
     return judged
 
 
-def _postpone(topic: TopicView, error: Exception) -> None:
+def _postpone(topic: TopicRecord, error: Exception) -> None:
     logger.error("Topic %s cannot be evaluated: %s", topic.name, error)
     evaluations.postpone(topic.incarnation)
 
@@ -227,7 +227,7 @@ def _is_flap(judged: Judged, action: Action) -> bool:
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=window_ms)
 
 
-def _request(topic: TopicView, action: Action, reason: str) -> list[OperationView]:
+def _request(topic: TopicRecord, action: Action, reason: str) -> list[OperationRecord]:
     match action:
         case Split(segment_id, cuts):
             return [
@@ -298,7 +298,7 @@ def _settled(judged: Judged, now: datetime) -> Settled:
     return replace(settled, due_at=min(settled.due_at, now + interval)) if judged.refused else settled
 
 
-def _counted(operations: Collection[OperationView]) -> dict[str, int]:
+def _counted(operations: Collection[OperationRecord]) -> dict[str, int]:
     kinds = [operation.kind.value.lower() for operation in operations]
     return {f"auto_{kind}s": kinds.count(kind) for kind in set(kinds)}
 

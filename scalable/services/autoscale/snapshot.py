@@ -9,7 +9,7 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.autoscale.backoff import Setbacks
+from scalable.domain.autoscale.backoff import FailureBackoffs
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.flapping import merged_for_ms
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
@@ -21,14 +21,14 @@ from scalable.metadata.autoscale.decisions import Consumers
 from scalable.metadata.clock import moment
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.topics import operations, pruned_segments
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.load.history import recent_loads, wants_recent
 from scalable.services.load.reports import load_known
 from scalable.services.policies.autoscale import UNREADABLE, resolve
 
 
 def lives_of_merges(
-    topics: Sequence[TopicView], policies: Mapping[int, AutoScalePolicy], *, now_ms: int
+    topics: Sequence[TopicRecord], policies: Mapping[int, AutoScalePolicy], *, now_ms: int
 ) -> dict[int, dict[int, int]]:
     """Read for how long each merged segment lived that was parted lately, by topic and by who came of it.
 
@@ -51,33 +51,33 @@ def lives_of_merges(
     }
 
 
-def _young(topic: TopicView, since_ms: int) -> list[Segment]:
+def _young(topic: TopicRecord, since_ms: int) -> list[Segment]:
     """Give the active segments that an operation made after an instant."""
     return [each for each in topic.layout.active if each.created_epoch and each.created_at_ms > since_ms]
 
 
 def _short_lives(
-    topic: TopicView, young: Sequence[Segment], pruned: Sequence[pruned_segments.PastSegment], span_ms: int
+    topic: TopicRecord, young: Sequence[Segment], pruned: Sequence[pruned_segments.PastSegment], span_ms: int
 ) -> dict[int, int]:
     sealed = [each for each in topic.layout.segments.values() if not each.is_active]
     lives = merged_for_ms(young, [*sealed, *pruned])
     return {key: lived_ms for key, lived_ms in lives.items() if lived_ms < span_ms}
 
 
-Complaint = Callable[[TopicView, Exception], None]
+Complaint = Callable[[TopicRecord, Exception], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
     """A topic with what is known of it; the loads are trusted until the watermark is older than this."""
 
-    topic: TopicView
+    topic: TopicRecord
     snapshot: Snapshot
     stale_after_seconds: float
     wants_tiles: bool
 
 
-def read_inputs(topics: Sequence[TopicView], *, now_ms: int, complain: Complaint) -> list[Inputs]:
+def read_inputs(topics: Sequence[TopicRecord], *, now_ms: int, complain: Complaint) -> list[Inputs]:
     """Read what is known of topics; one whose policy cannot be read is told to `complain` and left out."""
     policies = _policies(topics, complain)
     ruled = [topic for topic in topics if topic.incarnation in policies]
@@ -85,7 +85,7 @@ def read_inputs(topics: Sequence[TopicView], *, now_ms: int, complain: Complaint
     return [_inputs(topic, policies[topic.incarnation], facts, now_ms) for topic in ruled]
 
 
-def inputs_under(topic: TopicView, policy: AutoScalePolicy, *, now_ms: int) -> Inputs:
+def inputs_under(topic: TopicRecord, policy: AutoScalePolicy, *, now_ms: int) -> Inputs:
     """Read what is known of one topic, judged under a policy that need not be its own."""
     return _inputs(topic, policy, _read_facts([topic], {topic.incarnation: policy}, now_ms), now_ms)
 
@@ -97,11 +97,11 @@ class _Facts:
     consumers: Mapping[int, Consumers]
     in_flight: Mapping[int, int]
     recent: Mapping[int, Recent]
-    setbacks: Mapping[int, Setbacks]
+    backoffs: Mapping[int, FailureBackoffs]
     merged_for_ms: Mapping[int, Mapping[int, int]]
 
 
-def _policies(topics: Collection[TopicView], complain: Complaint) -> dict[int, AutoScalePolicy]:
+def _policies(topics: Collection[TopicRecord], complain: Complaint) -> dict[int, AutoScalePolicy]:
     policies = {}
     for topic in topics:
         try:
@@ -112,7 +112,9 @@ def _policies(topics: Collection[TopicView], complain: Complaint) -> dict[int, A
     return policies
 
 
-def _read_facts(topics: Sequence[TopicView], policies: Mapping[int, AutoScalePolicy], now_ms: int) -> _Facts:
+def _read_facts(
+    topics: Sequence[TopicRecord], policies: Mapping[int, AutoScalePolicy], now_ms: int
+) -> _Facts:
     keys = [topic.incarnation for topic in topics]
     by_topic: dict[int, dict[int, Any]] = {key: {} for key in keys}
     for (incarnation, segment_id), record in load_reports.load_records(keys).items():
@@ -123,12 +125,12 @@ def _read_facts(topics: Sequence[TopicView], policies: Mapping[int, AutoScalePol
         consumers=metadata.consumers(keys),
         in_flight=metadata.operations_in_flight(keys),
         recent=recent_loads(topics, policies, by_topic, now_ms=now_ms),
-        setbacks=operations.setbacks(keys, actor=metadata.AUTOSCALER),
+        backoffs=operations.backoffs(keys, actor=metadata.AUTOSCALER),
         merged_for_ms=lives_of_merges(topics, policies, now_ms=now_ms),
     )
 
 
-def _inputs(topic: TopicView, policy: AutoScalePolicy, facts: _Facts, now_ms: int) -> Inputs:
+def _inputs(topic: TopicRecord, policy: AutoScalePolicy, facts: _Facts, now_ms: int) -> Inputs:
     key = topic.incarnation
     stale_after = stale_after_seconds(bounded_seconds(policy.rate_window_seconds))
     recent = facts.recent.get(key, Recent())
@@ -152,7 +154,7 @@ def _inputs(topic: TopicView, policy: AutoScalePolicy, facts: _Facts, now_ms: in
         trends=recent.trends,
         peaks=recent.peaks,
         max_buckets=settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT,
-        setbacks=facts.setbacks.get(key, {}),
+        backoffs=facts.backoffs.get(key, {}),
         merged_for_ms=facts.merged_for_ms.get(key, {}),
     )
     return Inputs(topic, snapshot, stale_after, wants_recent(policy))

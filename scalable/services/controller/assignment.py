@@ -24,12 +24,12 @@ from scalable.metadata.subscriptions import assignments as assigned
 from scalable.metadata.subscriptions import checkpoints
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.assignments import Assigned, AssignedUnit
-from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.services.controller.sessions import Leader, require
 from scalable.services.subscriptions.positions import require_reached
 from scalable.services.subscriptions.reconcile import Outcome, write_all
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class OwnedSegment:
 
 
 @dataclass(frozen=True, slots=True)
-class AssignmentView:
+class AssignmentRecord:
     """All that one consumer owns as of (`generation`, `epoch`); `releasing` is what it is to give up.
 
     `shared` gives all entry buckets of the owned segments that have other owners too. `registered` is False
@@ -83,10 +83,10 @@ class Assignments:
     positions: Mapping[tuple[int, str], int]
     consumers: frozenset[str]
 
-    def of(self, consumer: str) -> AssignmentView:
+    def of(self, consumer: str) -> AssignmentRecord:
         """Give all that one consumer owns."""
         units = self._by_owner.get(consumer, [])
-        return AssignmentView(
+        return AssignmentRecord(
             generation=self.assigned.generation,
             epoch=self.assigned.epoch,
             segments=tuple(map(self._owned_segment, units)),
@@ -179,7 +179,7 @@ def release_segments(
 
 
 def _release(
-    subscription: SubscriptionView, after: dict[BucketKey, Ownership], layout: Layout, release: Release
+    subscription: SubscriptionRecord, after: dict[BucketKey, Ownership], layout: Layout, release: Release
 ) -> Refusal | None:
     key = BucketKey(release.segment_id, release.bucket)
     owned = after.get(key)
@@ -196,7 +196,7 @@ def _release(
     return None
 
 
-def _note_stop(subscription: SubscriptionView, release: Release) -> None:
+def _note_stop(subscription: SubscriptionRecord, release: Release) -> None:
     """Keep where a member of a CHECKPOINT group stopped; raises PositionInvalid, SegmentStoreMissing."""
     if release.position is None or subscription.type is not SubscriptionType.CHECKPOINT:
         return
@@ -237,7 +237,7 @@ def _positions(subscription_id: int, found: Assigned) -> dict[tuple[int, str], i
 
     In a CHECKPOINT group that is where the last owner stopped, which is never below the cursor.
     """
-    rows = segment_port().backlogs(incarnation=found.incarnation, subscription=found.name)
+    rows = get_storage().backlogs(incarnation=found.incarnation, subscription=found.name)
     stopped: Mapping[int, int] = {}
     if found.type is SubscriptionType.CHECKPOINT:
         stopped = checkpoints.positions(subscription_id)

@@ -25,14 +25,14 @@ from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.subscriptions import checkpoints as metadata
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.controller.sessions import Leader, find_or_create, register_consumer, require
 from scalable.services.subscriptions.cursors import Cursor, Move, moving_cursors
 from scalable.services.subscriptions.positions import require_reached
-from scalable.services.subscriptions.reconcile import settle_locked, sought
+from scalable.services.subscriptions.reconcile import reconcile_locked, sought
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ def report_end(
             problem = f"the segment is not read to its end, {stats.end_offset}, or not sealed"
             raise PositionInvalid(segment_id=segment_id, position=position, problem=problem)
         metadata.write_position(subscription_id, segment_id, stats.end_offset)
-        settle_locked(locked, ended={segment_id})
+        reconcile_locked(locked, ended={segment_id})
 
 
 def commit(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint, preview: bool = False) -> Held:
@@ -127,7 +127,7 @@ def join(
     consumer: str,
     checkpoint: Checkpoint,
     subscription_id: int | None = None,
-) -> tuple[SubscriptionView, Held | None]:
+) -> tuple[SubscriptionRecord, Held | None]:
     """Register with a group, made if need be, and restore it to the checkpoint if it has no other members.
 
     Its own registration, of before a crash, does not count. All or nothing. With a `subscription_id` it is
@@ -154,7 +154,7 @@ def join(
 
 def _lock_and_resume(
     leader: Leader, subscription_id: int, checkpoint: Checkpoint
-) -> tuple[SubscriptionView, Resumption]:
+) -> tuple[SubscriptionRecord, Resumption]:
     """Lock the topic, so that nothing is pruned meanwhile, then the leadership and the group."""
     _require_life(checkpoint, leader.incarnation)
     topic = topics.lock_incarnation(leader.incarnation)
@@ -171,7 +171,7 @@ def _require_life(checkpoint: Checkpoint, incarnation: int) -> None:
         raise InvalidParameter(parameter="checkpoint", value=checkpoint.incarnation, problem=problem)
 
 
-def _checked(subscription: SubscriptionView) -> SubscriptionView:
+def _checked(subscription: SubscriptionRecord) -> SubscriptionRecord:
     if subscription.type is not SubscriptionType.CHECKPOINT:
         raise SubscriptionTypeMismatch(
             subscription=subscription.name,
@@ -193,19 +193,19 @@ def _require_owner(owned: Ownership, *, consumer: str, segment_id: int, generati
 def _extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
     found = {}
     for segment_id, segment in layout.segments.items():
-        stats = segment_port().stats(SegmentKey(incarnation, segment_id))
+        stats = get_storage().stats(SegmentKey(incarnation, segment_id))
         found[segment_id] = SegmentExtent(
             stats.start_offset, stats.end_offset, stats.terminated, segment.parent_ids
         )
     return found
 
 
-def _floors(group: SubscriptionView) -> dict[int, int]:
-    rows = segment_port().backlogs(incarnation=group.incarnation, subscription=group.name)
+def _floors(group: SubscriptionRecord) -> dict[int, int]:
+    rows = get_storage().backlogs(incarnation=group.incarnation, subscription=group.name)
     return {row.segment_id: row.position for row in rows}
 
 
-def _moves(group: SubscriptionView, positions: Mapping[int, int]) -> dict[Cursor, Move]:
+def _moves(group: SubscriptionRecord, positions: Mapping[int, int]) -> dict[Cursor, Move]:
     return {
         Cursor(SegmentKey(group.incarnation, segment_id), group.name): Move(position)
         for segment_id, position in positions.items()

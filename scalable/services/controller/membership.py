@@ -14,7 +14,7 @@ from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.controller import leases
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import ConsumerView, SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import ConsumerRecord, SubscriptionRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Membership:
     leader_url: str | None
     generation: int
     epoch: int
-    consumers: tuple[ConsumerView, ...]
+    consumers: tuple[ConsumerRecord, ...]
     units: tuple[Unit, ...]
     waits: Mapping[int, tuple[int, ...]]
 
@@ -77,7 +77,7 @@ def membership(*, subscription_id: int) -> Membership:
             leader_url=lease.url if lease.alive else None,
             generation=subscription.generation,
             epoch=layout.epoch,
-            consumers=tuple(metadata.consumer_views(subscription_id)),
+            consumers=tuple(metadata.consumer_records(subscription_id)),
             units=_units(subscription, layout, known),
             waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, known.drained),
         )
@@ -88,7 +88,7 @@ def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ..
     return {key: waits_for(layout, drained, key) for key in sorted(shut)}
 
 
-def _units(subscription: SubscriptionView, layout: Layout, known: metadata.Ownerships) -> tuple[Unit, ...]:
+def _units(subscription: SubscriptionRecord, layout: Layout, known: metadata.Ownerships) -> tuple[Unit, ...]:
     ranges = _ranges_by_segment(layout) if subscription.key_shared else {}
     return tuple(
         Unit(

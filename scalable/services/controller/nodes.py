@@ -9,18 +9,18 @@ from django.conf import settings
 from scalable.domain.errors import NodeNotFound
 from scalable.metadata.controller import leases, nodes
 from scalable.metadata.controller.leases import LedTopic
-from scalable.metadata.controller.nodes import NodeView
+from scalable.metadata.controller.nodes import NodeRecord
 
 
 @dataclass(frozen=True, slots=True)
 class NodePage:
     """A page of the nodes, the oldest first; those whose heartbeat is younger than the time-out are alive."""
 
-    nodes: tuple[NodeView, ...]
+    nodes: tuple[NodeRecord, ...]
     total: int
     timeout_seconds: float
 
-    def is_alive(self, node: NodeView) -> bool:
+    def is_alive(self, node: NodeRecord) -> bool:
         """Tell whether a node of the page is alive."""
         return node.heartbeat_age_seconds <= self.timeout_seconds
 

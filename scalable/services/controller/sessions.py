@@ -18,13 +18,13 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.retention import resolve
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.controller import leases, nodes
-from scalable.metadata.controller.leases import ControllerLeaseView
+from scalable.metadata.controller.leases import ControllerLeaseRecord
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.positions import Start
-from scalable.services.subscriptions.reconcile import settle_locked
+from scalable.services.subscriptions.reconcile import reconcile_locked
 
 DEAD_NODE_HEARTBEATS = 10
 """How many time-outs a dead node's row stays, so that its URL can still be shown."""
@@ -90,7 +90,7 @@ def orphaned_topics() -> list[TopicName]:
     return [name for name in names if name is not None]
 
 
-def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseView:
+def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseRecord:
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS
     with transaction.atomic():
         incarnation = topics.lock(name).incarnation
@@ -135,7 +135,7 @@ def find_or_create(
     kind: SubscriptionType = SubscriptionType.STREAM,
     incarnation: int | None = None,
     subscription_id: int | None = None,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """Give a subscription with assigned consumers, made if need be, that shares keys or does not.
 
     With a `subscription_id` it is that one and is never made. Raises TopicNotFound, InvalidName,
@@ -175,7 +175,7 @@ def register_consumers(*, leader: Leader, subscription_id: int, consumers: Colle
         require(leader)
         locked = metadata.lock(subscription_id)
         if metadata.add_consumers(subscription_id, consumers):
-            settle_locked(locked)
+            reconcile_locked(locked)
             _have_evaluated(locked.incarnation)
 
 
@@ -188,7 +188,7 @@ def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collect
         require(leader)
         locked = metadata.lock(subscription_id)
         if metadata.remove_consumers(subscription_id, consumers):
-            settle_locked(locked)
+            reconcile_locked(locked)
             _have_evaluated(locked.incarnation)
 
 

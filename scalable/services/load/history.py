@@ -10,7 +10,7 @@ from scalable.domain.load.rates import LoadRecord
 from scalable.metadata.clock import moment
 from scalable.metadata.load import reports as metadata
 from scalable.metadata.topics import pruned_segments
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 
 
 def wants_recent(policy: AutoScalePolicy) -> bool:
@@ -24,7 +24,7 @@ def wants_recent(policy: AutoScalePolicy) -> bool:
 
 
 def recent_loads(
-    topics: Sequence[TopicView],
+    topics: Sequence[TopicRecord],
     policies: Mapping[int, AutoScalePolicy],
     loads: Mapping[int, Mapping[int, LoadRecord]],
     *,
@@ -54,10 +54,10 @@ def recent_loads(
 
 
 def _read_minutes(
-    topics: Mapping[int, TopicView], peak_seconds: Mapping[int, float], now_ms: int
+    topics: Mapping[int, TopicRecord], peak_seconds: Mapping[int, float], now_ms: int
 ) -> dict[int, list[Minute]]:
     spans_ms = {key: max(round(peak_seconds[key] * 1000), TREND_MINUTES * MINUTE_MS) for key in topics}
-    tiles = metadata.recent_tiles(
+    tiles = metadata.recent_rollups(
         {key: _moment(now_ms - span_ms - MINUTE_MS) for key, span_ms in spans_ms.items()},
         active=[(key, each.segment_id) for key, topic in topics.items() for each in topic.layout.active],
         parts_since=_moment(now_ms - HEAT_MINUTES * MINUTE_MS),
@@ -73,7 +73,7 @@ def _moment(at_ms: int) -> datetime:
 
 
 def _read_past_ranges(
-    topics: Mapping[int, TopicView], minutes: Mapping[int, list[Minute]]
+    topics: Mapping[int, TopicRecord], minutes: Mapping[int, list[Minute]]
 ) -> dict[int, dict[int, HashRange]]:
     """Give the ranges of segments that had messages and are no longer in their layouts."""
     missing = {

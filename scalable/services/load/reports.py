@@ -9,7 +9,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, TopicNotFound
+from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicNotFound
 from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material, stale_after_seconds
 from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, layers, lived_ms
 from scalable.domain.names import TopicName
@@ -20,7 +20,7 @@ from scalable.metadata.load import rollups
 from scalable.metadata.load.reports import SegmentRef, Tile, TopicPolicies
 from scalable.metadata.topics import topics
 from scalable.services.policies.autoscale import resolve
-from scalable.wire.loads import MAX_TIME_MS, ReportedLoad, ReportedTile, parse_loads, parse_tiles
+from scalable.wire.loads import MAX_TIME_MS, ReportedLoad, ReportedRollup, parse_loads, parse_rollups
 
 MAX_REPORTER_LENGTH = 255
 MAX_TILES_READ = 20_000
@@ -73,7 +73,7 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
 
     `loads` are ReportedLoad bodies; of two for one segment the later counts. Topics, incarnations and
     segments that are gone or sealed are counted as unknown. A report that is older than the reporter's
-    watermark (a repeat, or a reporter that was replaced) changes nothing. Raises LoadReportUnreadable.
+    watermark (a repeat, or a reporter that was replaced) changes nothing. Raises MalformedLoadReport.
     """
     reported = _latest(parse_loads(loads))
     _check_report(reporter, watermark_ms)
@@ -90,15 +90,15 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
 
 
 @transaction.atomic
-def report_tiles(*, tiles: Sequence[Mapping[str, Any]]) -> ReportOutcome:
-    """Set one-minute tiles (ReportedTile bodies) by topic, minute and segment, and roll up what they change.
+def report_load_history(*, tiles: Sequence[Mapping[str, Any]]) -> ReportOutcome:
+    """Set one-minute tiles (ReportedRollup bodies) by topic, minute and segment, and roll up what they change.
 
     A repeat replaces what was there, unless that was observed for longer: a pipeline that began anew may have
     seen a part of its first minute. A minute that its ring has let go changes nothing: what was rolled up of
     it could not be made anew. Sealed segments count, and pruned ones: their last minute is reported after the
-    seal. Raises LoadReportUnreadable.
+    seal. Raises MalformedLoadReport.
     """
-    latest = {((tile.incarnation, tile.segment_id), tile.minute_ms): tile for tile in parse_tiles(tiles)}
+    latest = {((tile.incarnation, tile.segment_id), tile.minute_ms): tile for tile in parse_rollups(tiles)}
     names = metadata.topic_names(metadata.lock_topics({tile.incarnation for tile in latest.values()}))
     existing = metadata.existing_segments({ref for ref, _ in latest})
     now_ms = milliseconds(database_now())
@@ -110,10 +110,10 @@ def report_tiles(*, tiles: Sequence[Mapping[str, Any]]) -> ReportOutcome:
     kept = {key: tile for key, tile in known.items() if tile.minute_ms >= MINUTES.start_ms(now_ms)}
     observed = metadata.observed_minutes(kept)
     kept = {key: tile for key, tile in kept.items() if tile.observed_ms >= observed.get(key, 0)}
-    metadata.write_tiles((tile.incarnation, _tile(tile)) for tile in kept.values())
+    metadata.write_rollups((tile.incarnation, _tile(tile)) for tile in kept.values())
     _roll_up({key: tile.observed_ms for key, tile in kept.items()}, now_ms)
     rollups.trim(now_ms=now_ms, limit=_DELETED_TILES_PER_REPORT)
-    evaluations.mark_tiles({tile.incarnation for tile in kept.values()})
+    evaluations.mark_rollups({tile.incarnation for tile in kept.values()})
     return ReportOutcome(
         written=len(kept), unchanged=len(known) - len(kept), unknown=len(latest) - len(known)
     )
@@ -214,11 +214,11 @@ def _latest(loads: Sequence[ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
 
 def _check_report(reporter: object, watermark_ms: object) -> None:
     if not isinstance(reporter, str) or not 1 <= len(reporter) <= MAX_REPORTER_LENGTH or "\0" in reporter:
-        raise LoadReportUnreadable(problem=f"reporter is not a name of 1 to {MAX_REPORTER_LENGTH} characters")
+        raise MalformedLoadReport(problem=f"reporter is not a name of 1 to {MAX_REPORTER_LENGTH} characters")
     if isinstance(watermark_ms, bool) or not isinstance(watermark_ms, int):
-        raise LoadReportUnreadable(problem="watermarkMs is not a whole number")
+        raise MalformedLoadReport(problem="watermarkMs is not a whole number")
     if not 0 <= watermark_ms <= MAX_TIME_MS:
-        raise LoadReportUnreadable(problem="watermarkMs is not a time in ms since 1970")
+        raise MalformedLoadReport(problem="watermarkMs is not a time in ms since 1970")
 
 
 def _known_loads(reported: Mapping[SegmentRef, ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
@@ -255,6 +255,6 @@ def _announce(incarnations: set[int]) -> None:
         events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
 
 
-def _tile(tile: ReportedTile) -> Tile:
+def _tile(tile: ReportedRollup) -> Tile:
     mean, peak = tuple(tile.mean), tuple(tile.max)
     return Tile(tile.segment_id, tile.minute_ms, mean, peak, observed_ms=tile.observed_ms)

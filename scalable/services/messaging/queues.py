@@ -17,10 +17,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.storage.base import ClaimResult, SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 NO_SEGMENT = -1
 Ranges = Sequence[tuple[int, int]]
@@ -29,7 +29,7 @@ Ranges = Sequence[tuple[int, int]]
 def claim(
     *,
     topic: TopicName,
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     segment_id: int,
     consumer: str,
     session: str,
@@ -42,7 +42,7 @@ def claim(
     Raises SegmentNotFound (also when it is pruned), TopicDeleted, SubscriptionNotFound.
     """
     try:
-        return segment_port().claim(
+        return get_storage().claim(
             SegmentKey(subscription.incarnation, segment_id),
             subscription=subscription.name,
             consumer=consumer,
@@ -55,14 +55,16 @@ def claim(
         raise _missing(topic, subscription, segment_id) from error
 
 
-def acknowledge(*, subscription: SubscriptionView, segment_id: int, incarnation: int, ranges: Ranges) -> None:
+def acknowledge(
+    *, subscription: SubscriptionRecord, segment_id: int, incarnation: int, ranges: Ranges
+) -> None:
     """Acknowledge messages each for itself, whoever holds their claims by now.
 
-    In a pruned segment there is nothing left to do. Raises CursorSought, PositionInvalid,
+    In a pruned segment there is nothing left to do. Raises CursorReset, PositionInvalid,
     SubscriptionNotFound, SegmentNotFound (it never was).
     """
     try:
-        segment_port().acknowledge_ranges(
+        get_storage().acknowledge_ranges(
             SegmentKey(subscription.incarnation, segment_id),
             subscription=subscription.name,
             generation=None,
@@ -78,7 +80,7 @@ def acknowledge(*, subscription: SubscriptionView, segment_id: int, incarnation:
 
 def give_back(
     *,
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     segment_id: int,
     session: str,
     ranges: Ranges | None,
@@ -91,7 +93,7 @@ def give_back(
     subscription has no claims; that is fine. Where nothing comes back, nobody is woken.
     """
     try:
-        returned = segment_port().return_claims(
+        returned = get_storage().return_claims(
             SegmentKey(subscription.incarnation, segment_id),
             subscription=subscription.name,
             session=session,
@@ -106,11 +108,11 @@ def give_back(
 
 
 def renew(
-    *, subscription: SubscriptionView, segment_id: int, session: str, ranges: Ranges, lease_seconds: float
+    *, subscription: SubscriptionRecord, segment_id: int, session: str, ranges: Ranges, lease_seconds: float
 ) -> int:
     """Let what a session still holds of these messages be its own for another lease; give how many it has."""
     with suppress(SegmentStoreMissing, SubscriptionNotFound):
-        return segment_port().renew(
+        return get_storage().renew(
             SegmentKey(subscription.incarnation, segment_id),
             subscription=subscription.name,
             session=session,
@@ -120,12 +122,12 @@ def renew(
     return 0
 
 
-def announce_drained(*, subscription: SubscriptionView, segment_id: int) -> None:
+def announce_drained(*, subscription: SubscriptionRecord, segment_id: int) -> None:
     """Tell the other consumers of a segment that nothing is left of it."""
     _announce(subscription, segment_id)
 
 
-def reopened(*, topic: TopicName, subscription: SubscriptionView, segment_ids: Sequence[int]) -> list[int]:
+def reopened(*, topic: TopicName, subscription: SubscriptionRecord, segment_ids: Sequence[int]) -> list[int]:
     """Of segments that were drained, those that have messages again because the subscription was sought.
 
     Raises SubscriptionNotFound, TopicDeleted when they are gone.
@@ -134,22 +136,22 @@ def reopened(*, topic: TopicName, subscription: SubscriptionView, segment_ids: S
         raise _missing(topic, subscription, NO_SEGMENT)
     if not segment_ids:
         return []
-    backlogs = segment_port().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
+    backlogs = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
     left = {each.segment_id for each in backlogs if each.backlog}
     return [segment_id for segment_id in segment_ids if segment_id in left]
 
 
-def _announce(subscription: SubscriptionView, segment_id: int) -> None:
+def _announce(subscription: SubscriptionRecord, segment_id: int) -> None:
     events.publish(events.QueueChanged(subscription.subscription_id, segment_id))
 
 
-def _exists(subscription: SubscriptionView) -> bool:
+def _exists(subscription: SubscriptionRecord) -> bool:
     """Tell whether the subscription is still there: this one, not a later one of its name."""
     found = metadata.find(subscription.incarnation, subscription.name)
     return found is not None and found.subscription_id == subscription.subscription_id
 
 
-def _missing(topic: TopicName, subscription: SubscriptionView, segment_id: int) -> ScalableError:
+def _missing(topic: TopicName, subscription: SubscriptionRecord, segment_id: int) -> ScalableError:
     if topics.find_name(subscription.incarnation) is None:
         return TopicDeleted(topic=str(topic))
     if not _exists(subscription):

@@ -23,14 +23,14 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.topics.segment import Segment
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics, watch
 from scalable.services.subscriptions.moves import settle_refused
-from scalable.services.subscriptions.reconcile import find_cursor_of, settle_drained
+from scalable.services.subscriptions.reconcile import find_cursor_of, reconcile_drained
 from scalable.services.topics.lifecycle import heal_topic
 from scalable.services.topics.watch import segment_frame
 from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 NO_SEQUENCE = -1
 MAX_SUCCESSORS = 64
@@ -80,7 +80,7 @@ def append(
     """
     key = SegmentKey(incarnation, segment_id)
     try:
-        results = _on_a_store(key, lambda: segment_port().append(key, batches, producer=producer))
+        results = _on_a_store(key, lambda: get_storage().append(key, batches, producer=producer))
     except SegmentTerminated as error:
         raise _terminated(incarnation, segment_id) from error
     except SegmentStoreMissing as error:
@@ -95,7 +95,7 @@ def read(
 ) -> ReadResult:
     """Batches of a segment from an offset on; raises SegmentNotFound, TopicDeleted."""
     try:
-        return segment_port().read(
+        return get_storage().read(
             SegmentKey(incarnation, segment_id), offset=offset, max_bytes=max_bytes, max_batches=max_batches
         )
     except SegmentStoreMissing as error:
@@ -130,7 +130,7 @@ def read_by_name(
 
 def acknowledge(
     *,
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     segment_id: int,
     generation: int,
     position: int,
@@ -142,7 +142,7 @@ def acknowledge(
     Then see what it drains. Raises GenerationSuperseded, PositionInvalid, SubscriptionNotFound,
     SegmentStoreMissing, SegmentNotOwned.
     """
-    port, key = segment_port(), SegmentKey(subscription.incarnation, segment_id)
+    port, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
     cursor = find_cursor_of(subscription, segment_id, bucket)
     try:
         state = port.acknowledge(key, subscription=cursor, generation=generation, position=position)
@@ -152,7 +152,7 @@ def acknowledge(
         bucket_key = BucketKey(segment_id, bucket)
         settle_refused(subscription=subscription, key=bucket_key, generation=generation)
         raise
-    settle_drained(subscription=subscription, segment_id=segment_id, position=state.position)
+    reconcile_drained(subscription=subscription, segment_id=segment_id, position=state.position)
     return state
 
 
@@ -165,19 +165,19 @@ def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
     """What a producer must know before its first batch; raises TopicNotFound."""
     if producer is None:
         return ProducerState(metadata.incarnation_of(name), NO_SEQUENCE)
-    topic, port = topics.read(name), segment_port()
+    topic, port = topics.read(name), get_storage()
     marks = [
         mark.last_sequence
         for segment in topic.layout.active
         for key in [SegmentKey(topic.incarnation, segment.segment_id)]
-        for mark in _on_a_store(key, partial(port.producer_marks, key, producer=producer))
+        for mark in _on_a_store(key, partial(port.producer_sequences, key, producer=producer))
     ]
     return ProducerState(topic.incarnation, max(marks, default=NO_SEQUENCE))
 
 
 def positions(*, name: TopicName) -> Positions:
     """Where the segments of a topic begin and end; raises TopicNotFound."""
-    topic, port = topics.read(name), segment_port()
+    topic, port = topics.read(name), get_storage()
     found = []
     for segment_id in sorted(topic.layout.segments):
         try:

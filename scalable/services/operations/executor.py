@@ -27,10 +27,10 @@ from scalable.domain.errors import (
 from scalable.domain.topics.operations import Phase, may_abort
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.operations import OperationView
+from scalable.metadata.topics.operations import OperationRecord
 from scalable.services.operations.requests import announce_step, delete_children
 from scalable.services.operations.steps import Drive, Step, SubscriptionsMoved, step_to
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
     if lease is None:
         return
     try:
-        drive = Drive(metadata.read(operation_id), lease, segment_port())
+        drive = Drive(metadata.read(operation_id), lease, get_storage())
         _walk(drive, probe)
         if drive.next_phase is None:
             done = drive.operation
@@ -122,7 +122,7 @@ def _act_and_record(drive: Drive, phase: Phase, step: Step, probe: Probe, starte
     drive.operation = operation
 
 
-def _record(drive: Drive, phase: Phase, started_at: float) -> OperationView:
+def _record(drive: Drive, phase: Phase, started_at: float) -> OperationRecord:
     """Move on to a phase, in the transaction of its effects on the metadata."""
     revision = drive.revision or topics.raise_revision(drive.operation.incarnation)
     elapsed_ms = round((perf_counter() - started_at) * 1000, 3)

@@ -3,19 +3,19 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from scalable.domain.errors import SegmentsFixed
+from scalable.domain.errors import SegmentsProtected
 from scalable.domain.load.projection import Passing, added, passing, scaled, share_of
 from scalable.domain.load.rates import SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.topics.layout import Layout, PlannedSegment, ReshapePlan, Segment
+from scalable.domain.topics.layout import Layout, LayoutChange, PlannedSegment, Segment
 from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
 from scalable.metadata.clock import database_now, milliseconds, moment
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.load.reports import loads_for_decision
 from scalable.services.operations.requests import (
     Planner,
@@ -46,10 +46,10 @@ class Preview:
     """
 
     epoch: int
-    plan: ReshapePlan
+    plan: LayoutChange
     children: tuple[Child, ...]
     basis: str
-    moves: tuple[tuple[SubscriptionView, tuple[Passing, ...]], ...]
+    moves: tuple[tuple[SubscriptionRecord, tuple[Passing, ...]], ...]
     subscriptions_total: int
 
 
@@ -81,7 +81,7 @@ def preview_rebucket(
 def _preview(name: TopicName, plan_on: Planner, expected_epoch: int | None) -> Preview:
     topic = topics.read(name)
     if name.tenant == SYSTEM_TENANT:
-        raise SegmentsFixed(topic=str(name))
+        raise SegmentsProtected(topic=str(name))
     topic.check_epoch(expected_epoch)
     plan, now_ms = plan_on(topic.layout), milliseconds(database_now())
     after = topic.layout.apply(plan, now_ms)
@@ -91,11 +91,11 @@ def _preview(name: TopicName, plan_on: Planner, expected_epoch: int | None) -> P
     return Preview(topic.epoch, plan, children, basis, moves, len(found))
 
 
-def _is_assigned(subscription: SubscriptionView) -> bool:
+def _is_assigned(subscription: SubscriptionRecord) -> bool:
     return subscription.type is not SubscriptionType.QUEUE
 
 
-def _children(topic: TopicView, plan: ReshapePlan, now_ms: int) -> tuple[tuple[Child, ...], str]:
+def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tuple[Child, ...], str]:
     parents = [topic.layout.segments[key] for key in plan.parent_ids]
     known = loads_for_decision(incarnation=topic.incarnation, rate_window_seconds=0, now_ms=now_ms).loads
     if not all(parent.segment_id in known for parent in parents):
@@ -117,15 +117,15 @@ def _share(child: PlannedSegment, parent: Segment, parts: Mapping[int, Sequence[
     return share_of(child.hash_range, parent.hash_range, parts.get(parent.segment_id, ()))
 
 
-def _measured(topic: TopicView, parents: Sequence[Segment], now_ms: int) -> dict[int, tuple[float, ...]]:
+def _measured(topic: TopicRecord, parents: Sequence[Segment], now_ms: int) -> dict[int, tuple[float, ...]]:
     """Give the newest tile of each parent with any traffic, of the last quarter of an hour."""
     first = moment(max(0, now_ms - TILES_MINUTES * 60_000))
     wanted = {parent.segment_id for parent in parents}
-    tiles = load_reports.read_tiles(topic.incarnation, first=first, last=moment(now_ms), limit=TILES_LIMIT)
+    tiles = load_reports.read_rollups(topic.incarnation, first=first, last=moment(now_ms), limit=TILES_LIMIT)
     return {tile.segment_id: tile.mean for tile in tiles if tile.segment_id in wanted and sum(tile.mean) > 0}
 
 
-def _passing(subscription: SubscriptionView, after: Layout, plan: ReshapePlan) -> tuple[Passing, ...]:
+def _passing(subscription: SubscriptionRecord, after: Layout, plan: LayoutChange) -> tuple[Passing, ...]:
     known = subscriptions.ownerships(subscription.subscription_id)
     owners = {key: one.owner for key, one in known.owned.items() if one.owner is not None}
     return passing(

@@ -14,7 +14,7 @@ from scalable.metadata.topics import operations, topics
 from scalable.services.topics.lifecycle import heal_topic
 from scalable.services.topics.provisioning import delete_stores
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ def sweep_stores() -> tuple[list[SegmentKey], list[SegmentKey]]:
     is not found *after* the stores were listed will never have one.
     """
     by_topic: dict[int, set[SegmentKey]] = defaultdict(set)
-    for key in segment_port().keys(incarnation=None):
+    for key in get_storage().keys(incarnation=None):
         by_topic[key.incarnation].add(key)
     orphans = [key for page in _pages(sorted(by_topic)) for key in _orphans(page, by_topic)]
     for incarnation, keys in groupby(orphans, key=attrgetter("incarnation")):

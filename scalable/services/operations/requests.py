@@ -10,22 +10,22 @@ from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotRetriable,
     SegmentClaimed,
-    SegmentsFixed,
+    SegmentsProtected,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.topics import buckets
-from scalable.domain.topics.layout import Layout, ReshapePlan
+from scalable.domain.topics.layout import Layout, LayoutChange
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase, may_abort
 from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.operations import OperationView
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.operations import OperationRecord
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.topics.provisioning import delete_stores
 
 __all__ = [
-    "OperationView",
+    "OperationRecord",
     "abort_operation",
     "get_operation",
     "list_operations",
@@ -36,7 +36,7 @@ __all__ = [
 ]
 
 MANUAL = "manual"
-Planner = Callable[[Layout], ReshapePlan]
+Planner = Callable[[Layout], LayoutChange]
 """Plans a change on a layout, or raises why it cannot be."""
 
 
@@ -48,10 +48,10 @@ def request_split(
     expected_epoch: int | None = None,
     actor: str,
     reason: str = MANUAL,
-) -> OperationView:
+) -> OperationRecord:
     """Write down a split at the midpoint, or before each of the `boundaries`, or join the same one under way.
 
-    Raises TopicNotFound, SegmentsFixed, EpochMoved, SegmentNotFound, SegmentNotActive, SegmentTooNarrow,
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentNotFound, SegmentNotActive, SegmentTooNarrow,
     TooManyParts, InvalidBoundaries, SegmentClaimed.
     """
     return _request(
@@ -70,10 +70,10 @@ def request_merge(
     expected_epoch: int | None = None,
     actor: str,
     reason: str = MANUAL,
-) -> OperationView:
+) -> OperationRecord:
     """Write down a merge of two or more neighbours, or join the same one under way.
 
-    Raises TopicNotFound, SegmentsFixed, EpochMoved, SegmentNotFound, SegmentNotActive, SegmentsNotAdjacent,
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentNotFound, SegmentNotActive, SegmentsNotAdjacent,
     TooManyParts, SegmentClaimed.
     """
     return _request(
@@ -93,10 +93,10 @@ def request_rebucket(
     expected_epoch: int | None = None,
     actor: str,
     reason: str = MANUAL,
-) -> OperationView:
+) -> OperationRecord:
     """Write down a rebucket, which replaces a segment by one of the same range, or join the same one.
 
-    Raises TopicNotFound, SegmentsFixed, EpochMoved, InvalidBucketCount, SegmentNotFound, SegmentNotActive,
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, InvalidBucketCount, SegmentNotFound, SegmentNotActive,
     BucketCountUnchanged, TooManyBuckets, SegmentClaimed.
     """
     return _request(
@@ -125,7 +125,7 @@ def planner_of_rebucket(segment_id: int, bucket_count: int) -> Planner:
     return lambda layout: layout.plan_rebucket(segment_id, bucket_count, max_buckets=limit)
 
 
-def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> OperationView:
+def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> OperationRecord:
     """Ask anew for what failed or was aborted, on the layout as it is; one that is under way is hurried on.
 
     Raises TopicNotFound, OperationNotFound, OperationNotRetriable for one that succeeded, and what the
@@ -148,7 +148,7 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     )
 
 
-def _planner_of(plan: ReshapePlan) -> Planner:
+def _planner_of(plan: LayoutChange) -> Planner:
     if plan.kind is OperationKind.MERGE:
         return planner_of_merge(plan.parent_ids)
     (parent_id,) = plan.parent_ids
@@ -164,17 +164,17 @@ def _request(
     expected_epoch: int | None,
     actor: str,
     reason: str,
-) -> OperationView:
+) -> OperationRecord:
     with transaction.atomic():
         topic = topics.lock(name)
         if name.tenant == SYSTEM_TENANT:
-            raise SegmentsFixed(topic=str(name))
+            raise SegmentsProtected(topic=str(name))
         topic.check_epoch(expected_epoch)
         plan = plan_on(topic.layout)
         return _running(topic, plan) or _begin(topic, plan, actor=actor, reason=reason)
 
 
-def _running(topic: TopicView, plan: ReshapePlan) -> OperationView | None:
+def _running(topic: TopicRecord, plan: LayoutChange) -> OperationRecord | None:
     """Give the unfinished operation that does the same; raises SegmentClaimed for one that does not."""
     claiming = metadata.claiming(topic.incarnation, plan.parent_ids)
     for segment_id, operation in claiming.items():
@@ -183,7 +183,7 @@ def _running(topic: TopicView, plan: ReshapePlan) -> OperationView | None:
     return next(iter(claiming.values()), None)
 
 
-def _begin(topic: TopicView, plan: ReshapePlan, *, actor: str, reason: str) -> OperationView:
+def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -> OperationRecord:
     """Burn the children's ids for good: an abort leaves a gap, and no store is taken for another."""
     if plan.kind is OperationKind.REBUCKET:
         topic.layout.check_buckets(plan, _under_way(topic))
@@ -202,25 +202,25 @@ def _begin(topic: TopicView, plan: ReshapePlan, *, actor: str, reason: str) -> O
     return operation
 
 
-def _under_way(topic: TopicView) -> list[ReshapePlan]:
+def _under_way(topic: TopicRecord) -> list[LayoutChange]:
     """Give what is to replace active segments of the topic and did not yet."""
     claiming = metadata.claiming(topic.incarnation, [segment.segment_id for segment in topic.layout.active])
     return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
 
 
-def announce_step(operation: OperationView, revision: int) -> None:
+def announce_step(operation: OperationRecord, revision: int) -> None:
     """Tell those who watch the topic and those who wait for the operation that it moved."""
     events.publish(events.OperationChanged(operation.operation_id, operation.incarnation))
     if operation.phase is Phase.COMMITTED:  # the one step that those who watch the layout alone can see
         events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
 
 
-def get_operation(*, name: TopicName, operation_id: str) -> OperationView:
+def get_operation(*, name: TopicName, operation_id: str) -> OperationRecord:
     """Read an operation of a topic; raises OperationNotFound."""
     return metadata.of_topic(name, operation_id)
 
 
-def list_operations(*, name: TopicName, limit: int, unfinished_only: bool = False) -> list[OperationView]:
+def list_operations(*, name: TopicName, limit: int, unfinished_only: bool = False) -> list[OperationRecord]:
     """List a topic's operations, newest first; raises TopicNotFound."""
     operations = metadata.newest(name, limit=limit, unfinished_only=unfinished_only)
     if not operations:
@@ -228,7 +228,7 @@ def list_operations(*, name: TopicName, limit: int, unfinished_only: bool = Fals
     return operations
 
 
-def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> OperationView:
+def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> OperationRecord:
     """End an operation that has not terminated anything yet; one that was aborted stays so.
 
     Raises TopicNotFound, OperationNotFound, OperationNotAbortable.
@@ -246,7 +246,7 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     return metadata.read(operation_id)
 
 
-def delete_children(operation: OperationView) -> None:
+def delete_children(operation: OperationRecord) -> None:
     """Remove the stores that an operation made for children that will never be.
 
     What a fenced-off driver makes after this, it makes in vain: the sweep of orphans finds it.

@@ -16,10 +16,10 @@ from scalable.domain.topics.operations import Phase, next_phase
 from scalable.domain.topics.segment import PlannedSegment
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import operations, topics
-from scalable.metadata.topics.operations import OperationLease, OperationView
-from scalable.metadata.topics.topics import TopicView
-from scalable.services.subscriptions.reconcile import settle_topic
-from scalable.storage.base import Fence, SegmentKey, SegmentPort
+from scalable.metadata.topics.operations import OperationLease, OperationRecord
+from scalable.metadata.topics.topics import TopicRecord
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
+from scalable.storage.base import Fence, SegmentKey, SegmentStorage
 
 RENEWALS_PER_LEASE = 3
 RACES_WITH_SUBSCRIPTIONS = 5
@@ -37,9 +37,9 @@ class Drive:
     `revision` is the topic's as the present transaction raised it, None as long as it has not.
     """
 
-    operation: OperationView
+    operation: OperationRecord
     lease: OperationLease
-    port: SegmentPort
+    port: SegmentStorage
     results: dict[str, Any] = field(init=False)
     epoch: int | None = field(init=False)
     revision: int | None = None
@@ -135,7 +135,9 @@ def _terminate_parents(drive: Drive) -> None:
         events.publish(events.SegmentTerminated(key.incarnation, key.segment_id))
         drive.keep_alive()
     for child in drive.operation.plan.children:
-        drive.port.inherit_producer_marks(drive.parent_keys, drive.key(child.segment_id), fence=drive.fence)
+        drive.port.inherit_producer_sequences(
+            drive.parent_keys, drive.key(child.segment_id), fence=drive.fence
+        )
         drive.keep_alive()
     drive.results["endOffsets"] = ends
 
@@ -172,10 +174,10 @@ def _reshape_in_place(drive: Drive) -> None:
     _replace_layout(drive, topic)
 
 
-def _replace_layout(drive: Drive, topic: TopicView) -> None:
+def _replace_layout(drive: Drive, topic: TopicRecord) -> None:
     layout = topic.layout.apply(drive.operation.plan, milliseconds(database_now()))
     operation = drive.operation
-    drive.revision = topics.write_reshaped_layout(
+    drive.revision = topics.write_layout_change(
         topic, layout, kind=operation.kind, started_at_ms=operation.created_at_ms
     )
     drive.epoch = layout.epoch
@@ -183,7 +185,7 @@ def _replace_layout(drive: Drive, topic: TopicView) -> None:
 
 def _settle(drive: Drive) -> None:
     """Evaluate drained segments and assignments anew, from the rows as committed."""
-    settle_topic(topic_id=drive.operation.incarnation)
+    reconcile_subscriptions(topic_id=drive.operation.incarnation)
 
 
 STEPS: dict[Phase, Step] = {

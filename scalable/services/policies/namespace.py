@@ -38,7 +38,7 @@ def effective_policy(*, tenant: str, namespace: str) -> EffectivePolicy:
 def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, actor: str) -> None:
     """Replace what a namespace sets of the policy of its topics; each takes it at its next evaluation.
 
-    Raises NamespaceNotFound, UnknownField, PolicyUnreadable, and PolicyInvalid for what contradicts itself
+    Raises NamespaceNotFound, UnknownField, MalformedPolicy, and PolicyInvalid for what contradicts itself
     over the defaults. A topic whose own policy no longer goes with it is not scaled meanwhile.
     """
     parsed = parse_override(override)
@@ -64,6 +64,6 @@ def remove_auto_scale_policy(*, tenant: str, namespace: str, actor: str) -> None
         _write(found, None)
 
 
-def _write(namespace: metadata.NamespaceView, override: dict[str, Any] | None) -> None:
+def _write(namespace: metadata.NamespaceRecord, override: dict[str, Any] | None) -> None:
     metadata.write_auto_scale_policy(namespace.namespace_id, override)
     events.publish(events.NamespacePolicyChanged(namespace.tenant, namespace.name))

@@ -9,9 +9,9 @@ from scalable.domain.subscriptions.assignment import SubscriptionType, assignabl
 from scalable.metadata import metrics as metadata
 from scalable.metadata.metrics import Counted, Totals
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.subscriptions.backlog import backlogs_of
 
 __all__ = ["Counted", "Figures", "SubscriptionFigures", "TopicFigures", "Totals", "figures"]
@@ -84,7 +84,7 @@ def figures() -> Figures:
     )
 
 
-def _subscriptions(topic: TopicView) -> Iterator[SubscriptionFigures]:
+def _subscriptions(topic: TopicRecord) -> Iterator[SubscriptionFigures]:
     if len(topic.layout.segments) > MAX_LAYOUT_SEGMENTS:
         return
     chosen = subscriptions.of_topic(topic.incarnation)[:SUBSCRIPTIONS_PER_TOPIC]
@@ -101,7 +101,7 @@ def _subscriptions(topic: TopicView) -> Iterator[SubscriptionFigures]:
         )
 
 
-def _assignable(topic: TopicView, subscription: SubscriptionView) -> int:
+def _assignable(topic: TopicRecord, subscription: SubscriptionRecord) -> int:
     """Count the segments that can be read now: those of a QUEUE wait for no other."""
     if subscription.type is SubscriptionType.QUEUE:
         return len(topic.layout.active)

@@ -8,7 +8,7 @@ from scalable.domain.keyspace import bucket_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Segment
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import pruned_segments as history
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.pruned_segments import PastSegment
@@ -43,7 +43,7 @@ class Located:
     segment: Known | None
     bucket: int | None
     line: tuple[Known, ...]
-    readings: tuple[tuple[SubscriptionView, tuple[Reading, ...]], ...]
+    readings: tuple[tuple[SubscriptionRecord, tuple[Reading, ...]], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ def _bucket(segment: Segment, hash32: int) -> int:
 
 
 def _readings(
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     backlog: Backlog,
     hash32: int,
     line: Iterable[Known],

@@ -7,12 +7,12 @@ from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Segment
 from scalable.metadata.subscriptions import assignments, subscriptions
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.load.reports import topic_loads
 from scalable.services.subscriptions.backlog import SegmentBacklog, backlogs_of
 from scalable.storage.base import SegmentKey, SegmentStats
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 _NO_LOAD = LoadRecord(SegmentRates(), 0)
 
@@ -24,7 +24,7 @@ class InSegment:
     `backlog_bytes` takes messages to be of the mean size of those that are still there, as stored.
     """
 
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
     backlog: SegmentBacklog
     backlog_bytes: int
     consumers: tuple[str, ...]
@@ -46,7 +46,7 @@ def segment_figures(*, name: TopicName, segment_id: int) -> SegmentFigures:
     """Tell all of one segment; raises TopicNotFound, SegmentNotFound, SegmentStoreMissing."""
     topic, loads = topics.read(name), topic_loads(name=name)
     segment = topic.layout.get(segment_id)
-    store = segment_port().stats(SegmentKey(topic.incarnation, segment_id))
+    store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
     found = subscriptions.of_topic(topic.incarnation)
     present = assignments.attendants(topic.incarnation)
     inside = tuple(
@@ -68,7 +68,9 @@ def _bytes_of(store: SegmentStats, messages: int) -> int:
 
 
 def _readers(
-    present: Mapping[int, tuple[assignments.Attendant, ...]], subscription: SubscriptionView, segment_id: int
+    present: Mapping[int, tuple[assignments.Attendant, ...]],
+    subscription: SubscriptionRecord,
+    segment_id: int,
 ) -> tuple[str, ...]:
     attendants = present.get(subscription.subscription_id, ())
     return tuple(each.name for each in attendants if segment_id in each.segment_ids)

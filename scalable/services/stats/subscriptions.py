@@ -8,13 +8,13 @@ from django.conf import settings
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.metadata.controller import leases
-from scalable.metadata.controller.leases import ControllerLeaseView
+from scalable.metadata.controller.leases import ControllerLeaseRecord
 from scalable.metadata.subscriptions import assignments as attendance
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.assignments import Attendant
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.controller.membership import Membership, membership
 from scalable.services.load.reports import topic_loads
 from scalable.services.subscriptions.backlog import (
@@ -25,7 +25,7 @@ from scalable.services.subscriptions.backlog import (
     by_cursor,
     usage_of,
 )
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 PRODUCERS_LIMIT = 1_000
 
@@ -34,7 +34,7 @@ PRODUCERS_LIMIT = 1_000
 class SubscriptionStats:
     """A subscription with its backlog and its consumers; the leader knows which of them are connected."""
 
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
     backlog: Backlog
     usage: Mapping[int, SegmentUsage]
     consumers: tuple[Attendant, ...]
@@ -45,7 +45,7 @@ class SubscriptionStats:
 class Assignments:
     """Who reads what of a subscription."""
 
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
     membership: Membership
 
 
@@ -56,7 +56,7 @@ class TopicStats:
     `last_sequences` names its producers, the first 1,000 by name.
     """
 
-    topic: TopicView
+    topic: TopicRecord
     term: int
     leader_url: str | None
     rates: Mapping[int, Mapping[str, float]]
@@ -71,7 +71,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
     found = metadata.of_topic(topic.incarnation)
     present = attendance.attendants(topic.incarnation)
     lease = _lease(topic)
-    port = segment_port()
+    port = get_storage()
     usages = by_cursor(port.usage(incarnation=topic.incarnation))
     return TopicStats(
         topic=topic,
@@ -98,7 +98,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     topic, found = _find(name, subscription)
     present = attendance.attendants(topic.incarnation)
     backlog = backlog_of(found, topic.layout)
-    usages = segment_port().usage(incarnation=topic.incarnation, subscription=found.name)
+    usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
     return SubscriptionStats(
         found,
         backlog,
@@ -114,7 +114,7 @@ def assignments(*, name: TopicName, subscription: str) -> Assignments:
     return Assignments(found, membership(subscription_id=found.subscription_id))
 
 
-def _find(name: TopicName, subscription: str) -> tuple[TopicView, SubscriptionView]:
+def _find(name: TopicName, subscription: str) -> tuple[TopicRecord, SubscriptionRecord]:
     validate_part(subscription, "subscription")
     topic = topics.read(name)
     found = metadata.find(topic.incarnation, subscription)
@@ -123,9 +123,9 @@ def _find(name: TopicName, subscription: str) -> tuple[TopicView, SubscriptionVi
     return topic, found
 
 
-def _lease(topic: TopicView) -> ControllerLeaseView:
+def _lease(topic: TopicRecord) -> ControllerLeaseRecord:
     return leases.read(topic.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
-def _url(lease: ControllerLeaseView) -> str | None:
+def _url(lease: ControllerLeaseRecord) -> str | None:
     return lease.url if lease.alive else None

@@ -18,10 +18,10 @@ from scalable.domain.subscriptions.backlog import Wait, drained_segments, waits
 from scalable.domain.subscriptions.cursors import cursor_names
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.metadata.subscriptions import checkpoints
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.bucket_batch import places
 
@@ -102,19 +102,19 @@ class Backlog:
         return {key: each.messages for key, each in self.segments.items()}
 
 
-def backlog_of(subscription: SubscriptionView, layout: Layout) -> Backlog:
+def backlog_of(subscription: SubscriptionRecord, layout: Layout) -> Backlog:
     """Count one subscription's backlog."""
-    found = segment_port().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
+    found = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
     return _backlog(subscription, layout, _by_place(found), _ended([subscription]))
 
 
-def backlogs_of(topic: TopicView, subscriptions: Sequence[SubscriptionView]) -> list[Backlog]:
+def backlogs_of(topic: TopicRecord, subscriptions: Sequence[SubscriptionRecord]) -> list[Backlog]:
     """Count the backlogs of several subscriptions of a topic, in their order."""
-    found, ended = _by_place(segment_port().backlogs(incarnation=topic.incarnation)), _ended(subscriptions)
+    found, ended = _by_place(get_storage().backlogs(incarnation=topic.incarnation)), _ended(subscriptions)
     return [_backlog(subscription, topic.layout, found, ended) for subscription in subscriptions]
 
 
-def _ended(subscriptions: Sequence[SubscriptionView]) -> Mapping[int, frozenset[int]]:
+def _ended(subscriptions: Sequence[SubscriptionRecord]) -> Mapping[int, frozenset[int]]:
     """Give for each CHECKPOINT group the segments that it has read to the end."""
     groups = [each.subscription_id for each in subscriptions if each.type is SubscriptionType.CHECKPOINT]
     return checkpoints.ended(groups) if groups else {}
@@ -125,7 +125,7 @@ def _by_place(found: Sequence[CursorBacklog]) -> dict[tuple[int, str], CursorBac
 
 
 def _backlog(
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     layout: Layout,
     found: Mapping[tuple[int, str], CursorBacklog],
     ended: Mapping[int, frozenset[int]],
@@ -162,7 +162,7 @@ def _segment_backlog(
 
 def _standing(key: SegmentKey, cursor: CursorBacklog) -> Standing:
     (position,) = positions_of([cursor])
-    state = segment_port().cursor(key, subscription=cursor.cursor) if cursor.acknowledged else None
+    state = get_storage().cursor(key, subscription=cursor.cursor) if cursor.acknowledged else None
     return Standing(position, () if state is None else state.acknowledged)
 
 
@@ -210,7 +210,7 @@ class Look:
         """Give the batches that hold messages from an offset on and below another one, page by page."""
         while offset < before and self.left_bytes > 0:
             size = min(self._page_bytes, self.left_bytes)
-            page = segment_port().read(key, offset=offset, max_bytes=size, max_batches=self._page_batches)
+            page = get_storage().read(key, offset=offset, max_bytes=size, max_batches=self._page_batches)
             if not page.batches:
                 return
             for batch in page.batches:
@@ -241,7 +241,7 @@ def by_cursor(found: Sequence[CursorUsage]) -> Usages:
     return {(each.segment_id, each.cursor): each for each in found}
 
 
-def usage_of(subscription: SubscriptionView, backlog: Backlog, found: Usages) -> dict[int, SegmentUsage]:
+def usage_of(subscription: SubscriptionRecord, backlog: Backlog, found: Usages) -> dict[int, SegmentUsage]:
     """Give what a subscription has in each segment; a cursor that is gone meanwhile counts as nothing."""
     queue = subscription.type is SubscriptionType.QUEUE
     usages = {}

@@ -14,9 +14,9 @@ from django.db import DatabaseError
 from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.cursors import cursor_names
 from scalable.domain.topics.layout import Layout, Segment
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 
 class Cursor(NamedTuple):
@@ -38,14 +38,14 @@ class Move(NamedTuple):
     skipped: int = 0
 
 
-def cursors_in(subscription: SubscriptionView, segment: Segment) -> list[Cursor]:
+def cursors_in(subscription: SubscriptionRecord, segment: Segment) -> list[Cursor]:
     """Name the cursors that a subscription has in a segment, in the order of its entry buckets."""
     key = SegmentKey(subscription.incarnation, segment.segment_id)
     names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
     return [Cursor(key, name) for name in names]
 
 
-def cursors_of(subscription: SubscriptionView, layout: Layout) -> list[Cursor]:
+def cursors_of(subscription: SubscriptionRecord, layout: Layout) -> list[Cursor]:
     """Name all cursors of a subscription, in the order in which all lock them."""
     return [
         cursor
@@ -54,12 +54,12 @@ def cursors_of(subscription: SubscriptionView, layout: Layout) -> list[Cursor]:
     ]
 
 
-def create_cursors(subscription: SubscriptionView, layout: Layout, positions: Mapping[int, int]) -> None:
+def create_cursors(subscription: SubscriptionRecord, layout: Layout, positions: Mapping[int, int]) -> None:
     """Make all cursors of a new subscription, at these positions by segment or at earliest, or none.
 
     The caller holds the topic's lock. Raises SegmentStoreMissing.
     """
-    port, made = segment_port(), []
+    port, made = get_storage(), []
     if not port.transactional:
         delete_cursors(subscription, layout)
     try:
@@ -73,14 +73,14 @@ def create_cursors(subscription: SubscriptionView, layout: Layout, positions: Ma
         raise
 
 
-def delete_cursors(subscription: SubscriptionView, layout: Layout) -> None:
+def delete_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
     """Remove all cursors of a subscription; missing ones are fine."""
     _remove(cursors_of(subscription, layout))
 
 
 def _remove(cursors: list[Cursor]) -> None:
     for cursor in cursors:
-        segment_port().delete_cursor(cursor.key, subscription=cursor.name)
+        get_storage().delete_cursor(cursor.key, subscription=cursor.name)
 
 
 @contextmanager
@@ -93,7 +93,7 @@ def moving_cursors(
     its session has ended: then no cursor is moved any more, nor put back. Raises what it raises,
     PositionInvalid, SubscriptionNotFound, SegmentStoreMissing.
     """
-    transactional = segment_port().transactional
+    transactional = get_storage().transactional
     before: dict[Cursor, int] = {}
     try:
         for cursor in sorted(moves):
@@ -116,12 +116,12 @@ def _passes(check: Callable[[], None]) -> bool:
 
 
 def _position(cursor: Cursor) -> dict[Cursor, int]:
-    state = segment_port().cursor(cursor.key, subscription=cursor.name)
+    state = get_storage().cursor(cursor.key, subscription=cursor.name)
     return {} if state is None else {cursor: state.position}
 
 
 def _move(cursor: Cursor, move: Move) -> None:
-    port = segment_port()
+    port = get_storage()
     if move.skipped:
         port.skip(cursor.key, subscription=cursor.name, count=move.skipped)
     elif move.skips:
@@ -135,4 +135,4 @@ def _put_back(before: Mapping[Cursor, int], check: Callable[[], None]) -> None:
         if not _passes(check):
             return
         with suppress(ScalableError):  # its topic was deleted meanwhile, or its place was trimmed
-            segment_port().seek(cursor.key, subscription=cursor.name, position=position)
+            get_storage().seek(cursor.key, subscription=cursor.name, position=position)

@@ -21,15 +21,15 @@ from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.metadata.subscriptions import checkpoints
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions.cursors import create_cursors, delete_cursors
 from scalable.services.subscriptions.positions import Start, extents_of, positions_of_start, require_reached
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_of
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def create_subscription(
     key_shared: bool = False,
     holds_pruning: bool = True,
     incarnation: int | None = None,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """Make a subscription with a cursor on every segment, or give the one that exists, which stays as it is.
 
     Raises TopicNotFound, InvalidName, InvalidParameter (only STREAM shares keys), SubscriptionTypeMismatch;
@@ -95,7 +95,7 @@ def _check_life(found: int, name: TopicName, incarnation: int | None) -> None:
         raise TopicDeleted(topic=str(name))
 
 
-def list_subscriptions(*, name: TopicName) -> list[SubscriptionView]:
+def list_subscriptions(*, name: TopicName) -> list[SubscriptionRecord]:
     """The subscriptions of a topic by name; raises TopicNotFound."""
     return metadata.of_topic(metadata.incarnation_of(name))
 
@@ -107,7 +107,7 @@ def find_subscription(
     kind: SubscriptionType,
     incarnation: int | None = None,
     subscription_id: int | None = None,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """A subscription of this type.
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound (also for one of this name that is not the
@@ -125,7 +125,7 @@ def find_assigned(
     subscription: str,
     incarnation: int | None = None,
     subscription_id: int | None = None,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """A subscription whose segments are assigned: STREAM or CHECKPOINT; raises as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.CHECKPOINT:
@@ -135,7 +135,7 @@ def find_assigned(
 
 def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     validate_part(subscription, "subscription")
     found = metadata.find(_living(name, incarnation), subscription)
     if found is None or subscription_id not in {None, found.subscription_id}:
@@ -151,7 +151,7 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
     they go after the commit: until then the subscription is whole.
     """
     validate_part(subscription, "subscription")
-    transactional = segment_port().transactional
+    transactional = get_storage().transactional
     with transaction.atomic():
         topic = topics.lock(name)
         found = metadata.find(topic.incarnation, subscription)
@@ -170,7 +170,7 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
         _delete_orphans(found)
 
 
-def _delete_orphans(deleted: SubscriptionView) -> None:
+def _delete_orphans(deleted: SubscriptionRecord) -> None:
     """Remove the cursors of a deleted subscription, unless its name was taken again meanwhile."""
     try:
         with transaction.atomic():
@@ -184,7 +184,7 @@ def _delete_orphans(deleted: SubscriptionView) -> None:
 
 def reading_right(
     *,
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     consumer: str,
     segment_id: int,
     generation: int,
@@ -204,7 +204,7 @@ def reading_right(
             segment_id=segment_id, generation=generation, current_generation=owned.generation
         )
     key = SegmentKey(subscription.incarnation, segment_id)
-    cursor = segment_port().cursor(key, subscription=find_cursor_of(subscription, segment_id, bucket))
+    cursor = get_storage().cursor(key, subscription=find_cursor_of(subscription, segment_id, bucket))
     if owned.owner != consumer or cursor is None:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
     if begin_at is not None:
@@ -216,7 +216,7 @@ def reading_right(
     return ReadingRight(segment_id, generation, position, bucket_range, cursor.acknowledged)
 
 
-def owned(*, subscription: SubscriptionView) -> Owned:
+def owned(*, subscription: SubscriptionRecord) -> Owned:
     """Give the owners of a subscription's segments or buckets.
 
     Raises SubscriptionNotFound for one that was deleted; the end of its topic is told otherwise.
@@ -243,7 +243,7 @@ def lost_segments(
     return lost
 
 
-def _require_existing(subscription: SubscriptionView) -> None:
+def _require_existing(subscription: SubscriptionRecord) -> None:
     found = metadata.find(subscription.incarnation, subscription.name)
     deleted = found is None or found.subscription_id != subscription.subscription_id
     if deleted and topics.find_name(subscription.incarnation) is not None:
@@ -251,13 +251,13 @@ def _require_existing(subscription: SubscriptionView) -> None:
 
 
 def _create(
-    topic: TopicView,
+    topic: TopicRecord,
     subscription: str,
     kind: SubscriptionType,
     start: Start,
     key_shared: bool,
     holds_pruning: bool,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """Make it in the topic that is locked, unless another one did."""
     found = metadata.find(topic.incarnation, subscription)
     if found is None:
@@ -273,5 +273,5 @@ def _create(
     return found
 
 
-def _positions(topic: TopicView, start: Start) -> dict[int, int]:
+def _positions(topic: TopicRecord, start: Start) -> dict[int, int]:
     return {} if start == "earliest" else positions_of_start(topic, start, extents_of(topic))

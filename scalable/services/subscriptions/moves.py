@@ -20,11 +20,11 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.metadata import moves
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.reconcile import sought, unowned
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 LEFT_BEHIND_SECONDS = 15.0
 """Longer than a move waits for the locks of its topic and subscription, once it is noted."""
@@ -46,7 +46,7 @@ class Note:
 
     def begin(self, subscription_id: int) -> None:
         """Begin, under the subscription's lock; raises Unavailable when it is not noted, or no longer."""
-        if segment_port().transactional:
+        if get_storage().transactional:
             return
         self.subscription_id = subscription_id
         self.check()
@@ -73,7 +73,7 @@ def noted(name: TopicName, subscription: str) -> Iterator[Note]:
 
     A data plane in the metadata database needs none of it. Raises TopicNotFound.
     """
-    note = Note() if segment_port().transactional else _noted(metadata.incarnation_of(name), subscription)
+    note = Note() if get_storage().transactional else _noted(metadata.incarnation_of(name), subscription)
     try:
         yield note
     except Exception:
@@ -95,7 +95,7 @@ def _noted(incarnation: int, subscription: str) -> Note:
 
 def settle_left_behind() -> None:
     """Settle subscriptions whose moves ended in the middle, with their process or connection."""
-    if segment_port().transactional:
+    if get_storage().transactional:
         return
     with transaction.atomic():
         left = moves.left_behind(seconds=LEFT_BEHIND_SECONDS, limit=LIMIT)
@@ -107,13 +107,13 @@ def settle_left_behind() -> None:
             logger.warning("It is settled later: subscription #%d", subscription_id, exc_info=True)
 
 
-def settle_refused(*, subscription: SubscriptionView, key: BucketKey, generation: int) -> None:
+def settle_refused(*, subscription: SubscriptionRecord, key: BucketKey, generation: int) -> None:
     """Give an owner a new generation if the data plane refuses the one that it has by the metadata.
 
     The transaction that would have told of a newer one was lost. Else nothing changes: the owner is another,
     or is told of its newer generation. What the databases raise goes on to the owner, who acknowledges again.
     """
-    if segment_port().transactional or subscription.type is not SubscriptionType.STREAM:
+    if get_storage().transactional or subscription.type is not SubscriptionType.STREAM:
         return
     with transaction.atomic():
         for locked in metadata.lock_many([subscription.subscription_id]):
@@ -122,13 +122,13 @@ def settle_refused(*, subscription: SubscriptionView, key: BucketKey, generation
                 follow_cursors(locked, {key.segment_id}, fence_off(locked, {key.segment_id}))
 
 
-def fence_off(subscription: SubscriptionView, segment_ids: Collection[int]) -> Fences:
+def fence_off(subscription: SubscriptionRecord, segment_ids: Collection[int]) -> Fences:
     """Fence the owners of these segments off in an outside data plane, and give the new generations.
 
     They are above all that either database has given. The caller holds the subscription's lock. It comes
     before any cursor is moved or looked at: an acknowledgement under way comes before it, and none after.
     """
-    if segment_port().transactional or subscription.type is not SubscriptionType.STREAM:
+    if get_storage().transactional or subscription.type is not SubscriptionType.STREAM:
         return {}
     layout = metadata.read_layout(subscription.incarnation)
     owned = metadata.ownerships(subscription.subscription_id).owned
@@ -140,11 +140,11 @@ def fence_off(subscription: SubscriptionView, segment_ids: Collection[int]) -> F
             known = owned.get(key, unowned(subscription)).generation
             fences[key] = max(known, fenced.get(cursor.name, 0)) + 1
             wanted.append((segment_id, cursor.name, fences[key]))
-    segment_port().own_all(incarnation=subscription.incarnation, generations=wanted)
+    get_storage().own_all(incarnation=subscription.incarnation, generations=wanted)
     return fences
 
 
-def follow_cursors(subscription: SubscriptionView, segment_ids: Collection[int], fences: Fences) -> None:
+def follow_cursors(subscription: SubscriptionRecord, segment_ids: Collection[int], fences: Fences) -> None:
     """Have what is known of a locked subscription follow its cursors in these segments, and tell of it.
 
     Owners go on under new generations, those of the fences where there are any.
@@ -175,7 +175,7 @@ def _settle_old(subscription_id: int) -> None:
                 _begin_anew(locked)
 
 
-def _begin_anew(subscription: SubscriptionView) -> None:
+def _begin_anew(subscription: SubscriptionRecord) -> None:
     """Have all that is known of a locked subscription follow its cursors."""
     segment_ids = metadata.read_layout(subscription.incarnation).segments
     follow_cursors(subscription, segment_ids, fence_off(subscription, segment_ids))
@@ -184,5 +184,5 @@ def _begin_anew(subscription: SubscriptionView) -> None:
 def _fenced(key: SegmentKey) -> dict[str, int]:
     """Give the generations that the data plane has, by cursor."""
     with suppress(SegmentStoreMissing):  # it was pruned just now
-        return {state.subscription: state.generation for state in segment_port().cursors(key)}
+        return {state.subscription: state.generation for state in get_storage().cursors(key)}
     return {}

@@ -9,11 +9,11 @@ from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.backlog import next_messages
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.subscriptions.backlog import Look, SegmentBacklog, Standing, backlog_of, pending_in
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_header
 
 LOOK_BYTES = 32 * 1024 * 1024
@@ -77,7 +77,7 @@ def peek(*, name: TopicName, subscription: str, count: int) -> Peeked:
     return Peeked(tuple(messages), complete=len(messages) >= sum(wanted.values()))
 
 
-def _messages(subscription: SubscriptionView, one: SegmentBacklog, look: Look) -> Iterator[PeekedMessage]:
+def _messages(subscription: SubscriptionRecord, one: SegmentBacklog, look: Look) -> Iterator[PeekedMessage]:
     key = SegmentKey(subscription.incarnation, one.segment.segment_id)
     standings = one.standings or (Standing(one.position),)
     for begin, end in _gaps(key, subscription, one):
@@ -95,11 +95,13 @@ def _messages(subscription: SubscriptionView, one: SegmentBacklog, look: Look) -
                     )
 
 
-def _gaps(key: SegmentKey, subscription: SubscriptionView, one: SegmentBacklog) -> Sequence[tuple[int, int]]:
+def _gaps(
+    key: SegmentKey, subscription: SubscriptionRecord, one: SegmentBacklog
+) -> Sequence[tuple[int, int]]:
     """Give the ranges of offsets that are not acknowledged one by one."""
     state = None
     if one.cursors[0].acknowledged and len(one.cursors) == 1:
-        state = segment_port().cursor(key, subscription=subscription.name)
+        state = get_storage().cursor(key, subscription=subscription.name)
     begin, gaps = one.position, []
     for first, behind in () if state is None else sorted(state.acknowledged):
         if first > begin:

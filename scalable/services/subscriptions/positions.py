@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from scalable.domain.errors import InvalidParameter, PositionInvalid, SegmentNotFound, SegmentStoreMissing
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStats
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 Edge = Literal["earliest", "latest"]
 
@@ -44,7 +44,7 @@ class Extent(NamedTuple):
     end_offset: int
 
 
-def positions_of_start(topic: TopicView, start: Start, extents: Mapping[int, Extent]) -> dict[int, int]:
+def positions_of_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent]) -> dict[int, int]:
     """Give the position of each of these segments.
 
     Raises, for positions that do not fit: SegmentNotFound (unknown or pruned), PositionInvalid (trimmed, or
@@ -62,12 +62,12 @@ def positions_of_start(topic: TopicView, start: Start, extents: Mapping[int, Ext
             return {key: start.positions.get(key, one.start_offset) for key, one in extents.items()}
 
 
-def extents_of(topic: TopicView) -> dict[int, Extent]:
+def extents_of(topic: TopicRecord) -> dict[int, Extent]:
     """Read the extents of a topic's segments, of those whose stores are there."""
     found = {}
     for segment_id in sorted(topic.layout.segments):
         try:
-            stats = segment_port().stats(SegmentKey(topic.incarnation, segment_id))
+            stats = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
         except SegmentStoreMissing:  # it is being made, or goes with its topic
             continue
         found[segment_id] = Extent(stats.start_offset, stats.end_offset)
@@ -79,14 +79,14 @@ def require_reached(key: SegmentKey, position: int) -> SegmentStats:
 
     One below the start is fine: reading goes on at the start. Raises PositionInvalid, SegmentStoreMissing.
     """
-    stats = segment_port().stats(key)
+    stats = get_storage().stats(key)
     if position > stats.end_offset:
         problem = f"the segment ends at {stats.end_offset}"
         raise PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
     return stats
 
 
-def _at_time(topic: TopicView, extents: Mapping[int, Extent], time_ms: int) -> dict[int, int]:
+def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) -> dict[int, int]:
     segments = topic.layout.segments
     positions, searched = {}, set()
     for key, one in extents.items():
@@ -96,12 +96,12 @@ def _at_time(topic: TopicView, extents: Mapping[int, Extent], time_ms: int) -> d
         else:
             searched.add(key)
     if searched:
-        offsets = segment_port().offsets_at(incarnation=topic.incarnation, time_ms=time_ms)
+        offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms)
         positions |= {key: offsets[key] for key in searched}
     return positions
 
 
-def _check(topic: TopicView, extents: Mapping[int, Extent], start: AtPositions) -> None:
+def _check(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions) -> None:
     if start.incarnation not in {None, topic.incarnation}:
         problem = f"it is of another life of this topic's name, which now has {topic.incarnation}"
         raise InvalidParameter(parameter="incarnation", value=start.incarnation, problem=problem)

@@ -30,9 +30,9 @@ from scalable.domain.topics.segment import Segment
 from scalable.metadata import moves
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import Ownerships, SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import Ownerships, SubscriptionRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 SETTLED_TOGETHER = 200
 """So many subscriptions of a topic are settled in one transaction, which makes their members wait."""
@@ -45,7 +45,7 @@ GENERATIONS_PER_SUBSCRIPTION = 2**20
 """A subscription made again under its name counts from elsewhere: acks of its former life never fit."""
 
 
-def settle_topic(*, topic_id: int) -> None:
+def reconcile_subscriptions(*, topic_id: int) -> None:
     """Settle every subscription of a topic that is assigned, after its layout changed; no topic is fine."""
     keys = metadata.assigned_of_topic(topic_id)
     for start in range(0, len(keys), SETTLED_TOGETHER):
@@ -53,27 +53,27 @@ def settle_topic(*, topic_id: int) -> None:
             _settle_all(metadata.lock_many(keys[start : start + SETTLED_TOGETHER]))
 
 
-def settle_subscription(*, subscription_id: int) -> bool:
+def reconcile_subscription(*, subscription_id: int) -> bool:
     """Settle one subscription and tell whether anything changed; one that is gone is fine."""
     with transaction.atomic():
         return _settle_all(metadata.lock_many([subscription_id]))
 
 
-def settle_drained(*, subscription: SubscriptionView, segment_id: int, position: int) -> bool:
+def reconcile_drained(*, subscription: SubscriptionRecord, segment_id: int, position: int) -> bool:
     """After an acknowledgement up to `position` committed: settle, if that drained a sealed segment."""
     known = metadata.find_segment(subscription.incarnation, segment_id)
     if known is None or known.segment.is_active:
         return False
     try:
-        end_offset = segment_port().stats(SegmentKey(subscription.incarnation, segment_id)).end_offset
+        end_offset = get_storage().stats(SegmentKey(subscription.incarnation, segment_id)).end_offset
         if position < end_offset or _has_more(subscription, segment_id, end_offset):
             return False
     except SegmentStoreMissing:  # somebody else settled, and it was pruned
         return False
-    return settle_subscription(subscription_id=subscription.subscription_id)
+    return reconcile_subscription(subscription_id=subscription.subscription_id)
 
 
-def _has_more(subscription: SubscriptionView, segment_id: int, end_offset: int) -> bool:
+def _has_more(subscription: SubscriptionRecord, segment_id: int, end_offset: int) -> bool:
     """Tell whether some entry bucket of a segment is not read to its end.
 
     To settle costs as much as all buckets together, and each of them comes to its end. So the one that had
@@ -81,7 +81,7 @@ def _has_more(subscription: SubscriptionView, segment_id: int, end_offset: int) 
     """
     if not subscription.key_shared:
         return False
-    port, key = segment_port(), SegmentKey(subscription.incarnation, segment_id)
+    port, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
     place = (subscription.subscription_id, segment_id)
     known = _HAD_MORE.get(place)
     state = port.cursor(key, subscription=known) if known else None
@@ -109,7 +109,7 @@ def _has_more(subscription: SubscriptionView, segment_id: int, end_offset: int) 
 def force_releases() -> None:
     """Pass on the segments whose owner was asked to release them and did not in time."""
     for subscription_id in metadata.with_overdue_release(limit=OVERDUE_LIMIT):
-        settle_subscription(subscription_id=subscription_id)
+        reconcile_subscription(subscription_id=subscription_id)
 
 
 def sweep(*, above: int = 0) -> int:
@@ -120,11 +120,11 @@ def sweep(*, above: int = 0) -> int:
     """
     undrained = metadata.with_undrained_end(above=above, limit=UNDRAINED_LIMIT)
     for subscription_id in undrained:
-        settle_subscription(subscription_id=subscription_id)
+        reconcile_subscription(subscription_id=subscription_id)
     return undrained[-1] if len(undrained) == UNDRAINED_LIMIT else 0
 
 
-def settle_locked(subscription: SubscriptionView, *, ended: Collection[int] = ()) -> bool:
+def reconcile_locked(subscription: SubscriptionRecord, *, ended: Collection[int] = ()) -> bool:
     """Settle a subscription whose lock is held and tell whether anything changed.
 
     `ended` names sealed segments that a CHECKPOINT group has read to their end, for it acknowledges nothing.
@@ -135,7 +135,7 @@ def settle_locked(subscription: SubscriptionView, *, ended: Collection[int] = ()
 
 
 def sought(
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     *,
     segment_ids: Collection[int],
     ended: Collection[int] = (),
@@ -159,7 +159,7 @@ def sought(
     write_all([_settled(scene, subscription, known, owned, (known.drained - moved).union(ended))])
 
 
-def unowned(subscription: SubscriptionView) -> Ownership:
+def unowned(subscription: SubscriptionRecord) -> Ownership:
     """Give the ownership of what never had an owner: it begins at the subscription's own generations."""
     return Ownership(generation=subscription.subscription_id * GENERATIONS_PER_SUBSCRIPTION)
 
@@ -170,7 +170,7 @@ class Scene:
     All of them are read together, and the cursors only when that is called for.
     """
 
-    def __init__(self, subscriptions: Sequence[SubscriptionView]) -> None:
+    def __init__(self, subscriptions: Sequence[SubscriptionRecord]) -> None:
         keys = [subscription.subscription_id for subscription in subscriptions]
         self.incarnation = subscriptions[0].incarnation
         self.layout = metadata.read_layout(self.incarnation)
@@ -179,7 +179,7 @@ class Scene:
         self._only = subscriptions[0].name if len(keys) == 1 else None
         self._rows = metadata.ownerships_of(keys)
 
-    def known(self, subscription: SubscriptionView) -> Ownerships:
+    def known(self, subscription: SubscriptionRecord) -> Ownerships:
         """Give the owners of all that is kept; what has none begins at the subscription's own generations."""
         rows = self._rows[subscription.subscription_id]
         unheld = unowned(subscription)
@@ -188,12 +188,12 @@ class Scene:
         # With `&` it would be a set that `|=` changes in place, as if it were known already.
         return Ownerships(owned, rows.drained.intersection(self.layout.segments))
 
-    def is_moving(self, subscription: SubscriptionView) -> bool:
+    def is_moving(self, subscription: SubscriptionRecord) -> bool:
         """Tell whether a move of its cursors may have come to its end in the middle."""
-        of_cursors = subscription.type is SubscriptionType.STREAM and not segment_port().transactional
+        of_cursors = subscription.type is SubscriptionType.STREAM and not get_storage().transactional
         return of_cursors and moves.is_noted(subscription.subscription_id)
 
-    def acknowledged(self, subscription: SubscriptionView) -> frozenset[int]:
+    def acknowledged(self, subscription: SubscriptionRecord) -> frozenset[int]:
         """Give the sealed segments all of whose cursors stand at their end."""
         return frozenset(
             key
@@ -210,7 +210,7 @@ class Scene:
     @cached_property
     def _finished(self) -> frozenset[tuple[int, str]]:
         """The cursors that stand at the end of a sealed store; one statement of the data plane."""
-        rows = segment_port().backlogs(incarnation=self.incarnation, subscription=self._only)
+        rows = get_storage().backlogs(incarnation=self.incarnation, subscription=self._only)
         return frozenset(
             (each.segment_id, each.cursor)
             for each in rows
@@ -222,7 +222,7 @@ class Scene:
 class Outcome:
     """What a locked subscription's owners and drained segments are to be, beside what is `known` of them."""
 
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
     layout: Layout
     known: Ownerships
     after: Mapping[BucketKey, Ownership]
@@ -249,7 +249,7 @@ class Outcome:
         ]
 
 
-def _settle_all(subscriptions: Sequence[SubscriptionView]) -> bool:
+def _settle_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
     if not subscriptions:
         return False
     scene = Scene(subscriptions)
@@ -262,7 +262,7 @@ def _settle_all(subscriptions: Sequence[SubscriptionView]) -> bool:
 
 def _settled(
     scene: Scene,
-    subscription: SubscriptionView,
+    subscription: SubscriptionRecord,
     known: Ownerships,
     owned: Mapping[BucketKey, Ownership],
     drained: frozenset[int],
@@ -296,7 +296,7 @@ def write_all(outcomes: Sequence[Outcome]) -> bool:
     incarnation = changes[0][0].subscription.incarnation
     fences = [fence for outcome, changed in changes for fence in outcome.fences(changed)]
     if fences:
-        segment_port().own_all(incarnation=incarnation, generations=fences)
+        get_storage().own_all(incarnation=incarnation, generations=fences)
     metadata.write_ownerships(
         {outcome.subscription.subscription_id: (changed, outcome.drained) for outcome, changed in changes}
     )
@@ -307,17 +307,17 @@ def write_all(outcomes: Sequence[Outcome]) -> bool:
     return True
 
 
-def cursors_of(subscription: SubscriptionView, segment: Segment) -> list[str]:
+def cursors_of(subscription: SubscriptionRecord, segment: Segment) -> list[str]:
     """Name the cursor of a segment, or those of its entry buckets where keys are shared, by bucket."""
     return cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
 
 
-def find_cursor_of(subscription: SubscriptionView, segment_id: int, bucket: int) -> str:
+def find_cursor_of(subscription: SubscriptionRecord, segment_id: int, bucket: int) -> str:
     """Name the cursor of a segment or bucket by its numbers; raises SegmentNotOwned when there is none."""
     return cursor_name(subscription.name, find_bucket(subscription, segment_id, bucket))
 
 
-def find_bucket(subscription: SubscriptionView, segment_id: int, bucket: int) -> HashRange | None:
+def find_bucket(subscription: SubscriptionRecord, segment_id: int, bucket: int) -> HashRange | None:
     """Give the range of an entry bucket where keys are shared, else None; raises SegmentNotOwned."""
     if not subscription.key_shared:
         return None
@@ -337,7 +337,7 @@ def _bucket_ranges(incarnation: int, segment_id: int) -> tuple[HashRange, ...]:
 
 
 def _with_newly_drained(
-    scene: Scene, subscription: SubscriptionView, drained: frozenset[int]
+    scene: Scene, subscription: SubscriptionRecord, drained: frozenset[int]
 ) -> frozenset[int]:
     """Add the sealed segments that are open and fully acknowledged, and then those that this opened.
 

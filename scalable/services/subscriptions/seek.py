@@ -15,16 +15,16 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_behind
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions.backlog import Backlog, Look, SegmentBacklog, backlog_of, pending_in
 from scalable.services.subscriptions.cursors import Cursor, Move, cursors_in, moving_cursors
 from scalable.services.subscriptions.moves import fence_off, follow_cursors, noted
 from scalable.services.subscriptions.positions import AtTime, Extent, Start, positions_of_start
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 SKIP_BYTES = 64 * 1024 * 1024
 """How much is read to find the place behind the skipped messages of entry buckets that stand apart."""
@@ -69,7 +69,7 @@ class _Plan:
     left: Mapping[int, int]
 
 
-_Planner = Callable[[TopicView, SubscriptionView, Backlog], _Plan]
+_Planner = Callable[[TopicRecord, SubscriptionRecord, Backlog], _Plan]
 
 
 def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = False) -> Moved:
@@ -80,7 +80,7 @@ def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = Fa
     SegmentNotFound, PositionInvalid, InvalidParameter.
     """
 
-    def plan(topic: TopicView, found: SubscriptionView, backlog: Backlog) -> _Plan:
+    def plan(topic: TopicRecord, found: SubscriptionRecord, backlog: Backlog) -> _Plan:
         extents = {key: Extent(one.start_offset, one.end_offset) for key, one in backlog.segments.items()}
         return _plan_seek(found, backlog, positions_of_start(topic, start, extents), skips=_is_end(start))
 
@@ -90,7 +90,7 @@ def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = Fa
 def clear_backlog(*, name: TopicName, subscription: str, preview: bool = False) -> Moved:
     """Skip all that is there now; raises as `seek`."""
 
-    def plan(topic: TopicView, found: SubscriptionView, backlog: Backlog) -> _Plan:
+    def plan(topic: TopicRecord, found: SubscriptionRecord, backlog: Backlog) -> _Plan:
         ends = {key: one.end_offset for key, one in backlog.segments.items()}
         return _plan_seek(found, backlog, ends, skips=True)
 
@@ -103,7 +103,7 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
     Within a key-shared segment the oldest go first, whichever entry bucket they belong to. Raises as `seek`.
     """
 
-    def plan(topic: TopicView, found: SubscriptionView, backlog: Backlog) -> _Plan:
+    def plan(topic: TopicRecord, found: SubscriptionRecord, backlog: Backlog) -> _Plan:
         return _plan_skip(found, backlog, next_messages(topic.layout, backlog.pending, count))
 
     return _move(name, subscription, plan, preview=preview)
@@ -112,7 +112,7 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
 def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: Start) -> Moved:
     """Move a subscription in one segment alone; raises as `seek`, and SegmentStoreMissing."""
 
-    def plan(topic: TopicView, found: SubscriptionView, backlog: Backlog) -> _Plan:
+    def plan(topic: TopicRecord, found: SubscriptionRecord, backlog: Backlog) -> _Plan:
         one = backlog.segments.get(segment_id)
         if one is None:
             raise SegmentStoreMissing(segment_id=segment_id)
@@ -158,7 +158,7 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, preview: boo
         return _moved(topic, backlog, plan, applied=True)
 
 
-def _movable(found: SubscriptionView | None, name: str) -> SubscriptionView:
+def _movable(found: SubscriptionRecord | None, name: str) -> SubscriptionRecord:
     if found is None:
         raise SubscriptionNotFound(subscription=name)
     if found.type is SubscriptionType.CHECKPOINT:
@@ -169,7 +169,7 @@ def _movable(found: SubscriptionView | None, name: str) -> SubscriptionView:
 
 
 def _plan_seek(
-    subscription: SubscriptionView, backlog: Backlog, positions: Mapping[int, int], *, skips: bool
+    subscription: SubscriptionRecord, backlog: Backlog, positions: Mapping[int, int], *, skips: bool
 ) -> _Plan:
     """Plan for each segment a position; `skips` where these are ends, from which no cursor goes back."""
     moves: dict[Cursor, Move] = {}
@@ -185,7 +185,7 @@ def _plan_seek(
     return _Plan(moves, left)
 
 
-def _plan_skip(subscription: SubscriptionView, backlog: Backlog, counts: Mapping[int, int]) -> _Plan:
+def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]) -> _Plan:
     moves: dict[Cursor, Move] = {}
     for segment_id, count in counts.items():
         one = backlog.segments[segment_id]
@@ -203,7 +203,7 @@ def _plan_skip(subscription: SubscriptionView, backlog: Backlog, counts: Mapping
 def _position_behind(cursor: Cursor, one: SegmentBacklog, count: int) -> int:
     if not one.cursors[0].acknowledged:
         return one.position + count
-    state = segment_port().cursor(cursor.key, subscription=cursor.name)
+    state = get_storage().cursor(cursor.key, subscription=cursor.name)
     return position_behind(one.position, () if state is None else state.acknowledged, count)
 
 
@@ -231,7 +231,7 @@ def _offset_behind(key: SegmentKey, one: SegmentBacklog, count: int) -> int:
     return min(high + count, one.end_offset) if at >= high else at
 
 
-def _moved(topic: TopicView, backlog: Backlog, plan: _Plan, *, applied: bool) -> Moved:
+def _moved(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> Moved:
     targets: dict[int, int] = {}
     for cursor, move in plan.moves.items():
         key = cursor.key.segment_id

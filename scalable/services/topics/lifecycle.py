@@ -9,7 +9,7 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
-from scalable.domain.errors import SegmentClaimed, SegmentsFixed, TopicDeleted, TopicExists
+from scalable.domain.errors import SegmentClaimed, SegmentsProtected, TopicDeleted, TopicExists
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.clock import database_now, milliseconds
@@ -17,18 +17,18 @@ from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.topics import operations, summaries
 from scalable.metadata.topics import topics as metadata
 from scalable.metadata.topics.summaries import Page, TopicFigures, Wanted
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
 from scalable.services.policies.autoscale import resolve
 from scalable.services.topics.provisioning import create_stores, delete_stores
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 __all__ = [
     "Page",
     "TopicFigures",
-    "TopicView",
+    "TopicRecord",
     "Wanted",
     "create_topic",
     "delete_topic",
@@ -37,7 +37,7 @@ __all__ = [
     "get_auto_scale_policy",
     "get_topic",
     "heal_topic",
-    "list_figures",
+    "list_summaries",
     "list_topics",
     "remove_auto_scale_policy",
     "set_auto_scale_policy",
@@ -51,14 +51,14 @@ def create_topic(
     initial_segments: int = 1,
     properties: Mapping[str, str] | None = None,
     actor: str,
-) -> TopicView:
+) -> TopicRecord:
     """Create a topic whose first segments divide the hash space evenly.
 
     Raises NamespaceNotFound, NamespaceDeleting, TopicExists, InvalidInitialSegments. With a port outside
     the metadata database the topic exists from the moment its row does: if making its stores fails,
     `heal_topic` makes the rest.
     """
-    port = segment_port()
+    port = get_storage()
     with transaction.atomic():
         now = database_now()
         layout = Layout.initial(
@@ -97,7 +97,7 @@ def heal_topic(*, incarnation: int) -> tuple[int, ...]:
     """
     with transaction.atomic():
         topic = metadata.lock_incarnation(incarnation)
-        present = set(segment_port().keys(incarnation=incarnation))
+        present = set(get_storage().keys(incarnation=incarnation))
         missing = [
             segment
             for segment in topic.layout.active
@@ -107,7 +107,7 @@ def heal_topic(*, incarnation: int) -> tuple[int, ...]:
     return tuple(segment.segment_id for segment in missing)
 
 
-def get_topic(*, name: TopicName) -> TopicView:
+def get_topic(*, name: TopicName) -> TopicRecord:
     """Read a topic with its layout; raises TopicNotFound."""
     return metadata.read(name)
 
@@ -129,7 +129,7 @@ def list_topics(
     )
 
 
-def list_figures(*, tenant: str, namespace: str, wanted: Wanted, limit: int, offset: int = 0) -> Page:
+def list_summaries(*, tenant: str, namespace: str, wanted: Wanted, limit: int, offset: int = 0) -> Page:
     """Give a page of a namespace's topics with their figures, and how many match.
 
     Raises NamespaceNotFound.
@@ -150,7 +150,7 @@ def delete_topic(
     incarnation: int | None = None,
     actor: str,
 ) -> None:
-    """Delete a topic with its messages; raises TopicNotFound, SegmentsFixed, EpochMoved.
+    """Delete a topic with its messages; raises TopicNotFound, SegmentsProtected, EpochMismatch.
 
     Unless forced it raises SegmentClaimed while an operation is under way. With an incarnation it deletes
     only that life of the name; raises TopicDeleted when another one has it now.
@@ -161,7 +161,7 @@ def delete_topic(
     with transaction.atomic():
         topic = metadata.lock_to_delete(name)
         if name == SAMPLES_TOPIC:  # it is made with the database, and the load pipeline has no other
-            raise SegmentsFixed(topic=str(name))
+            raise SegmentsProtected(topic=str(name))
         if incarnation not in {None, topic.incarnation}:
             raise TopicDeleted(topic=str(name))
         topic.check_epoch(expected_epoch)
@@ -180,14 +180,14 @@ def delete_topic(
         )
         events.publish(events.TopicDeleted(topic.incarnation, str(name)))
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
-    keys = segment_port().keys(incarnation=topic.incarnation)
+    keys = get_storage().keys(incarnation=topic.incarnation)
     delete_stores(topic.incarnation, [key.segment_id for key in keys])
 
 
 def set_properties(
     *, name: TopicName, properties: Mapping[str, str], expected_epoch: int | None = None, actor: str
 ) -> None:
-    """Replace all properties of a topic; raises TopicNotFound, EpochMoved."""
+    """Replace all properties of a topic; raises TopicNotFound, EpochMismatch."""
     with transaction.atomic():
         topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
@@ -204,7 +204,7 @@ def set_auto_scale_policy(
 ) -> None:
     """Replace a topic's policy override, a JSON object of policy fields; all else stays as it is.
 
-    Raises TopicNotFound, EpochMoved, UnknownField, PolicyUnreadable, and PolicyInvalid for what contradicts
+    Raises TopicNotFound, EpochMismatch, UnknownField, MalformedPolicy, and PolicyInvalid for what contradicts
     itself once resolved.
     """
     parsed = parse_override(override)
@@ -217,7 +217,7 @@ def set_auto_scale_policy(
 
 
 def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = None, actor: str) -> None:
-    """Drop a topic's policy override, so that it inherits every field; raises TopicNotFound, EpochMoved."""
+    """Drop a topic's policy override, so that it inherits every field; raises TopicNotFound, EpochMismatch."""
     with transaction.atomic():
         topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
@@ -225,7 +225,7 @@ def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = No
         _write_policy(topic, None)
 
 
-def _write_policy(topic: TopicView, override: dict[str, Any] | None) -> None:
+def _write_policy(topic: TopicRecord, override: dict[str, Any] | None) -> None:
     metadata.write_auto_scale_policy(topic.incarnation, override)
     revision = metadata.raise_revision(topic.incarnation)
     events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))

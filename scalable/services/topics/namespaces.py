@@ -11,18 +11,18 @@ from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.errors import (
     NamespaceDeleting,
-    NamespaceFixed,
     NamespaceNotEmpty,
     NamespaceNotFound,
+    NamespaceProtected,
     TopicDeleted,
     TopicNotFound,
-    TopicsSwitchedOff,
+    TopicsDisabled,
 )
 from scalable.domain.names import validate_part
 from scalable.metadata.access import tenants
 from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
 from scalable.metadata.topics import namespaces as metadata
-from scalable.metadata.topics.namespaces import NamespaceView
+from scalable.metadata.topics.namespaces import NamespaceRecord
 from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
 from scalable.services.topics.lifecycle import delete_topic
@@ -40,12 +40,12 @@ NAMESPACES_PER_SWEEP = 10
 def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
     """Make a namespace; one that exists stays as it is.
 
-    Raises InvalidName, NamespaceFixed, TenantNotFound, NamespaceDeleting.
+    Raises InvalidName, NamespaceProtected, TenantNotFound, NamespaceDeleting.
     """
     validate_part(tenant, "tenant")
     validate_part(namespace, "namespace")
     if tenant == SYSTEM_TENANT:
-        raise NamespaceFixed(namespace=f"{tenant}/{namespace}")
+        raise NamespaceProtected(namespace=f"{tenant}/{namespace}")
     with transaction.atomic():
         tenants.hold(tenant)
         found, is_new = metadata.insert(tenant, namespace)
@@ -59,16 +59,16 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
     """Delete a namespace, with its topics if forced, and tell whether that is finished.
 
     No topic is made in it from now on. A call deletes a bounded number of topics; the next one, or the
-    sweep, goes on. Raises NamespaceNotFound, NamespaceFixed, NamespaceNotEmpty, and TopicsSwitchedOff for
+    sweep, goes on. Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, and TopicsDisabled for
     topics while they are.
     """
     with transaction.atomic():
         found = metadata.lock(tenant, namespace)
         if found.tenant == SYSTEM_TENANT:
-            raise NamespaceFixed(namespace=str(found))
+            raise NamespaceProtected(namespace=str(found))
         topics = metadata.count_topics(found.namespace_id)
         if topics and not settings.SCALABLE_TOPICS_ENABLED:
-            raise TopicsSwitchedOff(namespace=str(found), topics=topics)
+            raise TopicsDisabled(namespace=str(found), topics=topics)
         if topics and not force and not found.deleting:
             raise NamespaceNotEmpty(namespace=str(found), topics=topics)
         if not found.deleting:
@@ -89,7 +89,7 @@ def finish_deletions() -> list[str]:
     return finished
 
 
-def _delete_topics(namespace: NamespaceView, actor: str) -> bool:
+def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
     """Delete as many topics as there is time for, one at least; True when the namespace is gone, too."""
     ends_at = monotonic() + SECONDS_PER_CALL
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
@@ -104,7 +104,7 @@ def _delete_topics(namespace: NamespaceView, actor: str) -> bool:
     return False
 
 
-def _delete_row(namespace: NamespaceView) -> bool:
+def _delete_row(namespace: NamespaceRecord) -> bool:
     with transaction.atomic():
         try:
             found = metadata.lock(namespace.tenant, namespace.name)

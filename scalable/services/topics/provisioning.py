@@ -5,14 +5,14 @@ from typing import TypeVar
 
 from scalable.domain.topics.layout import Segment
 from scalable.metadata.topics import topics as metadata
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.storage.base import STORES_AT_ONCE, NewStore
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 Item = TypeVar("Item")
 
 
-def create_stores(topic: TopicView, segments: Sequence[Segment]) -> None:
+def create_stores(topic: TopicRecord, segments: Sequence[Segment]) -> None:
     """Make the stores of these segments, with the cursors of all subscriptions; what is there stays."""
     subscriptions = metadata.named_subscriptions(topic.incarnation)
     for portion in _portions(segments):
@@ -24,13 +24,13 @@ def create_stores(topic: TopicView, segments: Sequence[Segment]) -> None:
             )
             for segment in portion
         ]
-        segment_port().create_all(incarnation=topic.incarnation, stores=stores)
+        get_storage().create_all(incarnation=topic.incarnation, stores=stores)
 
 
 def delete_stores(incarnation: int, segment_ids: Sequence[int]) -> None:
     """Delete these stores of a topic; missing ones are fine, and what a crash leaves is for the sweep."""
     for portion in _portions(segment_ids):
-        segment_port().delete_all(incarnation=incarnation, segment_ids=portion)
+        get_storage().delete_all(incarnation=incarnation, segment_ids=portion)
 
 
 def _portions(items: Sequence[Item]) -> Iterator[Sequence[Item]]:

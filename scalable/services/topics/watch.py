@@ -20,7 +20,7 @@ from scalable.metadata.clock import milliseconds
 from scalable.metadata.load.sampling import UNSAMPLED_TENANT
 from scalable.metadata.topics import operations
 from scalable.metadata.topics import watch as metadata
-from scalable.metadata.topics.operations import OperationView
+from scalable.metadata.topics.operations import OperationRecord
 from scalable.metadata.topics.watch import Change, Changes, Position, TopicHead, TopicList
 from scalable.services.load import reports as load_reports
 from scalable.services.policies.autoscale import resolve
@@ -200,7 +200,7 @@ def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
     )
 
 
-def _short(operation: OperationView) -> dict[str, object]:
+def _short(operation: OperationRecord) -> dict[str, object]:
     """An operation for a frame, which must stay small: of a very wide split only the first children."""
     body = operation.to_json()
     return {**body, "plan": {**body["plan"], "children": body["plan"]["children"][:CHILDREN_SHOWN]}}

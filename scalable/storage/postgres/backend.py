@@ -20,14 +20,14 @@ from scalable.storage.base import (
     CursorState,
     Fence,
     NewStore,
-    ProducerMark,
+    ProducerSequence,
     ReadResult,
     SegmentKey,
     SegmentStats,
     StoredBatch,
 )
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.queue import EmbeddedClaims
+from scalable.storage.postgres.queue import PostgresQueueDispatch
 from scalable.storage.postgres.tables import changed_meanwhile, names_of
 from scalable.storage.validation import (
     ack_refusal,
@@ -40,15 +40,15 @@ from scalable.wire.records.batch import BatchHeader
 from scalable.wire.records.deduplication import Mark, clip, flatten
 
 
-class EmbeddedSegments(EmbeddedClaims):
-    """A `SegmentPort` on the tables of `sql/` in one of Django's databases; safe for threads."""
+class PostgresStorage(PostgresQueueDispatch):
+    """A `SegmentStorage` on the tables of `sql/` in one of Django's databases; safe for threads."""
 
     # Stores
 
     def create(
         self, key: SegmentKey, *, hash_range: HashRange, subscriptions: Sequence[str], fence: Fence | None
     ) -> None:
-        """Make a store; see SegmentPort."""
+        """Make a store; see SegmentStorage."""
         (refusal,) = self._one(
             queries.CREATE,
             key,
@@ -60,7 +60,7 @@ class EmbeddedSegments(EmbeddedClaims):
         _raise_refusal(refusal, key, fence)
 
     def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
-        """Make many stores; see SegmentPort."""
+        """Make many stores; see SegmentStorage."""
         cursors = [(store.segment_id, cursor) for store in stores for cursor in store.cursors]
         names = {
             "incarnation": incarnation,
@@ -73,15 +73,15 @@ class EmbeddedSegments(EmbeddedClaims):
         self._execute(queries.CREATE_ALL, names)
 
     def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
-        """Seal a store and return its end; see SegmentPort."""
+        """Seal a store and return its end; see SegmentStorage."""
         refusal, end_offset = self._one(queries.TERMINATE, key, fence)
         _raise_refusal(refusal, key, fence)
         return int(end_offset)
 
-    def inherit_producer_marks(
+    def inherit_producer_sequences(
         self, parents: Sequence[SegmentKey], child: SegmentKey, *, fence: Fence | None
     ) -> None:
-        """Hand marks on to a child; see SegmentPort."""
+        """Hand marks on to a child; see SegmentStorage."""
         keys = (child, *parents)
         names = {
             "incarnations": [key.incarnation for key in keys],
@@ -104,22 +104,22 @@ class EmbeddedSegments(EmbeddedClaims):
         _raise_refusal(refusal, child, fence)
 
     def delete(self, key: SegmentKey) -> None:
-        """Remove a store; see SegmentPort."""
+        """Remove a store; see SegmentStorage."""
         self.delete_all(incarnation=key.incarnation, segment_ids=[key.segment_id])
 
     def delete_all(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
-        """Remove many stores; see SegmentPort."""
+        """Remove many stores; see SegmentStorage."""
         names = {"incarnation": incarnation, "segment_ids": list(segment_ids)}
         self._execute(queries.DELETE_ALL, names)
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
-        """All stores; see SegmentPort."""
+        """All stores; see SegmentStorage."""
         return [
             SegmentKey(*row) for row in self._execute(queries.KEYS, {"incarnation": incarnation}).fetchall()
         ]
 
     def stats(self, key: SegmentKey) -> SegmentStats:
-        """Offsets and size; see SegmentPort."""
+        """Offsets and size; see SegmentStorage."""
         row = self._execute(queries.STATS, names_of(key)).fetchone()
         if row is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
@@ -130,7 +130,7 @@ class EmbeddedSegments(EmbeddedClaims):
     def append(
         self, key: SegmentKey, batches: Sequence[bytes], *, producer: str | None
     ) -> list[AppendResult]:
-        """Store batches; see SegmentPort."""
+        """Store batches; see SegmentStorage."""
         headers = checked_headers(batches)
         refusal, refused_index, base_offsets, duplicates = self._one(
             queries.APPEND,
@@ -155,7 +155,7 @@ class EmbeddedSegments(EmbeddedClaims):
         return partly_duplicate(key, header, self._marks_of(log_id, producer))
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
-        """A page of batches; see SegmentPort."""
+        """A page of batches; see SegmentStorage."""
         limits = {"offset": offset, "max_bytes": max_bytes, "max_batches": max(1, max_batches)}
         rows = self._execute(queries.READ, {**names_of(key), **limits}).fetchall()
         if not rows:
@@ -165,16 +165,16 @@ class EmbeddedSegments(EmbeddedClaims):
         behind = batches[-1].base_offset + batches[-1].count if batches else max(offset, start_offset)
         return ReadResult(batches, behind, end_offset, terminated)
 
-    def producer_marks(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerMark]:
-        """The marks of one producer; see SegmentPort."""
+    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
+        """The marks of one producer; see SegmentStorage."""
         marks = flatten(self._marks_of(self._log(queries.LOG, key)[0], producer))
         return [
-            ProducerMark(producer, HashRange(mark.hash_start, mark.hash_end), mark.last_sequence)
+            ProducerSequence(producer, HashRange(mark.hash_start, mark.hash_end), mark.last_sequence)
             for mark in marks
         ]
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
-        """Delete old batches; see SegmentPort."""
+        """Delete old batches; see SegmentStorage."""
         refusal, start_offset = self._one(queries.TRIM, key, before=before_offset, max_batches=max_batches)
         _raise_refusal(refusal, key, None)
         return int(start_offset)
@@ -182,31 +182,31 @@ class EmbeddedSegments(EmbeddedClaims):
     # Cursors
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
-        """Add a cursor; see SegmentPort."""
+        """Add a cursor; see SegmentStorage."""
         names = {**names_of(key), "subscription": subscription, "position": position}
         if self._execute(queries.CREATE_CURSOR, names).fetchone() is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
-        """Remove a cursor; see SegmentPort."""
+        """Remove a cursor; see SegmentStorage."""
         self._execute(queries.DELETE_CURSOR, {**names_of(key), "subscription": subscription})
 
     def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
-        """One cursor; see SegmentPort."""
+        """One cursor; see SegmentStorage."""
         return next(iter(self._cursors(key, subscription)[0]), None)
 
     def cursors(self, key: SegmentKey) -> Sequence[CursorState]:
-        """All cursors; see SegmentPort."""
+        """All cursors; see SegmentStorage."""
         return self._cursors(key, None)[0]
 
     def own(self, key: SegmentKey, *, subscription: str, generation: int) -> None:
-        """Raise the ownership generation; see SegmentPort."""
+        """Raise the ownership generation; see SegmentStorage."""
         names = {**names_of(key), "subscription": subscription, "generation": generation}
         if self._execute(queries.OWN, names).rowcount == 0:
             self._require_cursor(key, subscription)
 
     def own_all(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
-        """Raise many generations; see SegmentPort."""
+        """Raise many generations; see SegmentStorage."""
         segment_ids, cursors, wanted = zip(*generations, strict=True) if generations else ((), (), ())
         names = {"segment_ids": list(segment_ids), "cursors": list(cursors), "generations": list(wanted)}
         self._execute(queries.OWN_ALL, {"incarnation": incarnation, **names})
@@ -220,7 +220,7 @@ class EmbeddedSegments(EmbeddedClaims):
         position: int,
         incarnation: int | None = None,
     ) -> CursorState:
-        """Move the cursor up; see SegmentPort."""
+        """Move the cursor up; see SegmentStorage."""
         refused, at_position, at_incarnation = self._one(
             queries.ACKNOWLEDGE,
             key,
@@ -243,7 +243,7 @@ class EmbeddedSegments(EmbeddedClaims):
         return CursorState(subscription, at_position, at_incarnation, generation)
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        """Move the cursor anywhere; see SegmentPort."""
+        """Move the cursor anywhere; see SegmentStorage."""
         refused, at_incarnation, at_generation = self._one(
             queries.SEEK, key, None, subscription=subscription, position=position
         )

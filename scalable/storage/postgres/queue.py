@@ -14,24 +14,24 @@ from scalable.storage.base import (
 )
 from scalable.storage.pending import MAX_RANGES
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.tables import EmbeddedTables, changed_meanwhile
+from scalable.storage.postgres.tables import PostgresTables, changed_meanwhile
 from scalable.storage.validation import MAX_BATCHES_AHEAD, fence_refusal, range_refusal, too_far_ahead
 
 Ranges = Sequence[tuple[int, int]]
 
 
-class EmbeddedClaims(EmbeddedTables):
-    """The part of `EmbeddedSegments` that concerns shared cursors."""
+class PostgresQueueDispatch(PostgresTables):
+    """The part of `PostgresStorage` that concerns shared cursors."""
 
     def offset_at(self, key: SegmentKey, *, time_ms: int) -> int:
-        """The first offset appended at or after a time; see SegmentPort."""
+        """The first offset appended at or after a time; see SegmentStorage."""
         found = self._offsets_at(key.incarnation, time_ms, key.segment_id)
         if not found:
             raise SegmentStoreMissing(segment_id=key.segment_id)
         return found[key.segment_id]
 
     def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
-        """The same of all segments; see SegmentPort."""
+        """The same of all segments; see SegmentStorage."""
         return self._offsets_at(incarnation, time_ms, None)
 
     def _offsets_at(self, incarnation: int, time_ms: int, segment_id: int | None) -> dict[int, int]:
@@ -39,7 +39,7 @@ class EmbeddedClaims(EmbeddedTables):
         return dict(self._execute(queries.OFFSETS_AT, names).fetchall())
 
     def backlog(self, key: SegmentKey, *, subscription: str) -> int:
-        """What is left; see SegmentPort."""
+        """What is left; see SegmentStorage."""
         found = self._backlogs(key.incarnation, segment_id=key.segment_id, cursor=subscription)
         if not found:
             self._require_cursor(key, subscription)
@@ -47,7 +47,7 @@ class EmbeddedClaims(EmbeddedTables):
         return found[0].backlog
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
-        """What is left of all cursors; see SegmentPort."""
+        """What is left of all cursors; see SegmentStorage."""
         return self._backlogs(incarnation, subscription=subscription)
 
     def _backlogs(
@@ -67,27 +67,27 @@ class EmbeddedClaims(EmbeddedTables):
         return [CursorBacklog(*row) for row in self._execute(queries.BACKLOGS, names).fetchall()]
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
-        """Bytes and claims of all cursors; see SegmentPort."""
+        """Bytes and claims of all cursors; see SegmentStorage."""
         names = {"incarnation": incarnation, "subscription": subscription}
         return [CursorUsage(*row) for row in self._execute(queries.USAGE, names).fetchall()]
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
-        """Bytes by segment; see SegmentPort."""
+        """Bytes by segment; see SegmentStorage."""
         return dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
 
     def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
-        """The producers of a topic; see SegmentPort."""
+        """The producers of a topic; see SegmentStorage."""
         names = {"incarnation": incarnation, "limit": limit}
         return dict(self._execute(queries.LAST_SEQUENCES, names).fetchall())
 
     def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
-        """Skip messages; see SegmentPort."""
+        """Skip messages; see SegmentStorage."""
         if count < 0:
             raise ValueError(f"cannot skip {count} messages")
         return self._skip(queries.SKIP, key, subscription, count=count)
 
     def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        """Skip up to a place; see SegmentPort."""
+        """Skip up to a place; see SegmentStorage."""
         return self._skip(queries.SKIP_TO, key, subscription, position=position)
 
     def _skip(self, statement: str, key: SegmentKey, subscription: str, **how_far: int) -> CursorState:
@@ -105,7 +105,7 @@ class EmbeddedClaims(EmbeddedTables):
         ranges: Ranges,
         incarnation: int | None = None,
     ) -> CursorState:
-        """Acknowledge ranges; see SegmentPort."""
+        """Acknowledge ranges; see SegmentStorage."""
         refused, too_far, *state = self._one(
             queries.ACKNOWLEDGE_RANGES,
             key,
@@ -136,7 +136,7 @@ class EmbeddedClaims(EmbeddedTables):
         max_bytes: int,
         lease_seconds: float,
     ) -> ClaimResult:
-        """Give messages to a session; see SegmentPort."""
+        """Give messages to a session; see SegmentStorage."""
         refused, log_id, batch_offsets, firsts, ends, deliveries, *state = self._one(
             queries.CLAIM,
             key,
@@ -175,7 +175,7 @@ class EmbeddedClaims(EmbeddedTables):
         lease_seconds: float,
         ranges: Ranges | None = None,
     ) -> int:
-        """Let claims last; see SegmentPort."""
+        """Let claims last; see SegmentStorage."""
         return self._change_claims(key, subscription, session, ranges, lease_seconds, keeps=True)
 
     def return_claims(
@@ -188,7 +188,7 @@ class EmbeddedClaims(EmbeddedTables):
         delay_seconds: float = 0,
         count_delivery: bool = True,
     ) -> int:
-        """Take claims back; see SegmentPort."""
+        """Take claims back; see SegmentStorage."""
         uncounted = 0 if count_delivery else 1
         return self._change_claims(
             key, subscription, session, ranges, delay_seconds, keeps=False, uncounted=uncounted

@@ -15,7 +15,7 @@ from scalable.wire.records.deduplication import Mark
 Row = tuple[Any, ...]
 
 
-class EmbeddedTables:
+class PostgresTables:
     """The tables of `sql/` in one of Django's databases; safe for threads."""
 
     def __init__(self, *, using: str = DEFAULT_DB_ALIAS) -> None:

@@ -89,7 +89,6 @@ __all__ = [
     "ErrorFrame",
     "Flow",
     "Frame",
-    "Gone",
     "HeldCheckpoint",
     "Hello",
     "Leave",
@@ -107,7 +106,6 @@ __all__ = [
     "QueueDetach",
     "QueueFlow",
     "Receipt",
-    "Refused",
     "Register",
     "Released",
     "Renew",
@@ -117,9 +115,11 @@ __all__ = [
     "SegmentEnded",
     "SegmentFrame",
     "SegmentReopened",
+    "SendError",
     "ServerFrame",
     "Skipped",
     "Snapshot",
+    "TopicDeletedFrame",
     "TopicDetail",
     "TopicsDiff",
     "TopicsSnapshot",
@@ -204,7 +204,7 @@ class ErrorFrame(ServerSent, frozen=True, tag="error"):
     generation: int | None = None
 
 
-class Gone(ServerSent, frozen=True, tag="gone"):
+class TopicDeletedFrame(ServerSent, frozen=True, tag="topic_deleted"):
     """Server: the topic was deleted; the socket closes with 4410 and the client must not reconnect."""
 
     topic: str
@@ -290,7 +290,7 @@ class Receipt(ServerSent, frozen=True, tag="receipt"):
     duplicate: bool = False
 
 
-class Refused(ServerSent, frozen=True, tag="refused"):
+class SendError(ServerSent, frozen=True, tag="send_error"):
     """Server: the batch of `request_id` was not stored; gives one permit back.
 
     After a refusal, later batches for the same segment that were in flight are refused too (`stream_broken`)
@@ -314,7 +314,7 @@ QueueClientFrame = Hello | QueueAttach | QueueDetach | QueueFlow | QueueAck | Ne
 ServerFrame = (
     Welcome
     | ErrorFrame
-    | Gone
+    | TopicDeletedFrame
     | Snapshot
     | Delta
     | TopicsSnapshot
@@ -322,7 +322,7 @@ ServerFrame = (
     | Assignment
     | Committed
     | Receipt
-    | Refused
+    | SendError
     | Detached
     | Acked
     | Skipped

@@ -16,7 +16,7 @@ from pytest_django.fixtures import Settings
 
 from scalable.admin.access import site
 from scalable.cli import root as command_line
-from scalable.domain.access import Right, Scope, Subject
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import Unauthenticated
 from scalable.models.access import Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
@@ -88,15 +88,15 @@ def test_every_list_opens_under_the_policy_of_pages(ada: Client) -> None:
 def test_a_grant_is_made_changed_and_taken_away(ada: Client) -> None:
     worker = Subject("worker")
     assert ada.post(f"{GRANTS}add/", form(actions=["consume"])).status_code == 302
-    assert authorization.may(subject=worker, right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=worker, right=Permission.CONSUME, scope=TOPIC)
     row = Grant.objects.get()
     changed = form(role="other", actions=["produce"])
     assert ada.post(f"{GRANTS}{row.pk}/change/", changed).status_code == 302
-    assert not authorization.may(subject=worker, right=Right.CONSUME, scope=TOPIC)
-    assert authorization.may(subject=Subject("other"), right=Right.PRODUCE, scope=TOPIC)
+    assert not authorization.may(subject=worker, right=Permission.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=Subject("other"), right=Permission.PRODUCE, scope=TOPIC)
     row = Grant.objects.get()
     assert ada.post(f"{GRANTS}{row.pk}/delete/", {"post": "yes"}).status_code == 302
-    assert not authorization.may(subject=Subject("other"), right=Right.PRODUCE, scope=TOPIC)
+    assert not authorization.may(subject=Subject("other"), right=Permission.PRODUCE, scope=TOPIC)
     events = AuditEvent.objects.order_by("pk").values_list("actor", "action")
     assert set(events) == {("user:ada", "grant.set"), ("user:ada", "grant.remove")}
 
@@ -162,9 +162,9 @@ def test_what_was_granted_follows_a_new_name_and_stays_with_an_old_one(ada: Clie
     bob = User.objects.create_user("bob")
     grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")
     rename(ada, bob, "bob")
-    assert authorization.may(subject=Subject("user:bob"), right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=Subject("user:bob"), right=Permission.CONSUME, scope=TOPIC)
     rename(ada, bob)
-    assert authorization.may(subject=Subject("user:robert"), right=Right.CONSUME, scope=TOPIC)
+    assert authorization.may(subject=Subject("user:robert"), right=Permission.CONSUME, scope=TOPIC)
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_the_admin_roles_of_a_tenant_are_changed(ada: Client) -> None:
     address = f"{ROOT}scalable/tenant/"
     acme, system = Tenant.objects.get(name="public"), Tenant.objects.get(name="system")
     assert ada.post(f"{address}{acme.pk}/change/", {"admin_roles": "boss,chief"}).status_code == 302
-    assert authorization.may(subject=Subject("chief"), right=Right.ADMIN, scope=TOPIC)
+    assert authorization.may(subject=Subject("chief"), right=Permission.ADMIN, scope=TOPIC)
     refused = ada.post(f"{address}{system.pk}/change/", {"admin_roles": "boss"})
     assert refused.status_code == 200
     assert b"errornote" in refused.content

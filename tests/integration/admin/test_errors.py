@@ -100,7 +100,7 @@ def test_a_fixed_tenant_stays_as_it_is(ada: Client, unwarned: None) -> None:
     system = Tenant.objects.get(name="system")
     address = f"/manage/scalable/tenant/{system.pk}/change/"
     assert ada.post(address, {"admin_roles": "boss"}).status_code == 412
-    assert refusals() == [("user:ada", "POST admin:scalable_tenant_change", address, "tenant_fixed")]
+    assert refusals() == [("user:ada", "POST admin:scalable_tenant_change", address, "tenant_protected")]
 
 
 def test_an_attempt_that_says_nothing_is_not_noted(ada: Client, unwarned: None) -> None:

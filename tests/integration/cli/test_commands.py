@@ -377,7 +377,7 @@ def test_a_watch_follows_a_split(
 def test_reshaping_by_hand(command: Command, topic: str, celery_worker_process: ManagedProcess) -> None:
     assert command("split-segment", topic, "-s", "0", "--boundary", "100", "--boundary", "200").status == 0
     stale = command("-o", "json", "split-segment", topic, "-s", "1", "--expected-epoch", "0")
-    assert (stale.status, stale.error["code"]) == (1, "epoch_moved")
+    assert (stale.status, stale.error["code"]) == (1, "epoch_mismatch")
     assert command("merge-segments", topic, "--segment-id-1", "1", "--segment-id-2", "2").status == 0
     started = command("-o", "json", "rebucket-segment", topic, "-s", "4", "--buckets", "8", "--no-wait")
     operation = command("-o", "json", "operations", "get", topic, started.body["operationId"])

@@ -18,7 +18,7 @@ WITHOUT_COMMAND = {
     "merge_pair": "merge-segments does it, for two segments and for more",
     "read_batches": "gives encoded batches; consume and peek read messages",
     "report_loads": "the load pipeline writes them, as the system role",
-    "report_tiles": "the load pipeline writes them, as the system role",
+    "report_load_history": "the load pipeline writes them, as the system role",
     "ensure_segment": "nodes ask it of one another, as the system role",
     "terminate_segment": "nodes ask it of one another, as the system role",
     "delete_segment": "nodes ask it of one another, as the system role",

@@ -60,7 +60,7 @@ def test_previews_change_nothing(command: Command, topic: str) -> None:
     assert "0000-0063" in command("split-segment", topic, "-s", "0", "--boundary", "100", "--preview").out
     stale = command("-o", "json", "merge-segments", topic, "-s", "0", "-s", "1", "--preview",
                     "--expected-epoch", "7")  # fmt: skip
-    assert stale.error["code"] == "epoch_moved"
+    assert stale.error["code"] == "epoch_mismatch"
 
 
 def test_a_key_is_found_now_and_then(
@@ -134,7 +134,7 @@ def test_a_policy_of_what_is_no_number_is_refused(
     """Also of numbers that JSON has no sign for, which no request could carry."""
     refused = command(*words, topic, f"splitMsgRateInThreshold={value}")
     assert refused.status == 1
-    assert "[policy_unreadable]" in refused.err
+    assert "[malformed_policy]" in refused.err
 
 
 def test_settings_of_a_topic_and_of_its_namespace(command: Command, topic: str) -> None:
@@ -168,7 +168,7 @@ def test_a_change_of_what_has_moved_on_is_refused(
     before = _body(command, "get-metadata", topic)
     words = 2 if change[0] in {"policies", "properties"} else 1
     stale = command("-o", "json", *change[:words], topic, *change[words:], "--expected-epoch", "7")
-    assert (stale.status, stale.error["code"]) == (1, "epoch_moved")
+    assert (stale.status, stale.error["code"]) == (1, "epoch_mismatch")
     assert _body(command, "get-metadata", topic) == before
 
 
@@ -185,7 +185,7 @@ def test_properties_are_replaced_and_found_by(command: Command, topic: str) -> N
     assert [each["name"] for each in found["topics"]] == [name]
     assert name in command("find", "public/default", "--search", name.upper()).out
     stale = command("-o", "json", "properties", "set", topic, "--clear", "--expected-epoch", "7")
-    assert (stale.status, stale.error["code"]) == (1, "epoch_moved")
+    assert (stale.status, stale.error["code"]) == (1, "epoch_mismatch")
     assert command("properties", "set", topic, "--clear").status == 0
     assert _body(command, "properties", "get", topic) == {}
 

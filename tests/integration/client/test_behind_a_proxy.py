@@ -5,7 +5,7 @@ import asyncio
 from uvicorn import Config
 
 from launch.sandbox import ProcessFactory
-from scalable.client import Admin, Endpoint, TopologyWatch
+from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress
 from scalable.domain.names import TopicName
 from tests.support.client.proxy import Relay
 from tests.support.ws.peers import ask
@@ -48,8 +48,8 @@ async def test_a_silent_watch_is_kept_open_and_tells_of_what_comes(processes: Pr
     node = processes.node(UVICORN_WS_PING_INTERVAL="0.2")
     await ask(create, NAME)
     async with BehindAPath(node.url) as proxy:
-        endpoint = Endpoint(proxy.url + PREFIX, node.admin_token)
-        watch = TopologyWatch(endpoint, NAME, client="test")
+        endpoint = ServiceAddress(proxy.url + PREFIX, node.admin_token)
+        watch = AsyncTopologyWatch(endpoint, NAME, client="test")
         await watch.start()
         await proxy.came(SIGNS_OF_LIFE)
         await ask(split, NAME, 0)

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from scalable.client import (
-    Endpoint,
-    KeySharedConsumer,
-    MultiTopicStreamConsumer,
-    NamespaceWatch,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
-    TopologyWatch,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncNamespaceWatch,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    AsyncTopologyWatch,
+    ServiceAddress,
 )
 from scalable.domain.errors import Internal, TopicNotFound
 from scalable.domain.names import TopicName
@@ -45,13 +45,13 @@ class Raising:
         raise self._error from CAUSE
 
 
-Watching = Callable[[LiveNode, str, Raising], TopologyWatch | NamespaceWatch]
+Watching = Callable[[LiveNode, str, Raising], AsyncTopologyWatch | AsyncNamespaceWatch]
 WATCHES: dict[str, Watching] = {
-    "topic": lambda node, topic, callback: TopologyWatch(
-        Endpoint(node.url, node.admin_token), TopicName.parse(topic), on_change=callback
+    "topic": lambda node, topic, callback: AsyncTopologyWatch(
+        ServiceAddress(node.url, node.admin_token), TopicName.parse(topic), on_change=callback
     ),
-    "namespace": lambda node, _, callback: NamespaceWatch(
-        Endpoint(node.url, node.admin_token), "public/default", on_change=callback
+    "namespace": lambda node, _, callback: AsyncNamespaceWatch(
+        ServiceAddress(node.url, node.admin_token), "public/default", on_change=callback
     ),
 }
 
@@ -70,10 +70,10 @@ async def test_it_ends_a_watch(live_node: LiveNode, topic: str, kind: str, error
 
 
 CONSUMERS: dict[str, Callable[[LiveNode, str], Any]] = {
-    "stream": lambda node, topic: StreamConsumer(node.url, topic, "s", node.admin_token),
-    "key-shared": lambda node, topic: KeySharedConsumer(node.url, topic, "k", node.admin_token),
-    "queue": lambda node, topic: QueueConsumer(node.url, topic, "q", node.admin_token),
-    "streams of a namespace": lambda node, _: MultiTopicStreamConsumer(
+    "stream": lambda node, topic: AsyncStreamConsumer(node.url, topic, "s", node.admin_token),
+    "key-shared": lambda node, topic: AsyncKeySharedConsumer(node.url, topic, "k", node.admin_token),
+    "queue": lambda node, topic: AsyncQueueConsumer(node.url, topic, "q", node.admin_token),
+    "streams of a namespace": lambda node, _: AsyncMultiTopicStreamConsumer(
         node.url, "public/default", "n", node.admin_token
     ),
 }
@@ -84,7 +84,7 @@ async def test_it_ends_a_consumer(live_node: LiveNode, topic: str, kind: str) ->
     callback = Raising(ERRORS[0])
     async with (
         CONSUMERS[kind](live_node, topic) as consumer,
-        Producer(live_node.url, topic, live_node.admin_token) as producer,
+        AsyncProducer(live_node.url, topic, live_node.admin_token) as producer,
     ):
         consumer.on_change = callback
         await producer.send("k", b"it comes, and wakes the consumer")
@@ -103,8 +103,8 @@ async def _receive_all(consumer: Any) -> None:
 async def test_what_waits_is_not_handed_out_after_it(live_node: LiveNode, topic: str) -> None:
     """Else a consumer that always has messages would never tell."""
     async with (
-        StreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer,
-        Producer(live_node.url, topic, live_node.admin_token) as producer,
+        AsyncStreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer,
+        AsyncProducer(live_node.url, topic, live_node.admin_token) as producer,
     ):
         failed = asyncio.Event()
 

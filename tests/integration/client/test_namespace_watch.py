@@ -9,7 +9,7 @@ import re
 import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
-from scalable.client import Admin, Endpoint, NamespaceWatch, TopicsChange
+from scalable.client import Admin, AsyncNamespaceWatch, ServiceAddress, TopicsChange
 from scalable.client.watch.namespace import GenerationGap, TopicsFeed
 from scalable.domain.errors import Forbidden, InvalidName, NamespaceNotFound
 from scalable.domain.names import TopicName
@@ -38,7 +38,7 @@ def name_of(name: str) -> TopicName:
     return TopicName("public", "default", name)
 
 
-async def has(watch: NamespaceWatch, *names: str) -> None:
+async def has(watch: AsyncNamespaceWatch, *names: str) -> None:
     await watch.wait_for(lambda topics: topics == {name_of(name) for name in names}, WAIT_SECONDS)
 
 
@@ -51,8 +51,8 @@ async def test_a_watch_follows_and_comes_back(
     admin.create_topic(name_of("blue"), properties={"team": "blue"})
     heard: list[TopicsChange] = []
     async with Relay(live_node.url) as relay:
-        watch = NamespaceWatch(
-            Endpoint(relay.url, live_node.admin_token),
+        watch = AsyncNamespaceWatch(
+            ServiceAddress(relay.url, live_node.admin_token),
             "public/default",
             properties={"team": "red"},
             on_change=heard.append,
@@ -79,14 +79,14 @@ async def test_a_watch_follows_and_comes_back(
 
 
 async def test_what_ends_a_watch(live_node: LiveNode) -> None:
-    endpoint = Endpoint(live_node.url, live_node.admin_token)
+    endpoint = ServiceAddress(live_node.url, live_node.admin_token)
     with pytest.raises(NamespaceNotFound):
-        await NamespaceWatch(endpoint, "public/nowhere").start()
-    stranger = Endpoint(live_node.url, mint_token(role="stranger"))
+        await AsyncNamespaceWatch(endpoint, "public/nowhere").start()
+    stranger = ServiceAddress(live_node.url, mint_token(role="stranger"))
     with pytest.raises(Forbidden):
-        await NamespaceWatch(stranger, "public/default").start()
+        await AsyncNamespaceWatch(stranger, "public/default").start()
     with pytest.raises(InvalidName):
-        NamespaceWatch(endpoint, "public")
+        AsyncNamespaceWatch(endpoint, "public")
 
 
 def test_a_push_that_is_missing_is_noticed() -> None:
@@ -136,6 +136,8 @@ async def test_a_gap_is_closed_by_a_new_connection() -> None:
 
     async with serve(speak, "127.0.0.1", 0, subprotocols=["scalable.v1"]) as server:  # type: ignore[list-item]
         port = next(iter(server.sockets)).getsockname()[1]
-        async with NamespaceWatch(Endpoint(f"http://127.0.0.1:{port}", "token"), "public/default") as watch:
+        async with AsyncNamespaceWatch(
+            ServiceAddress(f"http://127.0.0.1:{port}", "token"), "public/default"
+        ) as watch:
             await has(watch, "a", "b")
     assert asked == [None, hash_of(topics[0])]

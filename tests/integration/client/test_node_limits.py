@@ -9,12 +9,12 @@ import pytest
 
 from scalable.client import (
     Admin,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
     BatchLimits,
-    CheckpointConsumer,
-    KeySharedConsumer,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
 )
 from scalable.domain.errors import MessageTooLarge
 from tests.support.processes import LiveNode, ProcessFactory
@@ -40,20 +40,20 @@ def narrow(processes: ProcessFactory) -> LiveNode:
 
 @pytest.mark.parametrize(
     "kind",
-    [StreamConsumer, KeySharedConsumer, QueueConsumer, CheckpointConsumer],
+    [AsyncStreamConsumer, AsyncKeySharedConsumer, AsyncQueueConsumer, AsyncCheckpointConsumer],
     ids=lambda kind: kind.__name__,
 )
 async def test_no_consumer_asks_for_more_than_a_node_permits(narrow: LiveNode, kind: Any) -> None:
-    async with Producer(narrow.url, TOPIC, narrow.admin_token) as producer:
+    async with AsyncProducer(narrow.url, TOPIC, narrow.admin_token) as producer:
         for number in range(MESSAGES):
             await producer.send(str(number), b"")
     keys = []
-    name = "group" if kind is CheckpointConsumer else "subscription"
+    name = "group" if kind is AsyncCheckpointConsumer else "subscription"
     async with kind(narrow.url, TOPIC, token=narrow.admin_token, **{name: "g"}) as consumer:
         for _ in range(MESSAGES):
             message = await consumer.receive(PATIENCE_SECONDS)
             keys.append(message.key)
-            if kind is not CheckpointConsumer:
+            if kind is not AsyncCheckpointConsumer:
                 consumer.acknowledge(message)
     assert sorted(keys) == sorted(map(str, range(MESSAGES)))
 
@@ -64,7 +64,7 @@ async def test_what_fits_into_no_frame_ends_the_message_alone(
     narrow: LiveNode, key_bytes: int, compression: Literal["none", "zstd"]
 ) -> None:
     """The largest that is taken fits; one byte more is refused before anything is sent."""
-    async with Producer(narrow.url, TOPIC, narrow.admin_token, compression=compression) as producer:
+    async with AsyncProducer(narrow.url, TOPIC, narrow.admin_token, compression=compression) as producer:
         limit = min(FRAME_BYTES * 7 // 8, FRAME_BYTES * 15 // 16 - key_bytes)
         with pytest.raises(MessageTooLarge):
             await producer.send("k" * key_bytes, bytes(limit + 1))
@@ -76,7 +76,7 @@ async def test_what_fits_into_no_frame_ends_the_message_alone(
 @pytest.mark.parametrize("text", ["x", "ж", "語", "\N{GRINNING FACE}", ""], ids=ascii)
 async def test_batches_of_any_texts_fit_into_frames(narrow: LiveNode, text: str) -> None:
     """Keys and properties count by their bytes, and so do empty ones."""
-    async with Producer(
+    async with AsyncProducer(
         narrow.url, TOPIC, narrow.admin_token, limits=BatchLimits(max_bytes=1 << 30)
     ) as producer:
         sent = [

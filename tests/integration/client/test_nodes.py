@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from launch.ports import free_port
-from scalable.client import Admin, ConnectionLost, Endpoint, Producer, StreamConsumer
+from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, ConnectionLost, ServiceAddress
 from scalable.domain.errors import TopicExists
 from tests.support.client.proxy import Relay
 from tests.support.processes import LiveNode, ProcessFactory
@@ -19,9 +19,9 @@ QUICK = {"SCALABLE_NODE_HEARTBEAT_SECONDS": "0.2", "SCALABLE_NODE_TIMEOUT_SECOND
 
 
 def test_of_several_urls_the_first_is_used_until_it_fails() -> None:
-    endpoint = Endpoint("http://a/, http://b:1,http://a", "token")
+    endpoint = ServiceAddress("http://a/, http://b:1,http://a", "token")
     assert endpoint.urls == ("http://a", "http://b:1")
-    assert Endpoint(["http://a/", "http://b:1"], "token").urls == endpoint.urls
+    assert ServiceAddress(["http://a/", "http://b:1"], "token").urls == endpoint.urls
     endpoint.failed("http://b:1")
     assert endpoint.url == "http://a", "one that is not in use says nothing about the one that is"
     endpoint.failed("http://a")
@@ -32,7 +32,7 @@ def test_of_several_urls_the_first_is_used_until_it_fails() -> None:
 
 
 def test_a_named_node_is_preferred_and_the_others_stand_in() -> None:
-    endpoint = Endpoint("http://a,http://b", "token")
+    endpoint = ServiceAddress("http://a,http://b", "token")
     leader = endpoint.at("http://b/")
     assert leader.urls == ("http://b", "http://a")
     leader.failed("http://b")
@@ -42,14 +42,14 @@ def test_a_named_node_is_preferred_and_the_others_stand_in() -> None:
 
 @pytest.mark.parametrize("url", [None, "", " ", "node-1", "http://", "http://node:port"])
 def test_a_node_that_names_no_address_changes_nothing(url: str | None) -> None:
-    endpoint = Endpoint("http://a,http://b", "token")
+    endpoint = ServiceAddress("http://a,http://b", "token")
     assert endpoint.at(url) is endpoint
 
 
 @pytest.mark.parametrize("urls", [[], "http://a,", ["http://a", "b"]])
 def test_a_list_with_what_is_no_url_is_refused(urls: list[str] | str) -> None:
     with pytest.raises(ValueError, match="URL of a node"):
-        Endpoint(urls, "token")
+        ServiceAddress(urls, "token")
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ async def test_what_a_node_may_have_done_is_asked_of_another_and_done_once(nodes
         def ask() -> dict[str, str]:
             with Admin([relay.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
                 admin.create_topic(f"{TOPIC}-too", properties={"a": "b"})
-                return admin.properties(f"{TOPIC}-too")
+                return admin.get_properties(f"{TOPIC}-too")
 
         assert await asyncio.to_thread(ask) == {"a": "b"}
         assert relay.connections == 1
@@ -105,8 +105,8 @@ async def test_producer_and_consumers_go_on_when_the_node_they_speak_to_is_kille
 ) -> None:
     urls, token = [node.url for node in nodes], nodes[0].admin_token
     async with (
-        Producer(urls, TOPIC, token) as producer,
-        StreamConsumer(urls, TOPIC, "s", token, name="a") as consumer,
+        AsyncProducer(urls, TOPIC, token) as producer,
+        AsyncStreamConsumer(urls, TOPIC, "s", token, name="a") as consumer,
     ):
         expected = set()
         for number in range(400):
@@ -133,8 +133,8 @@ async def test_a_leave_while_the_leader_dies_is_told_to_the_next(
     urls, token = [leader.url, other.url], leader.admin_token
     with Admin(leader.url, token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
-    async with StreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
-        leaves = StreamConsumer(urls, TOPIC, "s", token, name="leaves")
+    async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
+        leaves = AsyncStreamConsumer(urls, TOPIC, "s", token, name="leaves")
         await leaves.start()
         await owns(stays, 1)
         leader.process.send_signal(end)
@@ -145,13 +145,13 @@ async def test_a_leave_while_the_leader_dies_is_told_to_the_next(
 async def test_who_leaves_late_does_not_end_a_successor_of_its_name(nodes: list[LiveNode]) -> None:
     """Both wait for the next leader; whoever comes to it first, the one that stays has its place."""
     urls, token = [node.url for node in nodes], nodes[0].admin_token
-    async with StreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
-        former = StreamConsumer(urls, TOPIC, "s", token, name="again")
+    async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
+        former = AsyncStreamConsumer(urls, TOPIC, "s", token, name="again")
         await former.start()
         await owns(stays, 1)
         nodes[0].process.send_signal(signal.SIGKILL)
         closing = asyncio.create_task(former.close())
-        async with StreamConsumer(urls, TOPIC, "s", token, name="again") as successor:
+        async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="again") as successor:
             await closing
             await owns(successor, 1)
             await owns(stays, 1)
@@ -166,9 +166,9 @@ async def test_who_still_makes_acknowledgements_durable_does_not_end_a_successor
     with Admin(first.url, token) as admin:
         admin.create_topic(TOPIC)
     async with Controlled(first.url) as relay:
-        former = StreamConsumer(relay.url, TOPIC, "s", token, name="again")
+        former = AsyncStreamConsumer(relay.url, TOPIC, "s", token, name="again")
         await former.start()
-        async with Producer(first.url, TOPIC, token) as producer:
+        async with AsyncProducer(first.url, TOPIC, token) as producer:
             await producer.send("key", b"one")
         message = await former.receive(timeout_seconds=60)
         relay.shut("/consume/", "/controller/")
@@ -177,12 +177,12 @@ async def test_who_still_makes_acknowledgements_durable_does_not_end_a_successor
         closing = asyncio.create_task(former.close(60))
         second = processes.node(**QUICK)
         relay.target_url = second.url
-        async with StreamConsumer(second.url, TOPIC, "s", token, name="again") as successor:
+        async with AsyncStreamConsumer(second.url, TOPIC, "s", token, name="again") as successor:
             relay.let_in("/consume/")
             await relay.controlled.wait()
             relay.let_in()
             await closing
-            async with Producer(second.url, TOPIC, token) as producer:
+            async with AsyncProducer(second.url, TOPIC, token) as producer:
                 await producer.send("key", b"two")
             await reads(successor, b"two")
             with pytest.raises(TimeoutError):  # what had ended it would be raised
@@ -208,14 +208,14 @@ class Controlled(Relay):
             self.controlled.set()
 
 
-async def reads(consumer: StreamConsumer, value: bytes) -> None:
+async def reads(consumer: AsyncStreamConsumer, value: bytes) -> None:
     """Read until a value comes; what a former one did not acknowledge may come before it."""
     while (message := await consumer.receive(timeout_seconds=60)).value != value:
         consumer.acknowledge(message)
     consumer.acknowledge(message)
 
 
-async def owns(consumer: StreamConsumer, count: int) -> None:
+async def owns(consumer: AsyncStreamConsumer, count: int) -> None:
     async def look() -> bool:
         return len(consumer.owned_segments) == count
 
@@ -231,15 +231,15 @@ async def test_a_consumer_without_a_leader_reads_and_acknowledges_at_another_nod
     for node in nodes:
         node.process.stop()
     urls, token = [patient.url, other.url], patient.admin_token
-    async with StreamConsumer(urls, TOPIC, "s", token, name="a") as consumer:
+    async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="a") as consumer:
         patient.process.send_signal(signal.SIGKILL)
         patient.process.wait(30)
-        async with Producer(other.url, TOPIC, token) as producer:
+        async with AsyncProducer(other.url, TOPIC, token) as producer:
             for number in range(20):
                 await producer.send(f"key-{number}", b"")
         for _ in range(20):
             consumer.acknowledge(await consumer.receive(timeout_seconds=60))
         await consumer.flush()
         with Admin(other.url, token) as admin:
-            left = await asyncio.to_thread(admin.subscription, TOPIC, "s")
+            left = await asyncio.to_thread(admin.get_subscription, TOPIC, "s")
         assert left["msgBacklog"] == 0

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from scalable.client import (
-    CheckpointConsumer,
-    KeySharedConsumer,
-    MultiTopicQueueConsumer,
-    MultiTopicStreamConsumer,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
 )
 from scalable.client.connection import ConnectionLost
 from scalable.wire.frames.control import Frame, Leave
@@ -23,16 +23,16 @@ from tests.support.processes import LiveNode
 
 Make = Callable[[str, str, str], Any]
 MEMBERS: dict[str, Make] = {
-    "stream": lambda url, topic, token: StreamConsumer(url, topic, "s", token),
-    "key-shared": lambda url, topic, token: KeySharedConsumer(url, topic, "k", token),
-    "checkpoint": lambda url, topic, token: CheckpointConsumer(url, topic, token, group="c"),
+    "stream": lambda url, topic, token: AsyncStreamConsumer(url, topic, "s", token),
+    "key-shared": lambda url, topic, token: AsyncKeySharedConsumer(url, topic, "k", token),
+    "checkpoint": lambda url, topic, token: AsyncCheckpointConsumer(url, topic, token, group="c"),
 }
 CLIENTS: dict[str, Make] = {
     **MEMBERS,
-    "producer": Producer,
-    "queue": lambda url, topic, token: QueueConsumer(url, topic, "q", token),
-    "streams": lambda url, _, token: MultiTopicStreamConsumer(url, "public/default", "ms", token),
-    "queues": lambda url, _, token: MultiTopicQueueConsumer(url, "public/default", "mq", token),
+    "producer": AsyncProducer,
+    "queue": lambda url, topic, token: AsyncQueueConsumer(url, topic, "q", token),
+    "streams": lambda url, _, token: AsyncMultiTopicStreamConsumer(url, "public/default", "ms", token),
+    "queues": lambda url, _, token: AsyncMultiTopicQueueConsumer(url, "public/default", "mq", token),
 }
 
 

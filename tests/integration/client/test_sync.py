@@ -10,17 +10,17 @@ import pytest
 
 from scalable.client import (
     Admin,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
     CheckpointConsumer,
     ConnectionLost,
     KeySharedConsumer,
     Producer,
     QueueConsumer,
     StreamConsumer,
-    SyncCheckpointConsumer,
-    SyncKeySharedConsumer,
-    SyncProducer,
-    SyncQueueConsumer,
-    SyncStreamConsumer,
 )
 from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicNotFound
 from tests.support.client.topic_reader import stored_records
@@ -39,7 +39,7 @@ ASKED_BY_CONSUMERS_OF_MANY_TOPICS = {
 def test_threads_share_a_producer_and_a_consumer_reads_it_all(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    with SyncProducer(live_node.url, topic, live_node.admin_token) as producer:
+    with Producer(live_node.url, topic, live_node.admin_token) as producer:
         with ThreadPoolExecutor(4) as pool:
             places = list(pool.map(lambda n: producer.send(f"k{n % 3}", str(n).encode()), range(40)))
         durable = [producer.submit("k", b"x") for _ in range(10)]
@@ -48,7 +48,7 @@ def test_threads_share_a_producer_and_a_consumer_reads_it_all(
         with pytest.raises(MessageTooLarge):
             producer.send("k", b"x" * (6 * 1024 * 1024))
     assert len(stored_records(admin, topic)) == 50
-    with SyncStreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
+    with StreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
         for count, message in enumerate(consumer, 1):
             assert consumer.acknowledge(message)
             if count == 50:
@@ -59,7 +59,7 @@ def test_threads_share_a_producer_and_a_consumer_reads_it_all(
 
 
 def fill(node: LiveNode, topic: str, count: int) -> None:
-    with SyncProducer(node.url, topic, node.admin_token) as producer:
+    with Producer(node.url, topic, node.admin_token) as producer:
         for number in range(count):
             producer.submit(f"k{number % 7}", str(number).encode())
 
@@ -69,7 +69,7 @@ def test_members_that_share_keys_read_a_segment_together(
 ) -> None:
     fill(live_node, topic, 60)
     place = (live_node.url, topic, "s", live_node.admin_token)
-    with SyncKeySharedConsumer(*place, name="a") as consumer:
+    with KeySharedConsumer(*place, name="a") as consumer:
         assert (consumer.name, consumer.owned_segments, consumer.standby) == ("a", (0, 0, 0, 0), False)
         assert [bucket for _, bucket in consumer.owned_buckets] == [0, 1, 2, 3]
         got = [consumer.receive(timeout_seconds=60) for _ in range(60)]
@@ -77,13 +77,13 @@ def test_members_that_share_keys_read_a_segment_together(
         assert all(consumer.acknowledge(message) for message in got)
         consumer.flush()
     assert {int(message.value) for message in got} == set(range(60))
-    assert admin.subscription(topic, "s")["msgBacklog"] == 0
+    assert admin.get_subscription(topic, "s")["msgBacklog"] == 0
 
 
 def test_a_group_goes_on_from_a_checkpoint(live_node: LiveNode, topic: str) -> None:
     fill(live_node, topic, 30)
     place = (live_node.url, topic, live_node.admin_token)
-    with SyncCheckpointConsumer(*place, group="g") as consumer:
+    with CheckpointConsumer(*place, group="g") as consumer:
         for _ in range(10):
             consumer.receive(timeout_seconds=60)
         kept = consumer.checkpoint()
@@ -99,20 +99,20 @@ def test_a_group_goes_on_from_a_checkpoint(live_node: LiveNode, topic: str) -> N
 def test_a_block_that_fails_gives_its_place_up_as_a_crash_would(live_node: LiveNode, topic: str) -> None:
     fill(live_node, topic, 20)
     place = (live_node.url, topic, live_node.admin_token)
-    with pytest.raises(MessageTooLarge), SyncCheckpointConsumer(*place, group="g") as consumer:
+    with pytest.raises(MessageTooLarge), CheckpointConsumer(*place, group="g") as consumer:
         _fail_after(10, consumer)
-    with SyncCheckpointConsumer(*place, group="g") as consumer:
+    with CheckpointConsumer(*place, group="g") as consumer:
         assert int(consumer.receive(timeout_seconds=60).value) == 0
 
 
-def _fail_after(count: int, consumer: SyncCheckpointConsumer) -> None:
+def _fail_after(count: int, consumer: CheckpointConsumer) -> None:
     for _ in range(count):
         consumer.receive(timeout_seconds=60)
     raise MessageTooLarge(size_bytes=2, limit_bytes=1)
 
 
 def test_what_is_closed_says_so_and_may_be_closed_again(live_node: LiveNode, topic: str) -> None:
-    with SyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
+    with KeySharedConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
         consumer.close()
     with pytest.raises(ConnectionLost):
         consumer.receive(timeout_seconds=60)
@@ -121,16 +121,16 @@ def test_what_is_closed_says_so_and_may_be_closed_again(live_node: LiveNode, top
 @pytest.mark.parametrize(
     ("face", "original"),
     [
-        (SyncProducer, Producer),
-        (SyncStreamConsumer, StreamConsumer),
-        (SyncKeySharedConsumer, KeySharedConsumer),
-        (SyncCheckpointConsumer, CheckpointConsumer),
-        (SyncQueueConsumer, QueueConsumer),
+        (Producer, AsyncProducer),
+        (StreamConsumer, AsyncStreamConsumer),
+        (KeySharedConsumer, AsyncKeySharedConsumer),
+        (CheckpointConsumer, AsyncCheckpointConsumer),
+        (QueueConsumer, AsyncQueueConsumer),
     ],
 )
 def test_a_face_has_the_operations_of_its_type_and_no_others(face: type, original: type) -> None:
     assert operations(face) == operations(original) - {"start"} - ASKED_BY_CONSUMERS_OF_MANY_TOPICS
-    assert hasattr(face, "skipped") == (original is CheckpointConsumer)
+    assert hasattr(face, "skipped") == (original is AsyncCheckpointConsumer)
 
 
 def operations(kind: type) -> set[str]:
@@ -140,5 +140,5 @@ def operations(kind: type) -> set[str]:
 
 def test_a_start_that_fails_leaves_no_thread_behind(live_node: LiveNode) -> None:
     with pytest.raises(TopicNotFound):
-        SyncProducer(live_node.url, "topic://public/default/none", live_node.admin_token)
+        Producer(live_node.url, "topic://public/default/none", live_node.admin_token)
     assert "scalable-client" not in {thread.name for thread in threading.enumerate()}

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, Endpoint, TopologyWatch
+from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress
 from scalable.client.watch.topology import RevisionGap, Topology, apply_delta, with_successors
 from scalable.domain.errors import TopicDeleted
 from scalable.domain.names import TopicName
@@ -16,8 +16,8 @@ from tests.support.client.proxy import Relay
 from tests.support.processes import LiveNode
 
 
-def endpoint(node: LiveNode, url: str | None = None) -> Endpoint:
-    return Endpoint(url or node.url, node.admin_token)
+def endpoint(node: LiveNode, url: str | None = None) -> ServiceAddress:
+    return ServiceAddress(url or node.url, node.admin_token)
 
 
 async def test_a_split_while_the_socket_is_down_is_seen_after_the_reconnect(
@@ -25,7 +25,7 @@ async def test_a_split_while_the_socket_is_down_is_seen_after_the_reconnect(
 ) -> None:
     seen: list[tuple[int, int]] = []
     async with Relay(live_node.url) as relay:
-        watch = TopologyWatch(
+        watch = AsyncTopologyWatch(
             endpoint(live_node, relay.url),
             TopicName.parse(topic),
             on_change=lambda topology: seen.append((topology.epoch, topology.revision)),
@@ -48,7 +48,7 @@ async def test_a_deleted_topic_ends_the_watch_even_when_its_name_is_taken_again(
 ) -> None:
     async with (
         Relay(live_node.url) as relay,
-        TopologyWatch(endpoint(live_node, relay.url), TopicName.parse(topic)) as watch,
+        AsyncTopologyWatch(endpoint(live_node, relay.url), TopicName.parse(topic)) as watch,
     ):
         relay.hold()
         await asyncio.to_thread(admin.delete_topic, topic, force=True)

@@ -11,23 +11,23 @@ from django.utils import timezone
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.topics import TopicView
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.models import Operation, OperationClaim, PrunedSegment, Segment, Topic
 
 pytestmark = pytest.mark.django_db
 
 LARGE = 2_000
 
-Corruption = Callable[[TopicView], object]
+Corruption = Callable[[TopicRecord], object]
 
 
 @pytest.fixture
-def topic() -> TopicView:
+def topic() -> TopicRecord:
     """A topic of four segments."""
     return make_topic("constrained")
 
 
-def make_topic(name: str, *, segments: int = 4) -> TopicView:
+def make_topic(name: str, *, segments: int = 4) -> TopicRecord:
     return topics.insert(
         name=TopicName("public", "default", name),
         layout=Layout.initial(segments, now_ms=1_000),
@@ -43,15 +43,15 @@ def commit_is_allowed() -> None:
         cursor.execute("SET CONSTRAINTS ALL DEFERRED")
 
 
-def rows(topic: TopicView, segment_id: int) -> QuerySet[Segment]:
+def rows(topic: TopicRecord, segment_id: int) -> QuerySet[Segment]:
     return Segment.objects.filter(topic_id=topic.incarnation, segment_id=segment_id)
 
 
-def seal(topic: TopicView, segment_id: int) -> None:
+def seal(topic: TopicRecord, segment_id: int) -> None:
     rows(topic, segment_id).update(state="SEALED", sealed_epoch=1, sealed_at=timezone.now())
 
 
-def add(topic: TopicView, segment_id: int, start: int, end: int) -> None:
+def add(topic: TopicRecord, segment_id: int, start: int, end: int) -> None:
     Segment.objects.create(
         topic_id=topic.incarnation,
         segment_id=segment_id,
@@ -63,7 +63,7 @@ def add(topic: TopicView, segment_id: int, start: int, end: int) -> None:
     )
 
 
-def add_topic(topic: TopicView, name: str, *, epoch: int) -> None:
+def add_topic(topic: TopicRecord, name: str, *, epoch: int) -> None:
     Topic.objects.create(
         namespace_id=Topic.objects.get(pk=topic.incarnation).namespace_id,
         name=name,
@@ -73,13 +73,13 @@ def add_topic(topic: TopicView, name: str, *, epoch: int) -> None:
     )
 
 
-def replace_with_gap(topic: TopicView) -> None:
+def replace_with_gap(topic: TopicRecord) -> None:
     seal(topic, 1)
     add(topic, 4, 16384, 20000)
     add(topic, 5, 20002, 32767)
 
 
-def move_to_another_topic(topic: TopicView) -> None:
+def move_to_another_topic(topic: TopicRecord) -> None:
     other = make_topic("other")
     Segment.objects.filter(topic_id=other.incarnation).delete()
     rows(topic, 2).update(topic_id=other.incarnation)
@@ -100,7 +100,7 @@ HOLES: dict[str, Corruption] = {
 
 
 @pytest.mark.parametrize("corrupt", HOLES.values(), ids=HOLES.keys())
-def test_a_hole_is_refused_at_commit(topic: TopicView, corrupt: Corruption) -> None:
+def test_a_hole_is_refused_at_commit(topic: TopicRecord, corrupt: Corruption) -> None:
     commit_is_allowed()
     corrupt(topic)
     with pytest.raises(IntegrityError, match="do not tile"):
@@ -147,7 +147,7 @@ OVERLAPS: dict[str, Corruption] = {
 
 
 @pytest.mark.parametrize("corrupt", OVERLAPS.values(), ids=OVERLAPS.keys())
-def test_an_overlap_is_refused_at_once(topic: TopicView, corrupt: Corruption) -> None:
+def test_an_overlap_is_refused_at_once(topic: TopicRecord, corrupt: Corruption) -> None:
     with pytest.raises(IntegrityError, match="segment_active_ranges_disjoint"), transaction.atomic():
         corrupt(topic)
 
@@ -175,12 +175,12 @@ IMPOSSIBLE: dict[str, tuple[str, Corruption]] = {
 
 
 @pytest.mark.parametrize(("message", "corrupt"), IMPOSSIBLE.values(), ids=IMPOSSIBLE.keys())
-def test_an_impossible_row_is_refused(topic: TopicView, message: str, corrupt: Corruption) -> None:
+def test_an_impossible_row_is_refused(topic: TopicRecord, message: str, corrupt: Corruption) -> None:
     with pytest.raises(DatabaseError, match=message), transaction.atomic():
         corrupt(topic)
 
 
-def test_a_split_and_a_merge_are_accepted(topic: TopicView) -> None:
+def test_a_split_and_a_merge_are_accepted(topic: TopicRecord) -> None:
     split = topic.layout.apply(topic.layout.plan_split(1, [20000, 30000]), now_ms=2_000)
     topics.write_layout(topic, split)
     commit_is_allowed()
@@ -190,7 +190,7 @@ def test_a_split_and_a_merge_are_accepted(topic: TopicView) -> None:
     assert topics.read(topic.name).layout == merged
 
 
-def replace(topic: TopicView, segment_id: int, *, by: int) -> None:
+def replace(topic: TopicRecord, segment_id: int, *, by: int) -> None:
     """Seal a segment and add one over the same range, as far as a commit would take it."""
     old = rows(topic, segment_id).get()
     seal(topic, segment_id)
@@ -198,7 +198,7 @@ def replace(topic: TopicView, segment_id: int, *, by: int) -> None:
     commit_is_allowed()
 
 
-def vanish(topic: TopicView, segment_id: int, *, sealed: bool) -> None:
+def vanish(topic: TopicRecord, segment_id: int, *, sealed: bool) -> None:
     """Delete a segment's row after adding one over the same range, as far as a commit would take it."""
     old = rows(topic, segment_id).get()
     if sealed:
@@ -208,7 +208,7 @@ def vanish(topic: TopicView, segment_id: int, *, sealed: bool) -> None:
     commit_is_allowed()
 
 
-def test_a_pruned_segment_leaves_history_and_its_id_never_comes_back(topic: TopicView) -> None:
+def test_a_pruned_segment_leaves_history_and_its_id_never_comes_back(topic: TopicRecord) -> None:
     commit_is_allowed()
     split = topic.layout.apply(topic.layout.plan_split(1), now_ms=2_000)
     topics.write_layout(topic, split)
@@ -221,25 +221,25 @@ def test_a_pruned_segment_leaves_history_and_its_id_never_comes_back(topic: Topi
         replace(topic, 0, by=1)
 
 
-def test_an_id_must_have_been_given_out(topic: TopicView) -> None:
+def test_an_id_must_have_been_given_out(topic: TopicRecord) -> None:
     with pytest.raises(IntegrityError, match="pruned or never given out"), transaction.atomic():
         replace(topic, 0, by=4)
 
 
 @pytest.mark.parametrize("sealed", [False, True])
-def test_a_segment_does_not_vanish(topic: TopicView, sealed: bool) -> None:
+def test_a_segment_does_not_vanish(topic: TopicRecord, sealed: bool) -> None:
     Topic.objects.filter(pk=topic.incarnation).update(next_segment_id=9)
     with pytest.raises(IntegrityError, match="neither with its topic nor sealed"), transaction.atomic():
         vanish(topic, 1, sealed=sealed)
 
 
-def test_a_deleted_topic_needs_no_segments(topic: TopicView) -> None:
+def test_a_deleted_topic_needs_no_segments(topic: TopicRecord) -> None:
     topics.delete(topic.incarnation)
     commit_is_allowed()
     assert not Segment.objects.filter(topic_id=topic.incarnation).exists()
 
 
-def test_a_segment_is_claimed_by_one_operation(topic: TopicView) -> None:
+def test_a_segment_is_claimed_by_one_operation(topic: TopicRecord) -> None:
     first, second = (
         Operation.objects.create(
             id=uuid4(),

@@ -77,7 +77,7 @@ def test_a_server_that_came_back_is_found_by_the_next_caller(database: DatabaseW
 def test_a_full_server_is_told_from_one_that_is_away_by_the_connections_that_it_serves(
     database: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch, look_seconds: float, is_waited_for: bool
 ) -> None:
-    monkeypatch.setattr(base, "LOOK_SECONDS", look_seconds)
+    monkeypatch.setattr(base, "POLL_INTERVAL_SECONDS", look_seconds)
     database.pool.putconn(connect(database))
     database.pool.resize(1, 2)
     lead_to(database, str(free_port()))  # no second connection can be made

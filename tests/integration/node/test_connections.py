@@ -14,12 +14,12 @@ from pytest_django.fixtures import DjangoAssertNumQueries
 from websockets.asyncio.client import connect
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.client import Producer, StreamConsumer
-from scalable.domain.access import Right, Scope, Subject
+from scalable.client import AsyncProducer, AsyncStreamConsumer
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.models.access import Grant
-from scalable.node.connections import Doorkeeper, Pass
+from scalable.node.connections import ConnectionRegistry, Pass
 from scalable.services.access import authorization, grants, tenants, tokens
 from scalable.services.access.acl_cache import rules
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
@@ -136,13 +136,13 @@ async def test_the_client_says_that_the_right_was_taken_away(live_node: LiveNode
     sent, received = asyncio.Event(), asyncio.Event()
 
     async def produce() -> None:
-        async with Producer(live_node.url, NAME, token) as producer:
+        async with AsyncProducer(live_node.url, NAME, token) as producer:
             while True:
                 await producer.send("key", b"value")
                 sent.set()
 
     async def consume() -> None:
-        async with StreamConsumer(live_node.url, NAME, "s", token, name="one") as consumer:
+        async with AsyncStreamConsumer(live_node.url, NAME, "s", token, name="one") as consumer:
             while True:
                 await consumer.receive()
                 received.set()
@@ -220,7 +220,7 @@ async def test_the_end_of_a_login_closes_its_sockets(processes: ProcessFactory) 
         assert isinstance(await peers["stayer"].receive(), Delta)
 
 
-# The doorkeeper by itself.
+# The connection_registry by itself.
 
 
 class Visitor:
@@ -229,17 +229,17 @@ class Visitor:
     def __init__(self) -> None:
         self.errors: list[ScalableError] = []
 
-    def turn_out(self, error: ScalableError) -> None:
+    def evict(self, error: ScalableError) -> None:
         self.errors.append(error)
 
 
 def test_a_node_lets_in_no_more_sockets_than_it_may(settings: pytest.FixtureRequest) -> None:
     settings.SCALABLE_MAX_SOCKETS, settings.SCALABLE_MAX_SOCKETS_PER_ROLE = 3, 2  # type: ignore[attr-defined]
-    keeper = Doorkeeper()
+    keeper = ConnectionRegistry()
 
     def knock(role: str) -> Visitor:
         visitor = Visitor()
-        keeper.admit(visitor, Pass(Subject(role, superuser=True), Right.LOOKUP, TOPIC))
+        keeper.admit(visitor, Pass(Subject(role, superuser=True), Permission.LOOKUP, TOPIC))
         return visitor
 
     first = knock("one")
@@ -258,14 +258,14 @@ def test_a_node_lets_in_no_more_sockets_than_it_may(settings: pytest.FixtureRequ
 def test_a_check_costs_no_statement(db: None, django_assert_num_queries: DjangoAssertNumQueries) -> None:
     grant("worker", "produce")
     worker = Subject("worker", token_id="t")
-    assert authorization.may(subject=worker, right=Right.PRODUCE, scope=TOPIC)
+    assert authorization.may(subject=worker, right=Permission.PRODUCE, scope=TOPIC)
     with django_assert_num_queries(0):
         for _ in range(100):
             known = rules.latest
             authorization.check_revoked(subject=worker, known=known)
-            authorization.require(subject=worker, right=Right.PRODUCE, scope=TOPIC, known=known)
+            authorization.require(subject=worker, right=Permission.PRODUCE, scope=TOPIC, known=known)
             with pytest.raises(Forbidden):
-                authorization.require(subject=worker, right=Right.ADMIN, scope=TOPIC, known=known)
+                authorization.require(subject=worker, right=Permission.ADMIN, scope=TOPIC, known=known)
 
 
 def test_what_was_granted_is_read_only_when_it_changed(

@@ -13,14 +13,14 @@ from scalable.metadata import clock
 from scalable.metadata.topics import operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
 from scalable.node import metrics
-from scalable.node.metrics import COUNTED, FigureCollector
+from scalable.node.metrics import COUNTED, ClusterCollector
 from scalable.services import retention as pruning
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import COLD, EAGER, HOT, report, ruled, subscribe
 from tests.support.paths import ROOT
 from tests.support.services.consumer_group import leader_of
@@ -36,7 +36,7 @@ def samples() -> dict[tuple[str, tuple[str, ...]], float]:
     """Read all figures now, by name and values of labels."""
     return {
         (sample.name, tuple(sample.labels.values())): sample.value
-        for metric in FigureCollector().collect()
+        for metric in ClusterCollector().collect()
         for sample in metric.samples
     }
 
@@ -91,7 +91,7 @@ def test_what_is_told_does_not_grow_with_the_topics() -> None:
 
 
 def test_figures_are_not_read_again_for_a_while() -> None:
-    collector = FigureCollector()
+    collector = ClusterCollector()
 
     def topics() -> float:
         (told,) = [metric for metric in collector.collect() if metric.name == "scalable_topics"]
@@ -131,7 +131,7 @@ def counters() -> Scrape:
     """Scrape what is told of the installation as counters."""
     return {
         (sample.name, tuple(sample.labels.values())): sample.value
-        for metric in FigureCollector().collect()
+        for metric in ClusterCollector().collect()
         if metric.type == "counter"
         for sample in metric.samples
         if "topic" not in sample.labels
@@ -149,7 +149,7 @@ def increase(scrapes: list[Scrape]) -> Scrape:
     return found
 
 
-def live(name: str) -> TopicView:
+def live(name: str) -> TopicRecord:
     """Let a topic split and merge, undo both, change owners, pass to another leader, and fail."""
     topic = ruled(name, segments=1, minSegments=1)
     leader = leader_of(topic)
@@ -176,15 +176,15 @@ def live(name: str) -> TopicView:
     return topic
 
 
-def delete_topic(topic: TopicView) -> None:
+def delete_topic(topic: TopicRecord) -> None:
     topics.delete_topic(name=topic.name, force=True, actor=ACTOR)
 
 
-def delete_subscription(topic: TopicView) -> None:
+def delete_subscription(topic: TopicRecord) -> None:
     subscriptions.delete_subscription(name=topic.name, subscription="group")
 
 
-def forget_what_is_old(topic: TopicView) -> None:
+def forget_what_is_old(topic: TopicRecord) -> None:
     delete_subscription(topic)
     Segment.objects.filter(state="SEALED").update(sealed_at="2000-01-01T00:00:00Z")
     pruning.sweep_topic(incarnation=topic.incarnation)
@@ -196,7 +196,7 @@ def forget_what_is_old(topic: TopicView) -> None:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("going", [delete_topic, delete_subscription, forget_what_is_old])
 def test_nothing_that_goes_is_an_increase(
-    going: Callable[[TopicView], None], monkeypatch: pytest.MonkeyPatch
+    going: Callable[[TopicRecord], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A counter that is a sum over rows falls with them, and what is left looks like so many new events."""
     monkeypatch.setattr(retention, "KEPT_OPERATIONS", 1)
@@ -248,7 +248,7 @@ ALERTS = {
 SIMPLE = re.compile(r"max by \(topic\) \((?P<name>\w+)\) == 1")
 
 
-def fires(alert: str, topic: TopicView) -> bool:
+def fires(alert: str, topic: TopicRecord) -> bool:
     """Tell whether an alert's expression, which asks whether a gauge of a topic is 1, holds now."""
     asked = SIMPLE.fullmatch(ALERTS[alert]["expr"])
     assert asked
@@ -291,7 +291,7 @@ def test_no_alert_counts_evaluations() -> None:
 
 
 def test_every_increase_is_of_a_counter() -> None:
-    types = {f"{metric.name}_total" for metric in FigureCollector().collect() if metric.type == "counter"}
+    types = {f"{metric.name}_total" for metric in ClusterCollector().collect() if metric.type == "counter"}
     told = [name for rule in ALERTS.values() for name in re.findall(r"increase\((\w+)", rule["expr"])]
     assert told
     assert set(told) <= types

@@ -17,7 +17,7 @@ from pytest_django.fixtures import Settings
 
 from scalable import events
 from scalable.node import pubsub
-from scalable.node.notifier import hub
+from scalable.node.notifier import notifier
 from scalable.node.pubsub import Publisher
 from tests.support.processes import Sandbox
 
@@ -27,7 +27,7 @@ SOON_SECONDS = 10.0
 @pytest.fixture
 async def following(redis_url: str) -> AsyncIterator[None]:
     """This process follows the others."""
-    with redis.Redis.from_url(redis_url) as server, hub.watch("any") as watch:
+    with redis.Redis.from_url(redis_url) as server, notifier.watch("any") as watch:
         task = asyncio.create_task(pubsub.run())
         await asyncio.wait_for(watch.wait(), SOON_SECONDS)  # everybody wakes when the link is up
         assert server.pubsub_numsub(pubsub.channel()) == [(pubsub.channel().encode(), 1)]
@@ -43,14 +43,14 @@ def publish(redis_url: str, origin: str, *keys: str) -> None:
 
 
 async def test_what_others_publish_wakes_waiters_here(following: None, redis_url: str) -> None:
-    with hub.watch("topic:1", "topic:2") as watch:
+    with notifier.watch("topic:1", "topic:2") as watch:
         await asyncio.to_thread(publish, redis_url, "another process", "topic:1", "unwatched")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
 
 @pytest.mark.parametrize("strange", ["{", "[]", '{"origin": "x", "keys": [], "more": ' + "[" * 60_000])
 async def test_what_cannot_be_read_is_passed_over(following: None, redis_url: str, strange: str) -> None:
-    with hub.watch("topic:1", "any") as watch, redis.Redis.from_url(redis_url) as server:
+    with notifier.watch("topic:1", "any") as watch, redis.Redis.from_url(redis_url) as server:
         server.publish(pubsub.channel(), strange)
         await asyncio.to_thread(publish, redis_url, "another process", "topic:1")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
@@ -63,7 +63,7 @@ async def test_another_process_is_heard(following: None, sandbox: Sandbox) -> No
         "from scalable.api import bus\n"
         "bus.publish(announce.TopicChanged(7, 'topic://a/b/c', 1))\n"
     )
-    with hub.watch("topic:7") as watch:
+    with notifier.watch("topic:7") as watch:
         environment = {**os.environ, **sandbox.environment()}
         await asyncio.to_thread(
             subprocess.run, [sys.executable, "-c", program], env=environment, check=True, timeout=60
@@ -73,7 +73,7 @@ async def test_another_process_is_heard(following: None, sandbox: Sandbox) -> No
 
 
 async def test_a_message_nobody_understands_does_no_harm(following: None, redis_url: str) -> None:
-    with redis.Redis.from_url(redis_url) as server, hub.watch("topic:1") as watch:
+    with redis.Redis.from_url(redis_url) as server, notifier.watch("topic:1") as watch:
         for odd in (b"\xff", b"[]", b'{"origin":"x"}', b'{"origin":"x","keys":7}'):
             server.publish(pubsub.channel(), odd)
         await asyncio.to_thread(publish, redis_url, "x", "topic:1")
@@ -103,7 +103,7 @@ def test_what_waits_to_be_published_is_bounded(settings: Settings) -> None:
 
 
 def test_a_commit_wakes_this_process_without_any_server(settings: Settings) -> None:
-    settings.SCALABLE_HINTS_ENABLED = False
+    settings.SCALABLE_PUBSUB_ENABLED = False
     woken: list[bool | None] = []
     asked = threading.Event()
     values = iter([None, True])
@@ -113,7 +113,9 @@ def test_a_commit_wakes_this_process_without_any_server(settings: Settings) -> N
         return next(values)
 
     waiter = threading.Thread(
-        target=lambda: woken.append(hub.wait_blocking("topic:9", timeout_seconds=30, predicate=predicate))
+        target=lambda: woken.append(
+            notifier.wait_blocking("topic:9", timeout_seconds=30, predicate=predicate)
+        )
     )
     waiter.start()
     asked.wait(SOON_SECONDS)

@@ -5,17 +5,17 @@ from collections.abc import Callable, Iterator
 import pytest
 from django.db import connection
 
-from scalable.storage.base import SegmentPort
+from scalable.storage.base import SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import use_port
+from scalable.storage.registry import override_storage
 from tests.support.services.mortal import MortalSegments
 from tests.support.services.ports import PORTS
 
 
 @pytest.fixture(params=PORTS)
-def port(request: pytest.FixtureRequest) -> Iterator[SegmentPort]:
+def port(request: pytest.FixtureRequest) -> Iterator[SegmentStorage]:
     """The data plane inside the metadata database, then one outside it."""
-    with use_port(PORTS[request.param]()) as chosen:
+    with override_storage(PORTS[request.param]()) as chosen:
         yield chosen
 
 
@@ -23,7 +23,7 @@ def port(request: pytest.FixtureRequest) -> Iterator[SegmentPort]:
 def external() -> Iterator[MemorySegments]:
     """A data plane outside the metadata database."""
     memory = MemorySegments()
-    with use_port(memory):
+    with override_storage(memory):
         yield memory
 
 
@@ -31,7 +31,7 @@ def external() -> Iterator[MemorySegments]:
 def mortal() -> Iterator[MortalSegments]:
     """A data plane outside the metadata database whose caller may die."""
     port = MortalSegments()
-    with use_port(port):
+    with override_storage(port):
         yield port
 
 

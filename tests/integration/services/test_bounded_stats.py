@@ -14,8 +14,8 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
 from scalable.services.subscriptions.positions import AtTime
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import override_storage
 from tests.integration.services.subscriptions.test_lifecycle import create
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
@@ -23,7 +23,7 @@ from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
 pytestmark = pytest.mark.django_db
 
 
-class _Counted(EmbeddedSegments):
+class _Counted(PostgresStorage):
     """Counts the statements of the data plane, which Django does not see."""
 
     statements = 0
@@ -50,7 +50,7 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
 def test_the_number_of_statements_does_not_grow(call: str) -> None:
     costs = []
     for segments, subscriptions, messages in ((1, 1, 1), (40, 6, 5)):
-        with use_port(_Counted()) as port:
+        with override_storage(_Counted()) as port:
             assert isinstance(port, _Counted)
             topic = make_topic(f"of-{segments}", segments=segments)
             for number in range(subscriptions):
@@ -68,7 +68,7 @@ def test_the_number_of_statements_does_not_grow(call: str) -> None:
 def test_what_is_acknowledged_is_read_at_once_and_only_where_something_is_sealed(
     sealed: int, reads: int
 ) -> None:
-    with use_port(_Counted()) as port:
+    with override_storage(_Counted()) as port:
         assert isinstance(port, _Counted)
         topic = make_topic("settled", segments=8)
         group = Group(topic, key_shared=True)
@@ -77,5 +77,5 @@ def test_what_is_acknowledged_is_read_at_once_and_only_where_something_is_sealed
         for segment_id in range(sealed):
             drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
         port.statements = 0
-        assert not reconcile.settle_subscription(subscription_id=group.subscription_id)
+        assert not reconcile.reconcile_subscription(subscription_id=group.subscription_id)
         assert port.statements == reads

@@ -16,14 +16,14 @@ from scalable.domain.errors import (
     JobEnded,
     JobFileNotFound,
     JobNotFound,
+    MalformedPolicy,
     PolicyInvalid,
-    PolicyUnreadable,
     ScalableError,
 )
 from scalable.domain.jobs import PUBLISHED_RULES, Counts, JobKind, JobState
-from scalable.events import JobRequested, Notice
+from scalable.events import Event, JobRequested
 from scalable.metadata.audit.log import AuditFilter
-from scalable.metadata.jobs import JobView
+from scalable.metadata.jobs import JobRecord
 from scalable.models.jobs import SparkJob
 from scalable.replay.run import RULES
 from scalable.services import jobs
@@ -40,28 +40,28 @@ AHEAD = str(TODAY + timedelta(days=2))
 REPORT, COMPACT, REPLAY = JobKind.DAILY_REPORT, JobKind.COMPACT, JobKind.POLICY_REPLAY
 
 
-def start(kind: JobKind = COMPACT, **options: Any) -> JobView:
+def start(kind: JobKind = COMPACT, **options: Any) -> JobRecord:
     """Ask for a job."""
     return jobs.start_job(kind=kind, options=options, actor=ACTOR)
 
 
-def claim(job: JobView, runner: str = "a") -> JobView | None:
+def claim(job: JobRecord, runner: str = "a") -> JobRecord | None:
     """Take a job."""
     return jobs.claim_job(job_id=job.job_id, runner=runner)
 
 
-def state_of(job: JobView) -> JobState:
+def state_of(job: JobRecord) -> JobState:
     return jobs.get_job(job_id=job.job_id).state
 
 
 NO_COUNTS = Counts()
 
 
-def report(job: JobView, runner: str = "a", counts: Counts = NO_COUNTS) -> Go:
+def report(job: JobRecord, runner: str = "a", counts: Counts = NO_COUNTS) -> Go:
     return jobs.report_job(job_id=job.job_id, runner=runner, counts=counts)
 
 
-def silence(job: JobView) -> None:
+def silence(job: JobRecord) -> None:
     """Let the runner have been silent for longer than it may."""
     SparkJob.objects.filter(pk=job.job_id).update(
         seen_at=F("seen_at") - timedelta(seconds=jobs.LEASE_SECONDS)
@@ -93,7 +93,7 @@ def test_one_of_a_kind_is_unfinished_and_one_of_all_runs() -> None:
     assert busy.value.fields["job_id"] == first.job_id
     assert claim(first) is not None
     assert claim(other, "b") is None
-    heard: list[Notice] = []
+    heard: list[Event] = []
     events.listen(heard.append)
     try:
         jobs.end_job(job_id=first.job_id, runner="a", state=JobState.FAILED, error="no")
@@ -228,7 +228,7 @@ def test_the_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         (REPLAY, {"profiles": ["nobody"]}, InvalidParameter),
         (REPLAY, {"policies": {"pip-483": {}}}, InvalidParameter),
         (REPLAY, {"policies": {"../x": {}}}, InvalidParameter),
-        (REPLAY, {"policies": {"x": {"maxSegments": "many"}}}, PolicyUnreadable),
+        (REPLAY, {"policies": {"x": {"maxSegments": "many"}}}, MalformedPolicy),
         (REPLAY, {"policies": {"x": {"minSegments": 9, "maxSegments": 2}}}, PolicyInvalid),
     ],
 )

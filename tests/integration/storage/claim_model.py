@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from hypothesis import strategies as st
 
-from scalable.domain.errors import CursorSought
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.domain.errors import CursorReset
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import decode_header
 from tests.integration.storage.samples import batch, delayed, incarnation_of, new_store
 
@@ -34,7 +34,7 @@ class Message:
 class ClaimModel:
     """A port beside a list of messages."""
 
-    port: SegmentPort
+    port: SegmentStorage
     key: SegmentKey
     messages: list[Message] = field(default_factory=list)
     incarnation: int = field(init=False)
@@ -168,7 +168,7 @@ class ClaimModel:
                     incarnation=self.incarnation,
                 )
                 raise AssertionError("an acknowledgement from before a seek was taken")
-            except CursorSought:
+            except CursorReset:
                 pass
         self.incarnation += 1
 
@@ -185,7 +185,7 @@ class ClaimModel:
             message.acknowledged = True
 
 
-def check_claims(port: SegmentPort, data: st.DataObject) -> None:
+def check_claims(port: SegmentStorage, data: st.DataObject) -> None:
     """Play a random history on a new store."""
     model = ClaimModel(port, new_store(port, "s"))
     model.append(12, later=False)

@@ -5,14 +5,14 @@ from collections.abc import Iterator
 import pytest
 
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.backend import PostgresStorage
 from tests.integration.storage.samples import remove_samples
 
 
 @pytest.fixture
-def embedded_port(transactional_db: None) -> Iterator[EmbeddedSegments]:
+def postgres_storage(transactional_db: None) -> Iterator[PostgresStorage]:
     """Return the port on the metadata database, whose tables the migrations made."""
-    port = EmbeddedSegments()
+    port = PostgresStorage()
     yield port
     remove_samples(port)
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchPartlyDuplicate, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE, HashRange, segment_hash
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.deduplication import cut
 from tests.integration.storage.samples import fresh_key, stored
@@ -30,7 +30,7 @@ def place_of(record: Record) -> int:
 class Lineage:
     """The segments of one topic: who is active, and all in the order in which they were made."""
 
-    port: SegmentPort
+    port: SegmentStorage
     incarnation: int = field(default_factory=lambda: fresh_key().incarnation)
     active: dict[HashRange, SegmentKey] = field(default_factory=dict)
     made: list[SegmentKey] = field(default_factory=list)
@@ -57,7 +57,7 @@ class Lineage:
     def _make(self, hash_range: HashRange, parents: list[SegmentKey]) -> None:
         key = SegmentKey(self.incarnation, len(self.made))
         self.port.create(key, hash_range=hash_range, subscriptions=[], fence=None)
-        self.port.inherit_producer_marks(parents, key, fence=None)
+        self.port.inherit_producer_sequences(parents, key, fence=None)
         self.active[hash_range] = key
         self.made.append(key)
 
@@ -124,7 +124,7 @@ class Sender:
         assert not self.waiting
 
 
-def check_history(port: SegmentPort, data: st.DataObject) -> None:
+def check_history(port: SegmentStorage, data: st.DataObject) -> None:
     """Draw a history of sends, lost answers, splits, merges: each record is stored once, keys in order."""
     lineage = Lineage(port)
     sender = Sender(lineage, Random(data.draw(st.integers(0, 2**32 - 1))))

@@ -8,21 +8,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scalable.domain.errors import (
-    CursorSought,
+    CursorReset,
     GenerationSuperseded,
     PositionInvalid,
     SegmentStoreMissing,
     SubscriptionNotFound,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import ClaimResult, SegmentKey, SegmentPort
+from scalable.storage.base import ClaimResult, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import decode_batch
 from tests.integration.storage.claim_model import HOUR, check_claims
 from tests.integration.storage.samples import batch, delayed, fresh_key, in_threads, incarnation_of, new_store
 
 
 def claim(
-    port: SegmentPort,
+    port: SegmentStorage,
     key: SegmentKey,
     *,
     session: str = "x",
@@ -49,7 +49,7 @@ def ranges(result: ClaimResult) -> list[tuple[int, int, int]]:
     ]
 
 
-def ready(port: SegmentPort, number: int = 30, each: int = 10) -> SegmentKey:
+def ready(port: SegmentStorage, number: int = 30, each: int = 10) -> SegmentKey:
     """Make a store with a cursor and messages in batches of ten."""
     key = new_store(port, "s")
     for first in range(0, number, each):
@@ -62,7 +62,7 @@ class ClaimSuite:
 
     claim_histories = 60
 
-    def test_histories_of_a_shared_cursor_are_those_of_its_messages(self, port: SegmentPort) -> None:
+    def test_histories_of_a_shared_cursor_are_those_of_its_messages(self, port: SegmentStorage) -> None:
         @settings(max_examples=self.claim_histories, deadline=None, derandomize=True)
         @given(st.data())
         def history(data: st.DataObject) -> None:
@@ -70,7 +70,7 @@ class ClaimSuite:
 
         history()
 
-    def test_a_claim_keeps_to_its_limits_and_gives_whole_batches_to_read(self, port: SegmentPort) -> None:
+    def test_a_claim_keeps_to_its_limits_and_gives_whole_batches_to_read(self, port: SegmentStorage) -> None:
         key = ready(port)
         result = claim(port, key, messages=14)
         assert ranges(result) == [(0, 10, 1), (10, 14, 1)]
@@ -80,7 +80,7 @@ class ClaimSuite:
         assert ranges(claim(port, key, max_bytes=1)) == [(14, 20, 1)]
         assert ranges(claim(port, key, messages=0)) == [(20, 21, 1)]
 
-    def test_at_most_one_session_gets_a_message(self, port: SegmentPort) -> None:
+    def test_at_most_one_session_gets_a_message(self, port: SegmentStorage) -> None:
         key = ready(port, 240)
         start = Barrier(4)
 
@@ -97,7 +97,7 @@ class ClaimSuite:
         assert sorted(offset for one in got for offset in one) == list(range(240))
         assert port.cursors(key)[0].position == 240
 
-    def test_what_is_due_again_comes_before_what_is_new(self, port: SegmentPort) -> None:
+    def test_what_is_due_again_comes_before_what_is_new(self, port: SegmentStorage) -> None:
         key = ready(port)
         assert ranges(claim(port, key, messages=6, lease=0)) == [(0, 6, 1)]
         assert ranges(claim(port, key, session="y", messages=8)) == [(0, 6, 2), (6, 8, 1)]
@@ -108,7 +108,7 @@ class ClaimSuite:
         port.return_claims(key, subscription="s", session="y", ranges=[(5, 6)], delay_seconds=HOUR)
         assert ranges(claim(port, key, session="z", messages=2)) == [(1, 2, 2), (3, 4, 3)]
 
-    def test_what_is_left_of_a_part_is_found_though_more_is_due_after_it(self, port: SegmentPort) -> None:
+    def test_what_is_left_of_a_part_is_found_though_more_is_due_after_it(self, port: SegmentStorage) -> None:
         """Who has little room takes a part of what came back first; what came back later is no end."""
         key = ready(port, 10)
         claim(port, key, messages=5)
@@ -120,7 +120,7 @@ class ClaimSuite:
             found += [offset for first, end, _ in got for offset in range(first, end)]
         assert found == list(range(10))
 
-    def test_only_the_session_that_has_a_claim_may_renew_or_return_it(self, port: SegmentPort) -> None:
+    def test_only_the_session_that_has_a_claim_may_renew_or_return_it(self, port: SegmentStorage) -> None:
         key = ready(port, 10)
         claim(port, key, messages=4)
         assert port.renew(key, subscription="s", session="y", lease_seconds=0) == 0
@@ -129,14 +129,14 @@ class ClaimSuite:
         assert port.renew(key, subscription="s", session="x", lease_seconds=0, ranges=[(2, 9)]) == 2
         assert ranges(claim(port, key, session="y")) == [(2, 4, 2)]
 
-    def test_an_acknowledgement_after_the_lease_is_taken(self, port: SegmentPort) -> None:
+    def test_an_acknowledgement_after_the_lease_is_taken(self, port: SegmentStorage) -> None:
         key = ready(port, 10)
         claim(port, key, lease=0)
         for _ in range(2):
             port.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(0, 9)])
         assert ranges(claim(port, key, session="y")) == [(9, 10, 2)]
 
-    def test_a_delayed_batch_waits_and_lets_others_pass(self, port: SegmentPort) -> None:
+    def test_a_delayed_batch_waits_and_lets_others_pass(self, port: SegmentStorage) -> None:
         key = new_store(port, "s")
         past = batch(4, 6, deliver_at_ms=1)
         port.append(key, [delayed(0, 2), batch(2, 4), past, delayed(6, 9)], producer="p")
@@ -156,7 +156,7 @@ class ClaimSuite:
         assert (done.drained, done.next_due_seconds) == (True, None)
 
     def test_fences_and_impossible_ranges_are_refused_by_name_and_change_nothing(
-        self, port: SegmentPort
+        self, port: SegmentStorage
     ) -> None:
         key = ready(port)
         port.own(key, subscription="s", generation=2)
@@ -169,12 +169,12 @@ class ClaimSuite:
             port.acknowledge_ranges(key, subscription="other", generation=None, ranges=[(0, 1)])
         life = incarnation_of(port, key)
         port.seek(key, subscription="s", position=0)
-        with pytest.raises(CursorSought):
+        with pytest.raises(CursorReset):
             port.acknowledge_ranges(key, subscription="s", generation=2, ranges=[(0, 1)], incarnation=life)
         assert port.cursors(key)[0].position == 0
         assert port.cursors(key)[0].acknowledged == ()
 
-    def test_missing_cursors_and_stores_are_told_by_name(self, port: SegmentPort) -> None:
+    def test_missing_cursors_and_stores_are_told_by_name(self, port: SegmentStorage) -> None:
         for key, expected in ((new_store(port), SubscriptionNotFound), (fresh_key(), SegmentStoreMissing)):
             for ask in (
                 lambda key=key: claim(port, key),
@@ -191,7 +191,9 @@ class ClaimSuite:
         with pytest.raises(ValueError, match="cannot skip"):
             port.skip(ready(port), subscription="s", count=-1)
 
-    def test_an_acknowledgement_far_above_all_that_was_delivered_is_refused(self, port: SegmentPort) -> None:
+    def test_an_acknowledgement_far_above_all_that_was_delivered_is_refused(
+        self, port: SegmentStorage
+    ) -> None:
         key = new_store(port, "s")
         for first in (0, 600):
             port.append(
@@ -203,7 +205,7 @@ class ClaimSuite:
         assert port.cursors(key)[0].acknowledged == ((900, 901),)
         assert port.backlog(key, subscription="s") == 1_199
 
-    def test_a_trim_takes_claims_along(self, port: SegmentPort) -> None:
+    def test_a_trim_takes_claims_along(self, port: SegmentStorage) -> None:
         key = ready(port)
         claim(port, key, messages=15)
         port.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(3, 5), (12, 13)])
@@ -212,7 +214,7 @@ class ClaimSuite:
         assert ranges(claim(port, key, session="y")) == [(15, 20, 1), (20, 30, 1)]
         assert port.cursors(key)[0].position == 10
 
-    def test_a_hundred_thousand_messages_are_shared_out(self, port: SegmentPort) -> None:
+    def test_a_hundred_thousand_messages_are_shared_out(self, port: SegmentStorage) -> None:
         key = new_store(port, "s")
         for first in range(0, 100_000, 5_000):
             port.append(key, [batch(first, first + 5_000)], producer="p")
@@ -224,7 +226,7 @@ class ClaimSuite:
         assert total == 100_000
         assert 0 < port.backlog(key, subscription="s") < 100
 
-    def test_offsets_by_time_never_fall(self, port: SegmentPort) -> None:
+    def test_offsets_by_time_never_fall(self, port: SegmentStorage) -> None:
         key = ready(port, 200)
         created = port.stats(key).created_at_ms
         assert port.offset_at(key, time_ms=0) == port.offset_at(key, time_ms=created) == 0
@@ -234,7 +236,7 @@ class ClaimSuite:
         assert set(found) <= set(range(0, 201, 10))
         assert port.offsets_at(incarnation=key.incarnation, time_ms=10**14) == {0: 200}
 
-    def test_backlogs_of_a_topic_name_every_cursor(self, port: SegmentPort) -> None:
+    def test_backlogs_of_a_topic_name_every_cursor(self, port: SegmentStorage) -> None:
         key = new_store(port, "s", "s/8000-ffff", "other")
         port.append(key, [batch(0, 10)], producer="p")
         port.acknowledge(key, subscription="other", generation=0, position=4)
@@ -248,7 +250,7 @@ class ClaimSuite:
         assert [(entry.segment_id, entry.cursor) for entry in own] == [(0, "s"), (0, "s/8000-ffff")]
         assert port.backlogs(incarnation=fresh_key().incarnation) == []
 
-    def test_usage_tells_what_cursors_have_before_them_and_what_is_out(self, port: SegmentPort) -> None:
+    def test_usage_tells_what_cursors_have_before_them_and_what_is_out(self, port: SegmentStorage) -> None:
         key = new_store(port, "s", "s/8000-ffff", "other")
         batches = [batch(first, first + 10) for first in (0, 10, 20)]
         port.append(key, batches, producer="p")
@@ -271,13 +273,13 @@ class ClaimSuite:
         assert kept == (10, sum(sizes[1:]))
         assert port.sizes(incarnation=key.incarnation) == {0: sum(sizes[1:])}
 
-    def test_a_store_without_messages_uses_nothing(self, port: SegmentPort) -> None:
+    def test_a_store_without_messages_uses_nothing(self, port: SegmentStorage) -> None:
         key = new_store(port, "s")
         assert [each[2:] for each in port.usage(incarnation=key.incarnation)] == [(0, 0, 0)]
         assert port.sizes(incarnation=key.incarnation) == {0: 0}
         assert port.last_sequences(incarnation=key.incarnation, limit=10) == {}
 
-    def test_producers_are_known_by_their_last_sequence_after_a_seal(self, port: SegmentPort) -> None:
+    def test_producers_are_known_by_their_last_sequence_after_a_seal(self, port: SegmentStorage) -> None:
         key = new_store(port)
         port.append(key, [batch(0, 10)], producer="a")
         port.append(key, [batch(0, 5)], producer="b")
@@ -285,12 +287,12 @@ class ClaimSuite:
         child = SegmentKey(key.incarnation, 1)
         port.create(child, hash_range=FULL_RANGE, subscriptions=(), fence=None)
         port.terminate(key, fence=None)
-        port.inherit_producer_marks([key], child, fence=None)
+        port.inherit_producer_sequences([key], child, fence=None)
         port.append(child, [batch(5, 25)], producer="b")
         assert port.last_sequences(incarnation=key.incarnation, limit=10) == {"a": 9, "b": 24}
         assert port.last_sequences(incarnation=key.incarnation, limit=1) == {"a": 9}
 
-    def test_many_generations_are_raised_at_once(self, port: SegmentPort) -> None:
+    def test_many_generations_are_raised_at_once(self, port: SegmentStorage) -> None:
         key = new_store(port, "s", "other")
         port.own_all(
             incarnation=key.incarnation,

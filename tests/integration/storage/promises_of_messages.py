@@ -9,7 +9,7 @@ from scalable.domain.errors import (
     BatchInvalid,
     SegmentTerminated,
 )
-from scalable.storage.base import AppendResult, Fence, SegmentPort
+from scalable.storage.base import AppendResult, Fence, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.integration.storage.samples import (
     HIGH,
@@ -29,7 +29,7 @@ from tests.integration.storage.samples import (
 class AppendSuite:
     """Messages in and out."""
 
-    def test_offsets_have_no_gap_and_records_keep_their_order(self, port: SegmentPort) -> None:
+    def test_offsets_have_no_gap_and_records_keep_their_order(self, port: SegmentStorage) -> None:
         key = new_store(port)
         results = port.append(key, [batch(0, 3), batch(3, 4)], producer="p")
         results += port.append(key, [unnumbered(2)], producer=None)
@@ -38,7 +38,7 @@ class AppendSuite:
         assert sequences(port, key) == [0, 1, 2, 3, -1, -1, 4, 5, 6, 7, 8]
         assert (port.stats(key).start_offset, port.stats(key).end_offset) == (0, 11)
 
-    def test_a_page_begins_at_the_offset_and_ends_at_the_limits(self, port: SegmentPort) -> None:
+    def test_a_page_begins_at_the_offset_and_ends_at_the_limits(self, port: SegmentStorage) -> None:
         key = new_store(port)
         payloads = [batch(start, start + 10) for start in range(0, 50, 10)]
         port.append(key, payloads, producer="p")
@@ -62,7 +62,7 @@ class AppendSuite:
         assert page(60) == []
         assert not port.read(key, offset=50, max_bytes=1, max_batches=1).at_end
 
-    def test_size_counts_what_is_kept(self, port: SegmentPort) -> None:
+    def test_size_counts_what_is_kept(self, port: SegmentStorage) -> None:
         key = new_store(port)
         payloads = [batch(0, 10), batch(10, 12), batch(12, 50)]
         port.append(key, payloads[:2], producer="p")
@@ -71,7 +71,7 @@ class AppendSuite:
         port.trim(key, before_offset=11, max_batches=10)
         assert port.stats(key).bytes_stored == len(payloads[1]) + len(payloads[2])
 
-    def test_what_is_no_whole_batch_of_this_segment_is_refused(self, port: SegmentPort) -> None:
+    def test_what_is_no_whole_batch_of_this_segment_is_refused(self, port: SegmentStorage) -> None:
         key = fresh_key()
         port.create(key, hash_range=LOW, subscriptions=[], fence=None)
         good = batch(0, 3, within=LOW)
@@ -88,7 +88,7 @@ class AppendSuite:
                 port.append(key, [good] * number, producer="p")
         assert port.stats(key).end_offset == 0
 
-    def test_appenders_at_the_same_time_leave_no_gap(self, port: SegmentPort) -> None:
+    def test_appenders_at_the_same_time_leave_no_gap(self, port: SegmentStorage) -> None:
         key = new_store(port)
         start = Barrier(4)
 
@@ -108,7 +108,7 @@ class AppendSuite:
         assert all(one == sorted(one, key=lambda result: result.base_offset) for one in results)
         assert sorted(sequences(port, key)) == sorted(list(range(40)) * 4)
 
-    def test_a_reader_that_follows_appenders_skips_nothing(self, port: SegmentPort) -> None:
+    def test_a_reader_that_follows_appenders_skips_nothing(self, port: SegmentStorage) -> None:
         key = new_store(port)
 
         def appender(name: str) -> list[tuple[int, int]]:
@@ -130,7 +130,7 @@ class AppendSuite:
 
     @pytest.mark.parametrize("attempt", range(6))
     def test_a_seal_loses_nothing_that_was_acknowledged_and_takes_nothing_later(
-        self, port: SegmentPort, attempt: int
+        self, port: SegmentStorage, attempt: int
     ) -> None:
         key = new_store(port)
         start, enough = Barrier(4), Event()

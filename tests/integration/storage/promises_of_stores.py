@@ -8,7 +8,7 @@ from scalable.domain.errors import (
     SegmentTerminated,
 )
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import STORES_AT_ONCE, Fence, NewStore, SegmentKey, SegmentPort
+from scalable.storage.base import STORES_AT_ONCE, Fence, NewStore, SegmentKey, SegmentStorage
 from tests.integration.storage.samples import (
     batch,
     fresh_key,
@@ -22,7 +22,7 @@ from tests.integration.storage.samples import (
 class StoreSuite:
     """Making, sealing and removing stores."""
 
-    def test_create_leaves_what_is_there_and_adds_what_is_missing(self, port: SegmentPort) -> None:
+    def test_create_leaves_what_is_there_and_adds_what_is_missing(self, port: SegmentStorage) -> None:
         key = new_store(port, "a")
         port.append(key, [batch(0, 3)], producer="p")
         port.acknowledge(key, subscription="a", generation=0, position=2)
@@ -33,7 +33,7 @@ class StoreSuite:
         ]
         assert sequences(port, key) == [0, 1, 2]
 
-    def test_terminate_seals_for_ever_and_may_be_repeated(self, port: SegmentPort) -> None:
+    def test_terminate_seals_for_ever_and_may_be_repeated(self, port: SegmentStorage) -> None:
         key = new_store(port)
         port.append(key, [batch(0, 3)], producer="p")
         assert [port.terminate(key, fence=None), port.terminate(key, fence=None)] == [3, 3]
@@ -44,7 +44,7 @@ class StoreSuite:
         page = port.read(key, offset=0, max_bytes=1, max_batches=1)
         assert page.at_end
 
-    def test_delete_removes_everything_and_may_be_repeated(self, port: SegmentPort) -> None:
+    def test_delete_removes_everything_and_may_be_repeated(self, port: SegmentStorage) -> None:
         key, other = new_store(port, "a"), new_store(port, "a")
         port.append(key, [batch(0, 3)], producer="p")
         for _ in range(2):
@@ -55,9 +55,9 @@ class StoreSuite:
         port.create(key, hash_range=FULL_RANGE, subscriptions=[], fence=None)
         assert port.cursors(key) == []
         assert stored(port, key) == []
-        assert port.producer_marks(key, producer="p") == []
+        assert port.producer_sequences(key, producer="p") == []
 
-    def test_many_stores_are_made_at_once_and_what_is_there_stays(self, port: SegmentPort) -> None:
+    def test_many_stores_are_made_at_once_and_what_is_there_stays(self, port: SegmentStorage) -> None:
         key = new_store(port, "a")
         port.append(key, [batch(0, 3)], producer="p")
         port.acknowledge(key, subscription="a", generation=0, position=2)
@@ -73,7 +73,7 @@ class StoreSuite:
         port.append(made[-1], [batch(0, 3)], producer="p")
         assert sequences(port, made[-1]) == [0, 1, 2]
 
-    def test_many_stores_are_deleted_at_once_with_all_that_is_in_them(self, port: SegmentPort) -> None:
+    def test_many_stores_are_deleted_at_once_with_all_that_is_in_them(self, port: SegmentStorage) -> None:
         key, other = new_store(port, "a"), new_store(port, "a")
         stores = [NewStore(number, FULL_RANGE, ["a"]) for number in range(4)]
         port.create_all(incarnation=key.incarnation, stores=stores)
@@ -88,15 +88,15 @@ class StoreSuite:
         port.create_all(incarnation=key.incarnation, stores=[NewStore(2, FULL_RANGE, [])])
         again = SegmentKey(key.incarnation, 2)
         assert (port.cursors(again), stored(port, again)) == ([], [])
-        assert port.producer_marks(again, producer="p") == []
+        assert port.producer_sequences(again, producer="p") == []
 
-    def test_nothing_to_make_or_delete_is_fine(self, port: SegmentPort) -> None:
+    def test_nothing_to_make_or_delete_is_fine(self, port: SegmentStorage) -> None:
         key = new_store(port)
         port.create_all(incarnation=key.incarnation, stores=[])
         port.delete_all(incarnation=key.incarnation, segment_ids=[])
         assert list(port.keys(incarnation=key.incarnation)) == [key]
 
-    def test_a_missing_store_is_told_by_name(self, port: SegmentPort) -> None:
+    def test_a_missing_store_is_told_by_name(self, port: SegmentStorage) -> None:
         key = fresh_key()
         for ask in (
             lambda: port.append(key, [batch(0, 1)], producer="p"),
@@ -106,20 +106,20 @@ class StoreSuite:
             lambda: port.cursors(key),
             lambda: port.create_cursor(key, subscription="s", position=None),
             lambda: port.trim(key, before_offset=1, max_batches=1),
-            lambda: port.inherit_producer_marks([], key, fence=None),
+            lambda: port.inherit_producer_sequences([], key, fence=None),
         ):
             with pytest.raises(SegmentStoreMissing):
                 ask()
         port.delete_cursor(key, subscription="s")
 
-    def test_a_runner_with_an_older_token_changes_nothing(self, port: SegmentPort) -> None:
+    def test_a_runner_with_an_older_token_changes_nothing(self, port: SegmentStorage) -> None:
         key, parent = new_store(port, "a"), new_store(port)
         port.terminate(parent, fence=None)
         port.create(key, hash_range=FULL_RANGE, subscriptions=[], fence=Fence("op", 5))
         for ask in (
             lambda: port.create(key, hash_range=FULL_RANGE, subscriptions=["late"], fence=Fence("op", 4)),
             lambda: port.terminate(key, fence=Fence("op", 4)),
-            lambda: port.inherit_producer_marks([parent], key, fence=Fence("op", 4)),
+            lambda: port.inherit_producer_sequences([parent], key, fence=Fence("op", 4)),
         ):
             with pytest.raises(LeaseLost):
                 ask()

@@ -9,7 +9,7 @@ from typing import TypeVar
 from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 
 Result = TypeVar("Result")
@@ -23,21 +23,21 @@ def fresh_key(segment_id: int = 0) -> SegmentKey:
     return SegmentKey(next(_incarnations), segment_id)
 
 
-def new_store(port: SegmentPort, *subscriptions: str) -> SegmentKey:
+def new_store(port: SegmentStorage, *subscriptions: str) -> SegmentKey:
     """Make a store over the whole range with cursors at earliest."""
     key = fresh_key()
     port.create(key, hash_range=FULL_RANGE, subscriptions=subscriptions, fence=None)
     return key
 
 
-def incarnation_of(port: SegmentPort, key: SegmentKey, subscription: str = "s") -> int:
+def incarnation_of(port: SegmentStorage, key: SegmentKey, subscription: str = "s") -> int:
     """Give the incarnation of a cursor."""
     cursor = port.cursor(key, subscription=subscription)
     assert cursor is not None
     return cursor.incarnation
 
 
-def remove_samples(port: SegmentPort) -> None:
+def remove_samples(port: SegmentStorage) -> None:
     """Delete the stores whose keys `fresh_key` gave."""
     known = port.keys()
     for key in known:
@@ -70,7 +70,7 @@ def unnumbered(number: int) -> bytes:
     return encode_batch([Record("k", b"%d" % index) for index in range(number)], published_at_ms=0)
 
 
-def stored(port: SegmentPort, key: SegmentKey) -> list[Record]:
+def stored(port: SegmentStorage, key: SegmentKey) -> list[Record]:
     """Read everything that a store holds, page by page, and demand that the offsets have no gap."""
     records: list[Record] = []
     offset = port.stats(key).start_offset
@@ -87,7 +87,7 @@ def stored(port: SegmentPort, key: SegmentKey) -> list[Record]:
             return records
 
 
-def sequences(port: SegmentPort, key: SegmentKey) -> list[int]:
+def sequences(port: SegmentStorage, key: SegmentKey) -> list[int]:
     """Give the sequences that a store holds, in its order."""
     return [record.sequence for record in stored(port, key)]
 

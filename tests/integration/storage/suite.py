@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.storage.base import SegmentPort
+from scalable.storage.base import SegmentStorage
 from tests.integration.storage.lineage import check_history
 from tests.integration.storage.promises_of_claims import ClaimSuite
 from tests.integration.storage.promises_of_cursors import CursorSuite
@@ -17,7 +17,7 @@ class LineageSuite:
 
     histories = 40
 
-    def test_whatever_is_sent_again_is_stored_exactly_once_and_in_order(self, port: SegmentPort) -> None:
+    def test_whatever_is_sent_again_is_stored_exactly_once_and_in_order(self, port: SegmentStorage) -> None:
         @settings(max_examples=self.histories, deadline=None, derandomize=True)
         @given(st.data())
         def history(data: st.DataObject) -> None:

@@ -16,7 +16,7 @@ from django.db import connections
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import SegmentKey
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.postgres.schema import SQL
 from tests.integration.storage.samples import batch, fresh_key
 
@@ -36,7 +36,7 @@ TABLES = ("log", "batch", "mark", "cursor", "position", "pending")
 
 
 @pytest.fixture
-def old_snapshot(embedded_port: EmbeddedSegments) -> Iterator[None]:
+def old_snapshot(postgres_storage: PostgresStorage) -> Iterator[None]:
     """Keep a transaction open whose snapshot is older than everything that the test writes."""
     connection = connections.create_connection("default")
     with connection.cursor() as cursor:
@@ -51,7 +51,7 @@ def old_snapshot(embedded_port: EmbeddedSegments) -> Iterator[None]:
 class Load:
     """One producer and one consumer of one segment, and the pages that their next calls touch."""
 
-    def __init__(self, port: EmbeddedSegments) -> None:
+    def __init__(self, port: PostgresStorage) -> None:
         self.port = port
         self.key = fresh_key()
         self.sequence = 0
@@ -157,9 +157,9 @@ def _analyze() -> None:
     "seconds", [pytest.param(2, id="short"), pytest.param(SECONDS, id="long", marks=pytest.mark.slow)]
 )
 def test_appends_and_acknowledgements_cost_the_same_however_many_came_before(
-    embedded_port: EmbeddedSegments, old_snapshot: None, seconds: int
+    postgres_storage: PostgresStorage, old_snapshot: None, seconds: int
 ) -> None:
-    load = Load(embedded_port)
+    load = Load(postgres_storage)
     for _ in range(100):
         load.step()
     young = load.pages()
@@ -170,7 +170,7 @@ def test_appends_and_acknowledgements_cost_the_same_however_many_came_before(
     assert {name: pages for name, pages in old.items() if pages > young[name] + 12} == {}
 
 
-def test_a_function_that_was_replaced_has_what_was_set_for_it(embedded_port: EmbeddedSegments) -> None:
+def test_a_function_that_was_replaced_has_what_was_set_for_it(postgres_storage: PostgresStorage) -> None:
     """`CREATE OR REPLACE` forgets the settings."""
     demanded = {name for path in SQL.glob("*.sql") for name in SET_FOR.findall(path.read_text())}
     with connections["default"].cursor() as cursor:
@@ -182,22 +182,22 @@ def test_a_function_that_was_replaced_has_what_was_set_for_it(embedded_port: Emb
     assert "segment_claim" in demanded
 
 
-def test_appends_and_acknowledgements_update_no_row(embedded_port: EmbeddedSegments) -> None:
-    load = Load(embedded_port)
+def test_appends_and_acknowledgements_update_no_row(postgres_storage: PostgresStorage) -> None:
+    load = Load(postgres_storage)
     load.step()
     before = _versions(load)
     for _ in range(20):
         load.step()
     assert _versions(load) == before
-    embedded_port.own(load.key, subscription="s", generation=1)
+    postgres_storage.own(load.key, subscription="s", generation=1)
     assert _versions(load) != before
 
 
 def test_statistics_that_count_no_dead_rows_lead_no_lookup_astray(
-    embedded_port: EmbeddedSegments, old_snapshot: None
+    postgres_storage: PostgresStorage, old_snapshot: None
 ) -> None:
     """After many moves a cursor has one live row among pages of dead ones, and so has a trimmed log."""
-    load = Load(embedded_port)
+    load = Load(postgres_storage)
     for _ in range(100):
         load.step()
         load.share()
@@ -206,7 +206,7 @@ def test_statistics_that_count_no_dead_rows_lead_no_lookup_astray(
     for _ in range(1_200):
         load.step()
         load.share()
-    embedded_port.trim(load.key, before_offset=load.sequence - 2, max_batches=10_000)
+    postgres_storage.trim(load.key, before_offset=load.sequence - 2, max_batches=10_000)
     _analyze()
     load.pages()  # plans again, and passes once by what was trimmed
     load.step()
@@ -215,11 +215,11 @@ def test_statistics_that_count_no_dead_rows_lead_no_lookup_astray(
     assert {name: pages for name, pages in old.items() if pages > young[name] + 25} == {}
 
 
-def test_reads_far_into_a_segment_touch_few_pages(embedded_port: EmbeddedSegments) -> None:
-    load = Load(embedded_port)
+def test_reads_far_into_a_segment_touch_few_pages(postgres_storage: PostgresStorage) -> None:
+    load = Load(postgres_storage)
     key: SegmentKey = load.key
     for first in range(0, 2_000, 100):
-        embedded_port.append(
+        postgres_storage.append(
             key, [batch(number, number + 1) for number in range(first, first + 100)], producer="p"
         )
     load.sequence = 2_000

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.storage.base import SegmentPort
+from scalable.storage.base import SegmentStorage
 from scalable.storage.memory import MemorySegments
 from tests.integration.storage.suite import SegmentSuite
 
@@ -12,5 +12,5 @@ class TestMemory(SegmentSuite):
     claim_histories = 400
 
     @pytest.fixture
-    def port(self, memory_port: MemorySegments) -> SegmentPort:
+    def port(self, memory_port: MemorySegments) -> SegmentStorage:
         return memory_port

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, StreamConsumer
+from scalable.client import Admin, AsyncStreamConsumer
 from tests.support.processes import LiveNode
 from tests.system.faults.waiting import until
 
@@ -27,12 +27,12 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
 
 def held_by(admin: Admin) -> list[str]:
     """Give the guards of the newest decision."""
-    (newest,) = admin.decisions(TOPIC, limit=1)
+    (newest,) = admin.list_decisions(TOPIC, limit=1)
     return [guard["guard"] for guard in newest["explanation"]["heldBy"]]
 
 
 def done(admin: Admin) -> list[tuple[str, str, str]]:
-    return [(each["kind"], each["reason"], each["outcome"]) for each in admin.operations(TOPIC)]
+    return [(each["kind"], each["reason"], each["outcome"]) for each in admin.list_operations(TOPIC)]
 
 
 async def comes(condition: Callable[[], bool], *, what: str) -> None:
@@ -44,11 +44,11 @@ async def test_a_consumer_that_joins_splits_and_one_that_leaves_is_noticed(
 ) -> None:
     """No beat runs and the policy's interval is an hour: what is decided, a registration asked for."""
     members = [
-        StreamConsumer(live_node.url, TOPIC, "group", live_node.admin_token, name=f"member {number}")
+        AsyncStreamConsumer(live_node.url, TOPIC, "group", live_node.admin_token, name=f"member {number}")
         for number in range(3)
     ]
     async with members[0]:
-        await comes(lambda: bool(admin.decisions(TOPIC, limit=1)), what="a decision")
+        await comes(lambda: bool(admin.list_decisions(TOPIC, limit=1)), what="a decision")
         assert done(admin) == []
         async with members[1]:
             split = [("SPLIT", "consumer-count", "SUCCEEDED")]

@@ -24,7 +24,7 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tasks import jobs
 from tasks.app import app
 from tests.support.processes import ProcessFactory
@@ -93,7 +93,7 @@ def test_a_changed_group_of_consumers_is_evaluated_by_a_worker(
     until(partial(_decided, topic), what="a decision")
 
 
-def _decided(topic: TopicView) -> bool:
+def _decided(topic: TopicRecord) -> bool:
     return bool(autoscaler.list_decisions(name=topic.name, limit=1))
 
 

@@ -8,7 +8,7 @@ from scalable.wire.records.batch import Record, decode_batch
 
 def stored_records(admin: Admin, topic: str) -> list[Record]:
     """Every stored record, parents before children, by offset within a segment."""
-    segments = admin.positions(topic)["segments"]
+    segments = admin.get_positions(topic)["segments"]
     return [
         record for segment_id in sorted(segments, key=int) for record in _segment(admin, topic, segment_id)
     ]

@@ -3,7 +3,7 @@
 import uuid
 from collections.abc import Mapping
 
-from scalable.domain.access import Level, Right, Scope
+from scalable.domain.access import Level, Permission, Scope
 from scalable.services.access import authorization, grants, tenants, tokens
 
 NAMESPACE = Scope("public", "default")
@@ -12,20 +12,20 @@ VALID = frozenset({*GRANTED, "tenant admin", "other tenant", "stranger", "superu
 INVALID = ("nobody", "forger", "expired", "revoked")
 
 _ADMINS = {"namespace admin", "tenant admin", "superuser"}
-MAY_ENTER: Mapping[Right, frozenset[str]] = {
-    Right.PRODUCE: frozenset({"producer", *_ADMINS}),
-    Right.CONSUME: frozenset({"consumer", *_ADMINS}),
-    Right.LOOKUP: frozenset({"producer", "consumer", "looker", *_ADMINS, "system"}),
-    Right.ADMIN: frozenset(_ADMINS),
-    Right.SUPERUSER: frozenset({"superuser"}),
-    Right.SYSTEM: frozenset({"system"}),
-    Right.OBSERVE: frozenset({"superuser", "system"}),
-    Right.KNOWN: VALID,
+MAY_ENTER: Mapping[Permission, frozenset[str]] = {
+    Permission.PRODUCE: frozenset({"producer", *_ADMINS}),
+    Permission.CONSUME: frozenset({"consumer", *_ADMINS}),
+    Permission.LOOKUP: frozenset({"producer", "consumer", "looker", *_ADMINS, "system"}),
+    Permission.ADMIN: frozenset(_ADMINS),
+    Permission.SUPERUSER: frozenset({"superuser"}),
+    Permission.SYSTEM: frozenset({"system"}),
+    Permission.OBSERVE: frozenset({"superuser", "system"}),
+    Permission.KNOWN: VALID,
 }
 """Who may enter by which right a door of `public/default` or below."""
 
 
-def may_enter(right: Right, level: Level) -> frozenset[str]:
+def may_enter(right: Permission, level: Level) -> frozenset[str]:
     """Who may enter a door of the tenant `public`, when the right must hold at this level."""
     return MAY_ENTER[right] - ({"namespace admin"} if level is Level.TENANT else set())
 

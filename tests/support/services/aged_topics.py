@@ -11,15 +11,15 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.policies import retention as retention_policies
 from scalable.services.policies.retention import Lifetimes
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from tests.support.topology import ACTOR, append, drive, layout_of, make_topic, request
 
 FOR_EVER = -1
 
 
-def split_topic(name: str = "aged", *, messages: int = 3) -> TopicView:
+def split_topic(name: str = "aged", *, messages: int = 3) -> TopicRecord:
     """A topic whose first segment, with messages, was split: 0 is sealed, 1 and 2 are its children."""
     topic = make_topic(name, segments=1)
     for number in range(messages):
@@ -28,24 +28,24 @@ def split_topic(name: str = "aged", *, messages: int = 3) -> TopicView:
     return topic
 
 
-def split(topic: TopicView, segment_id: int) -> None:
+def split(topic: TopicRecord, segment_id: int) -> None:
     """Split one more segment."""
     drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
 
 
-def keep(topic: TopicView, seconds: int | None) -> None:
+def keep(topic: TopicRecord, seconds: int | None) -> None:
     """Set the topic's own retention."""
     retention_policies.set_topic_lifetimes(name=topic.name, lifetimes=Lifetimes(seconds), actor=ACTOR)
 
 
-def age(topic: TopicView, *, seconds: float, segment_id: int = 0) -> None:
+def age(topic: TopicRecord, *, seconds: float, segment_id: int = 0) -> None:
     """Let a segment have been sealed longer ago."""
     rows = Segment.objects.filter(topic_id=topic.incarnation, segment_id=segment_id)
     rows.update(sealed_at=F("sealed_at") - timedelta(seconds=seconds))
 
 
 def subscribe(
-    topic: TopicView,
+    topic: TopicRecord,
     name: str = "s",
     *,
     kind: SubscriptionType = SubscriptionType.STREAM,
@@ -58,20 +58,20 @@ def subscribe(
     )
 
 
-def acknowledge(topic: TopicView, position: int, *, cursor: str = "s", segment_id: int = 0) -> None:
+def acknowledge(topic: TopicRecord, position: int, *, cursor: str = "s", segment_id: int = 0) -> None:
     """Acknowledge everything below a position, as the owner does."""
     key = SegmentKey(topic.incarnation, segment_id)
-    state = segment_port().cursor(key, subscription=cursor)
+    state = get_storage().cursor(key, subscription=cursor)
     assert state is not None
-    segment_port().acknowledge(key, subscription=cursor, generation=state.generation, position=position)
+    get_storage().acknowledge(key, subscription=cursor, generation=state.generation, position=position)
 
 
-def kept(topic: TopicView) -> set[int]:
+def kept(topic: TopicRecord) -> set[int]:
     """Name the segments of the layout, which must be sound."""
     return set(layout_of(topic).segments)
 
 
-def remembered(topic: TopicView) -> list[tuple[int, list[int], list[int]]]:
+def remembered(topic: TopicRecord) -> list[tuple[int, list[int], list[int]]]:
     """Give the pruned segments with their parents and children, in the order in which they went."""
     rows = PrunedSegment.objects.filter(topic_id=topic.incarnation).order_by("pk")
     return [(row.segment_id, row.parent_ids, row.child_ids) for row in rows]

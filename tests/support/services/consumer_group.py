@@ -6,18 +6,18 @@ from django.db import transaction
 
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
-from scalable.services.controller.assignment import AssignmentView
+from scalable.services.controller.assignment import AssignmentRecord
 from scalable.services.controller.sessions import Leader
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import reconcile
 from scalable.services.subscriptions.lifecycle import InitialPosition
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 
 URL = "http://node"
 
@@ -29,7 +29,7 @@ def new_node() -> uuid.UUID:
     return node_id
 
 
-def leader_of(topic: TopicView, node_id: uuid.UUID | None = None) -> Leader:
+def leader_of(topic: TopicRecord, node_id: uuid.UUID | None = None) -> Leader:
     """The leadership of a topic, taken by a node."""
     node_id = node_id or new_node()
     leadership = controller.acquire_leadership(name=topic.name, node_id=node_id)
@@ -42,7 +42,7 @@ class Group:
 
     def __init__(
         self,
-        topic: TopicView,
+        topic: TopicRecord,
         *,
         initial_position: InitialPosition = "earliest",
         key_shared: bool = False,
@@ -54,7 +54,7 @@ class Group:
         self._key_shared = key_shared
 
     @property
-    def subscription(self) -> SubscriptionView:
+    def subscription(self) -> SubscriptionRecord:
         return controller.find_or_create(
             name=self.topic.name,
             subscription="s",
@@ -77,7 +77,7 @@ class Group:
             leader=self.leader, subscription_id=self.subscription_id, consumers=[consumer]
         )
 
-    def view(self, consumer: str) -> AssignmentView:
+    def view(self, consumer: str) -> AssignmentRecord:
         found = assignment.assignments(leader=self.leader, subscription_id=self.subscription_id)
         return found.of(consumer)
 
@@ -140,7 +140,7 @@ class Group:
 
     def drain(self, segment_id: int, *, bucket: int = 0) -> None:
         """Acknowledge all that a segment or entry bucket holds."""
-        end_offset = segment_port().stats(self.key(segment_id)).end_offset
+        end_offset = get_storage().stats(self.key(segment_id)).end_offset
         self.acknowledge(segment_id, end_offset, bucket=bucket)
 
     def seek(self, positions: dict[int, int]) -> None:
@@ -152,7 +152,7 @@ class Group:
             for segment_id, position in sorted(positions.items()):
                 for bucket in range(layout.segments[segment_id].bucket_count if locked.key_shared else 1):
                     name = reconcile.cursors_of(locked, layout.segments[segment_id])[bucket]
-                    segment_port().seek(self.key(segment_id), subscription=name, position=position)
+                    get_storage().seek(self.key(segment_id), subscription=name, position=position)
             reconcile.sought(locked, segment_ids=set(positions))
 
     def generation(self, segment_id: int, bucket: int = 0) -> int:

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from scalable.storage.base import SegmentPort
+from scalable.storage.base import SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.backend import PostgresStorage
 
-PORTS: dict[str, Callable[[], SegmentPort]] = {"embedded": EmbeddedSegments, "external": MemorySegments}
+PORTS: dict[str, Callable[[], SegmentStorage]] = {"embedded": PostgresStorage, "external": MemorySegments}

@@ -9,7 +9,7 @@ from launch.sandbox import LiveNode
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     Frame,
     NegativeAck,
@@ -139,14 +139,14 @@ async def queue_peer(node: LiveNode, name: str) -> AsyncIterator[QueuePeer]:
         yield QueuePeer(peer)
 
 
-def make_queue(*, segments: int = 1) -> TopicView:
+def make_queue(*, segments: int = 1) -> TopicRecord:
     """The topic `orders` with its subscription `q`."""
     topic = make_topic("orders", segments=segments)
     subscriptions.create_subscription(name=topic.name, subscription="q", kind=SubscriptionType.QUEUE)
     return topic
 
 
-async def publish(topic: TopicView, *batches: bytes, segment_id: int = 0) -> None:
+async def publish(topic: TopicRecord, *batches: bytes, segment_id: int = 0) -> None:
     """Append from the test's own process, which is no node."""
     await ask(
         streams.append,

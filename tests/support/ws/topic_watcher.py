@@ -16,7 +16,7 @@ from scalable.metadata.topics import topics as metadata
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
 from tests.support.ws.peers import Peer, raw_socket
 
@@ -91,12 +91,12 @@ def lookup_path(name: TopicName) -> str:
     return f"lookup/{name.path}"
 
 
-def create(name: TopicName, *, segments: int = 1) -> TopicView:
+def create(name: TopicName, *, segments: int = 1) -> TopicRecord:
     """Create a topic."""
     return topics.create_topic(name=name, initial_segments=segments, actor=ACTOR)
 
 
-def create_with_history(name: TopicName, layout: Layout) -> TopicView:
+def create_with_history(name: TopicName, layout: Layout) -> TopicRecord:
     """Create a topic that has this layout already, with a store for each active segment."""
     with transaction.atomic():
         topic = metadata.insert(name=name, layout=layout, properties={}, created_at=database_now())

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.client import StreamConsumer
+from scalable.client import AsyncStreamConsumer
 from tests.system.browser.conftest import Console
 from tests.system.browser.test_subscriptions import subscribe
 
@@ -45,7 +45,7 @@ async def test_a_topic_is_deleted_by_typing_its_name(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/doomed?numInitialSegments=3")
     topic = "topic://public/default/doomed"
-    async with StreamConsumer(console.node.url, topic, "bill", console.node.admin_token):
+    async with AsyncStreamConsumer(console.node.url, topic, "bill", console.node.admin_token):
         await console.open_topic("doomed")
         await page.wait_for_selector('[data-subscription="bill"] >> text="1 connected"')
         await page.click("#delete-topic")

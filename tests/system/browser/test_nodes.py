@@ -5,7 +5,7 @@ import signal
 import pytest
 from playwright.async_api import Page, Route
 
-from scalable.client import StreamConsumer
+from scalable.client import AsyncStreamConsumer
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.system.browser.conftest import Console
 from tests.system.browser.test_pages import OVERFLOW
@@ -51,7 +51,7 @@ async def test_nodes_are_alive_lead_and_die(console: Console, processes: Process
         f'{row}.details >> text="Leads no topic. One is led once a consumer asks for its leader."'
     )
     assert await page.evaluate("() => document.activeElement.getAttribute('aria-expanded')") == "true"
-    async with StreamConsumer(second.url, TOPIC, "s", console.node.admin_token):
+    async with AsyncStreamConsumer(second.url, TOPIC, "s", console.node.admin_token):
         await page.wait_for_selector(f"{row}.details a")
         cells = await page.locator(f"{row}.details tbody td").all_inner_texts()
         assert cells[:2] == ["public/default/led", "1"]
@@ -67,7 +67,7 @@ async def test_a_topic_shows_its_leader_and_term(console: Console) -> None:
     console.call("PUT", f"{ROOT}/led")
     await console.open_topic("led")
     assert await page.inner_text("#figure-leader") == "none"
-    async with StreamConsumer(console.node.url, TOPIC, "s", console.node.admin_token):
+    async with AsyncStreamConsumer(console.node.url, TOPIC, "s", console.node.admin_token):
         await page.wait_for_selector(f'#figure-leader >> text="{console.node.url}"')
         assert await page.inner_text("#figure-term") == "1"
 
@@ -98,7 +98,7 @@ async def test_led_topics_are_paged(console: Console) -> None:
     for name in names:
         console.call("PUT", f"{ROOT}/{name}")
         topic = f"topic://public/default/{name}"
-        async with StreamConsumer(console.node.url, topic, "s", console.node.admin_token):
+        async with AsyncStreamConsumer(console.node.url, topic, "s", console.node.admin_token):
             pass
     page = await open_nodes(console)
     row = row_of(console, console.node)

@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import re
 
-from scalable.client import KeySharedConsumer, Producer, StreamConsumer
+from scalable.client import AsyncKeySharedConsumer, AsyncProducer, AsyncStreamConsumer
 from tests.system.browser.conftest import Console
 from tests.system.browser.test_pages import OVERFLOW
 
@@ -13,7 +13,7 @@ MESSAGES = 40
 FOCUSED = "() => document.activeElement.getAttribute('aria-labelledby')"
 
 
-async def send_all(producer: Producer, value: bytes) -> None:
+async def send_all(producer: AsyncProducer, value: bytes) -> None:
     """Send together, so that a slow disk is waited for once and not once a message."""
     await asyncio.gather(*(producer.send(f"key {number}", value) for number in range(MESSAGES)))
 
@@ -22,7 +22,7 @@ async def fill(console: Console, topic: str, *, split: bool) -> None:
     """Make a topic with messages, sealed ones too."""
     console.call("PUT", f"{ROOT}/{topic}")
     name = f"topic://public/default/{topic}"
-    async with Producer(console.node.url, name, console.node.admin_token) as producer:
+    async with AsyncProducer(console.node.url, name, console.node.admin_token) as producer:
         await send_all(producer, b"value")
     if split:
         console.call("POST", f"{ROOT}/{topic}/split/0")
@@ -51,7 +51,7 @@ async def test_backlog_and_waits_are_shown_and_follow_changes(working: Console) 
     await wait_for_backlog(working, "bill", str(MESSAGES))
     working.call("POST", f"{ROOT}/followed/split/0")
     name = "topic://public/default/followed"
-    async with Producer(working.node.url, name, working.node.admin_token) as producer:
+    async with AsyncProducer(working.node.url, name, working.node.admin_token) as producer:
         await send_all(producer, b"later")
     await wait_for_backlog(working, "bill", str(2 * MESSAGES))
     row = '[data-subscription="bill"]'
@@ -69,7 +69,7 @@ async def test_consumers_are_shown_with_what_they_read(console: Console) -> None
     await fill(console, "attended", split=False)
     name, row = "topic://public/default/attended", '[data-subscription="bill"]'
     members = [
-        StreamConsumer(console.node.url, name, "bill", console.node.admin_token, name=each)
+        AsyncStreamConsumer(console.node.url, name, "bill", console.node.admin_token, name=each)
         for each in ("anna", "ben")
     ]
     async with members[0], members[1]:
@@ -88,7 +88,7 @@ async def test_consumers_that_share_a_segment_are_shown_with_their_entry_buckets
     await fill(console, "shared", split=False)
     name, row = "topic://public/default/shared", '[data-subscription="bill"]'
     members = [
-        KeySharedConsumer(console.node.url, name, "bill", console.node.admin_token, name=each)
+        AsyncKeySharedConsumer(console.node.url, name, "bill", console.node.admin_token, name=each)
         for each in ("anna", "ben")
     ]
     async with members[0]:

@@ -24,7 +24,7 @@ from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, Guard, ManagedProcess, ProcessSpec
 from launch.services import beat_spec, node_argv, serves, worker_spec
 from launch.tls import Tls
-from scalable.client import Admin, Producer
+from scalable.client import Admin, AsyncProducer
 from tests.support.processes import Sandbox
 from tests.system.docs import deployment as pages
 from tests.system.launch.children import wait_until
@@ -292,14 +292,14 @@ def look_at_all(installation: Installation, admin: Admin) -> None:
     admin.split(TOPIC, 0)  # by the worker, whose log greets nobody
     (worker,) = [each for each in installation.running() if each.spec.name == "worker-1"]
     assert "***" not in worker.log.path.read_text()
-    urls = {node["url"] for node in admin.nodes()}
+    urls = {node["url"] for node in admin.list_nodes()}
     assert urls == {installation.url(1), installation.url(2)}
-    wait_until(lambda: admin.decisions(TOPIC) != [], seconds=60)  # by a worker, which beat told
+    wait_until(lambda: admin.list_decisions(TOPIC) != [], seconds=60)  # by a worker, which beat told
 
 
 def metric(admin: Admin, name: str) -> float | None:
     """Give a figure of the installation."""
-    found = re.search(rf"^{name} (\S+)$", admin.metrics(), re.MULTILINE)
+    found = re.search(rf"^{name} (\S+)$", admin.get_metrics(), re.MULTILINE)
     return float(found[1]) if found else None
 
 
@@ -326,7 +326,7 @@ async def restart_nodes_under_load(installation: Installation, admin: Admin) -> 
     """Restart one node after the other while messages are sent: each is stored, and once."""
     over, sent = asyncio.Event(), 0
     urls = [installation.url(number) for number in (1, 2)]
-    async with Producer(urls, TOPIC, token=installation.token("admin")) as producer:
+    async with AsyncProducer(urls, TOPIC, token=installation.token("admin")) as producer:
 
         async def produce() -> int:
             count = 0
@@ -342,6 +342,6 @@ async def restart_nodes_under_load(installation: Installation, admin: Admin) -> 
         sent = await producing
     assert sent > 0
     stored = sum(
-        each["endOffset"] - each["startOffset"] for each in admin.positions(TOPIC)["segments"].values()
+        each["endOffset"] - each["startOffset"] for each in admin.get_positions(TOPIC)["segments"].values()
     )
     assert stored == sent

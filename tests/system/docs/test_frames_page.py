@@ -20,12 +20,18 @@ from scalable.wire.records import header
 from tests.system.docs.pages import page, rows, section
 
 PAGE = page("websocket")
-EVERY_SOCKET: set[type[Frame]] = {frames.Hello, frames.Close, frames.Welcome, frames.ErrorFrame, frames.Gone}
+EVERY_SOCKET: set[type[Frame]] = {
+    frames.Hello,
+    frames.Close,
+    frames.Welcome,
+    frames.ErrorFrame,
+    frames.TopicDeletedFrame,
+}
 FRAMES: dict[str, set[type[Frame]]] = {
     "Every socket": EVERY_SOCKET,
     "lookup": {frames.Snapshot, frames.Delta},
     "topics": {frames.WatchTopics, frames.TopicsSnapshot, frames.TopicsDiff},
-    "produce": {frames.Receipt, frames.Refused},
+    "produce": {frames.Receipt, frames.SendError},
     "controller": {
         *set(get_args(frames.ControllerClientFrame)) - EVERY_SOCKET,
         *get_args(controller_frames.ControllerServerFrame),

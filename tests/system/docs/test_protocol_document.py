@@ -2,7 +2,7 @@
 
 import re
 
-from scalable.api.core.errors import ANSWERS
+from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.domain.errors import ScalableError
 from tests.support.paths import ROOT
 
@@ -14,7 +14,7 @@ def test_the_table_of_codes_is_the_server_s() -> None:
     told = {
         code: (int(status), int(close_code)) for code, status, close_code in ROW.findall(PAGE.read_text())
     }
-    assert told == {code: tuple(answer) for code, answer in ANSWERS.items()}
+    assert told == {code: tuple(answer) for code, answer in ERROR_RESPONSES.items()}
 
 
 def test_every_error_has_a_row() -> None:
@@ -22,4 +22,4 @@ def test_every_error_has_a_row() -> None:
         return {kind}.union(*(kinds(each) for each in kind.__subclasses__()))
 
     codes = {kind.code for kind in kinds(ScalableError) if kind is not ScalableError}
-    assert codes <= set(ANSWERS)
+    assert codes <= set(ERROR_RESPONSES)

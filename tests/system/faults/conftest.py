@@ -9,8 +9,8 @@ import redis
 
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.services import worker_spec
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import override_storage
 from tests.support.processes import ProcessFactory
 
 
@@ -18,7 +18,7 @@ from tests.support.processes import ProcessFactory
 class Plane:
     """A data plane as this process and the workers see it."""
 
-    port: EmbeddedSegments
+    port: PostgresStorage
     environment: dict[str, str]
 
 
@@ -26,13 +26,13 @@ class Plane:
 def plane(request: pytest.FixtureRequest, service_environment: dict[str, str]) -> Iterator[Plane]:
     """The data plane inside the metadata database, then one in a database of its own."""
     if request.param == "embedded":
-        port, environment = EmbeddedSegments(), {}
+        port, environment = PostgresStorage(), {}
     else:
         port = request.getfixturevalue("external_port")
         name = request.getfixturevalue("external_database")
         url = urlsplit(service_environment["DATABASE_URL"])._replace(path=f"/{name}")
         environment = {"SCALABLE_SEGMENTS_DATABASE_URL": urlunsplit(url)}
-    with use_port(port):
+    with override_storage(port):
         yield Plane(port, environment)
 
 

@@ -6,8 +6,8 @@ from scalable.domain.errors import SegmentTerminated
 from scalable.domain.topics.operations import TRANSACTIONAL_NEXT, TRANSITIONS, OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
 from scalable.services.operations import recovery
-from scalable.services.operations.requests import OperationView
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.operations.requests import OperationRecord
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.topology import (
     append,
     append_everywhere,
@@ -26,9 +26,9 @@ class Scene:
 
     def __init__(self, kind: OperationKind, strike: Strike) -> None:
         self.title = f"{kind} {strike}"
-        self.topic: TopicView = make_topic(self.title.replace(" ", "-"))
+        self.topic: TopicRecord = make_topic(self.title.replace(" ", "-"))
         self.messages = append_everywhere(self.topic, "before")
-        self.operation: OperationView = request(kind, self.topic, reason=str(strike))
+        self.operation: OperationRecord = request(kind, self.topic, reason=str(strike))
 
     def check_half_way(self) -> None:
         """The layout is the old or the new one; whoever still takes messages keeps them."""
@@ -69,7 +69,7 @@ def phases_of(plane: Plane) -> list[Phase]:
     return [phase for phase, _ in TRANSITIONS.values()]
 
 
-def finished(operation: OperationView) -> bool:
+def finished(operation: OperationRecord) -> bool:
     """Put back on the queue what waits, then tell whether this operation has ended."""
     recovery.sweep_operations()
     return read(operation.operation_id).outcome is not None

@@ -7,8 +7,8 @@ from scalable.domain.topics.operations import Outcome
 from scalable.services.operations import recovery
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import seek
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import layout_of, make_topic, read_all
 from tests.system.faults.conftest import Plane
@@ -17,7 +17,7 @@ from tests.system.faults.test_races import ROUNDS, publish, reshape, side_by_sid
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def move_about(topic: TopicView) -> None:
+def move_about(topic: TopicRecord) -> None:
     """Seek to the end and back, and skip a little."""
     for _ in range(ROUNDS):
         seek.clear_backlog(name=topic.name, subscription="s")
@@ -32,7 +32,7 @@ def drain_about(group: Group) -> None:
         for owned in group.view("a").segments:
             segment_id = owned.name.segment_id
             try:
-                end = segment_port().stats(group.key(segment_id)).end_offset
+                end = get_storage().stats(group.key(segment_id)).end_offset
                 group.acknowledge(segment_id, end, generation=owned.generation)
             except (GenerationSuperseded, SegmentNotOwned, PositionInvalid):
                 continue
@@ -61,7 +61,7 @@ def test_moves_beside_splits_and_acknowledgements_leave_true_positions(plane: Pl
 
 def drain_in_order(group: Group) -> None:
     """Acknowledge what is owned until nothing of the topic is left, parents before children."""
-    layout, port = layout_of(group.topic), segment_port()
+    layout, port = layout_of(group.topic), get_storage()
     ends = {key: port.stats(group.key(key)).end_offset for key in layout.segments}
     holding = {key for key, end in ends.items() if end}  # an empty one that is sealed is drained by itself
     seen: set[int] = set()

@@ -16,11 +16,11 @@ from scalable.services.operations import recovery
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.subscriptions.reconcile import settle_topic
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, drive, layout_of, make_topic, read_all, store_ids
 from tests.system.faults.conftest import Plane
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ROUNDS = 8
 
 
-def reshape(topic: TopicView, first: int, last: int) -> list[Outcome | None]:
+def reshape(topic: TopicRecord, first: int, last: int) -> list[Outcome | None]:
     """Split and merge one part of the hash space in turn, as if no other part existed."""
     outcomes = []
     for turn in range(ROUNDS):
@@ -47,7 +47,7 @@ def reshape(topic: TopicView, first: int, last: int) -> list[Outcome | None]:
     return outcomes
 
 
-def come_and_go(topic: TopicView, name: str) -> None:
+def come_and_go(topic: TopicRecord, name: str) -> None:
     """Make a subscription, delete it, make it again."""
     for _ in range(ROUNDS):
         subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.STREAM)
@@ -58,7 +58,7 @@ def come_and_go(topic: TopicView, name: str) -> None:
     subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.STREAM)
 
 
-def publish(topic: TopicView, hash16: int) -> list[str]:
+def publish(topic: TopicRecord, hash16: int) -> list[str]:
     """Append to whatever segment has a hash; a refusal makes one look at the layout again."""
     accepted = []
     for number in range(4 * ROUNDS):
@@ -118,7 +118,7 @@ def test_nothing_is_lost_and_every_cursor_is_where_it_must_be(plane: Plane) -> N
     assert (layout.epoch, len(layout.active)) == (2 * ROUNDS, 2)
     assert store_ids(topic) == set(layout.segments)
     for segment_id in layout.segments:
-        cursors = segment_port().cursors(SegmentKey(topic.incarnation, segment_id))
+        cursors = get_storage().cursors(SegmentKey(topic.incarnation, segment_id))
         assert {cursor.subscription for cursor in cursors} == {f"subscription {n}" for n in range(3)}
     accepted = [value for future in published for value in future.result()]  # type: ignore[attr-defined]
     assert len(accepted) == 3 * 4 * ROUNDS
@@ -171,22 +171,22 @@ def join_and_leave(group: Group, consumer: str) -> None:
             continue
 
 
-def settle(topic: TopicView) -> None:
+def settle(topic: TopicRecord) -> None:
     """Decide anew who owns what, as operations and sweeps do."""
     for _ in range(2 * ROUNDS):
-        settle_topic(topic_id=topic.incarnation)
+        reconcile_subscriptions(topic_id=topic.incarnation)
 
 
-def report_tiles(topic: TopicView) -> None:
+def report_load_history(topic: TopicRecord) -> None:
     """Report ever new minutes of a segment."""
     newest = topic.created_at_ms // 60_000
     for minute in range(newest - 4 * ROUNDS, newest):
         tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
         figures = {"minuteMs": minute * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-        load_reports.report_tiles(tiles=[{**tile, **figures}])
+        load_reports.report_load_history(tiles=[{**tile, **figures}])
 
 
-def delete_subscription(topic: TopicView) -> None:
+def delete_subscription(topic: TopicRecord) -> None:
     """Delete the group's subscription as often as it is made."""
     for _ in range(ROUNDS):
         try:
@@ -214,7 +214,7 @@ def test_a_topic_is_deleted_among_its_consumers_and_reporters(plane: Plane) -> N
             for number in range(2):
                 run(join_and_leave, group, f"consumer {number}")
             run(settle, topic)
-            run(report_tiles, topic)
+            run(report_load_history, topic)
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
         with pytest.raises(TopicNotFound):
             topics.get_topic(name=topic.name)

@@ -54,7 +54,7 @@ def test_flights_come_in_a_stable_total_order_with_tail_numbers_as_keys() -> Non
 def subscriptions_of(admin: Admin, topic: TopicName) -> list[str]:
     """The names of a topic's subscriptions, which may not be there yet."""
     try:
-        return [str(each["name"]) for each in admin.subscriptions(topic)]
+        return [str(each["name"]) for each in admin.list_subscriptions(topic)]
     except TopicNotFound:
         return []
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from scalable.client import Admin, SyncProducer, SyncStreamConsumer
+from scalable.client import Admin, Producer, StreamConsumer
 from tests.system.launch.children import kill_hard, wait_until
 from tests.system.launch.test_instance import Launched, launched, serves
 
@@ -30,7 +30,7 @@ class Sender:
         self._thread.start()
 
     def _send(self) -> None:
-        with SyncProducer(self._urls, TOPIC, self._token, name="sender") as producer:
+        with Producer(self._urls, TOPIC, self._token, name="sender") as producer:
             while not self._stop.is_set():
                 value = str(len(self.acknowledged)).encode()
                 producer.send(f"key-{len(self.acknowledged) % 5}", value)
@@ -84,7 +84,7 @@ def test_rolling_and_full_restarts_lose_nothing_and_need_no_repair(launched: Lau
     sender.sends_on()
     sender.stop()
     left = set(sender.acknowledged)
-    with SyncStreamConsumer(urls, TOPIC, "afterwards", token) as consumer:
+    with StreamConsumer(urls, TOPIC, "afterwards", token) as consumer:
         while left:
             message = consumer.receive(timeout_seconds=60)
             consumer.acknowledge(message)

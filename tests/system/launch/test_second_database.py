@@ -6,7 +6,7 @@ from urllib.parse import urlsplit, urlunsplit
 import psycopg
 import pytest
 
-from scalable.client import Admin, Producer
+from scalable.client import Admin, AsyncProducer
 from tests.support.processes import LiveNode, ProcessFactory
 
 ORDERS = "topic://public/default/elsewhere"
@@ -38,7 +38,7 @@ async def test_messages_lie_in_the_second_database(
     node = processes.node(SCALABLE_SEGMENTS_DATABASE_URL=second)
     with Admin(node.url, node.admin_token) as admin:
         admin.create_topic(ORDERS)
-        async with Producer(node.url, ORDERS, token=node.admin_token) as producer:
+        async with AsyncProducer(node.url, ORDERS, token=node.admin_token) as producer:
             await producer.send("key", b"value")
         assert count(first) == before
         assert count(second) >= 1  # load samples, which nodes send themselves, lie there too
@@ -58,7 +58,7 @@ async def test_all_threads_of_a_node_work_there_at_once(processes: ProcessFactor
 
 
 async def send_much(node: LiveNode) -> None:
-    async with Producer(node.url, ORDERS, token=node.admin_token) as producer:
+    async with AsyncProducer(node.url, ORDERS, token=node.admin_token) as producer:
         for number in range(20):
             await asyncio.gather(*(producer.send(f"{number} {key}", b"value") for key in range(THREADS)))
 

@@ -23,7 +23,7 @@ from launch.processes.process import LaunchError
 from launch.sandbox import ProcessFactory, token
 from launch.services import web_spec
 from launch.tls import Tls
-from scalable.client import Admin, Producer
+from scalable.client import Admin, AsyncProducer
 from scalable.client.connection import ConnectionLost
 from scalable.domain.names import TopicName
 from scalable.wire.tls import client_context
@@ -124,7 +124,7 @@ async def test_an_encrypted_node_serves_whoever_trusts_it(
     monkeypatch.setenv("SCALABLE_TLS_CA", str(authority.file))
     with Admin(url, token("admin")) as admin:
         admin.create_topic(ORDERS)
-        async with Producer(url, ORDERS, token=token("admin")) as producer:
+        async with AsyncProducer(url, ORDERS, token=token("admin")) as producer:
             await producer.send("key", b"value")
         assert admin.get_topic(ORDERS)["epoch"] == 0
     spark_rest._tls.cache_clear()

@@ -6,7 +6,7 @@ import pytest
 from pytest_django.fixtures import Settings
 
 from launch.prepare import write_tokens
-from scalable.domain.errors import AccessFull
+from scalable.domain.errors import AccessQuotaExceeded
 from scalable.models.access import ServiceToken
 from scalable.services.access import authorization, tokens
 
@@ -63,7 +63,7 @@ def test_a_full_table_stops_no_start(directory: Path, settings: Settings) -> Non
     settings.SCALABLE_MAX_TOKENS = 2
     revoked = authorization.authenticate(token=read(directory)["admin"])
     tokens.revoke_token(token_id=revoked.token_id, actor="test")
-    with pytest.raises(AccessFull, match="tokens"):
+    with pytest.raises(AccessQuotaExceeded, match="tokens"):
         tokens.issue_token(role="somebody", actor="test")
     write_tokens(directory)
     assert authorization.authenticate(token=read(directory)["admin"]).superuser

@@ -8,7 +8,7 @@ from typing import Any, cast
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.node.executor import Call
-from scalable.node.notifier import hub
+from scalable.node.notifier import notifier
 from scalable.node.sampling.publisher import SampleFeed
 from scalable.node.sampling.sampler import Sampler
 from scalable.services.messaging import load_samples
@@ -61,7 +61,7 @@ class Node:
     async def work(self) -> list[Message]:
         """Do what the sampler's loop does in one turn, and give the messages that were published."""
         call = self.call
-        with hub.watch() as watch:
+        with notifier.watch() as watch:
             await self._sampler._learn(call, watch)
         await self._sampler._look_for_new_segments(call)
         if self._sampler.take(self._feed):
@@ -70,7 +70,7 @@ class Node:
 
     async def hear(self, incarnation: int) -> None:
         """Be told that a topic has changed."""
-        with hub.watch() as watch:
+        with notifier.watch() as watch:
             await self._sampler._ask(self.call, watch, incarnation)
 
     async def finish(self) -> list[Message]:

@@ -15,12 +15,12 @@ from websockets.typing import Subprotocol
 from launch.ports import free_port
 from scalable.client import (
     Admin,
-    CheckpointConsumer,
+    AsyncCheckpointConsumer,
+    AsyncProducer,
+    AsyncStreamConsumer,
     ConnectionLost,
-    Endpoint,
     FrameOverLimit,
-    Producer,
-    StreamConsumer,
+    ServiceAddress,
 )
 from scalable.client.connection import (
     LONGEST_PAUSE_SECONDS,
@@ -46,11 +46,11 @@ TOPIC = "topic://public/default/t"
 @pytest.mark.parametrize("url", ["", "127.0.0.1:8080", "ftp://host", "http://"])
 def test_what_is_no_url_of_a_node_is_refused_at_once(url: str) -> None:
     with pytest.raises(ValueError, match="URL of a node"):
-        Producer(url, TOPIC, "token")
+        AsyncProducer(url, TOPIC, "token")
 
 
 def test_names_are_quoted_in_socket_addresses_and_the_token_never_is_in_one() -> None:
-    endpoint = Endpoint("https://host:8443/prefix", "secret-token")
+    endpoint = ServiceAddress("https://host:8443/prefix", "secret-token")
     url = endpoint.socket_url("consume", TopicName("a b", "n?", "t#ü"), "s/1")
     assert url == "wss://host:8443/prefix/ws/v2/scalable/consume/a%20b/n%3F/t%23%C3%BC/s%2F1"
     assert "secret-token" not in url + repr(endpoint)
@@ -63,14 +63,14 @@ def test_a_file_of_the_environment_that_is_of_no_use_is_named(
 ) -> None:
     monkeypatch.setenv(name, str(tmp_path / "missing"))
     with pytest.raises(FileNotFoundError, match=f"{name}: .*missing"):
-        Endpoint("https://host:8443", "secret-token")
+        ServiceAddress("https://host:8443", "secret-token")
     if name == "SCALABLE_TLS_KEY":
         return  # of which nothing is read without a certificate
     junk = tmp_path / "junk"
     junk.write_text("no certificate")
     monkeypatch.setenv(name, str(junk))
     with pytest.raises(OSError, match=f"{name}=.*junk cannot be used"):
-        Endpoint("https://host:8443", "secret-token")
+        ServiceAddress("https://host:8443", "secret-token")
 
 
 def test_pauses_grow_with_jitter_up_to_a_limit_and_start_again_after_a_success() -> None:
@@ -125,7 +125,7 @@ async def test_a_frame_above_the_servers_limit_is_not_sent_again() -> None:
     async with serve(count, "127.0.0.1", 0, max_size=8, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
         port = server.sockets[0].getsockname()[1]
         with pytest.raises(FrameOverLimit):
-            await Producer(f"http://127.0.0.1:{port}", TOPIC, "token").start(timeout_seconds=60)
+            await AsyncProducer(f"http://127.0.0.1:{port}", TOPIC, "token").start(timeout_seconds=60)
     assert connections <= 2, "a producer has a produce socket and a watch"
 
 
@@ -144,7 +144,7 @@ async def test_a_node_that_does_not_lead_and_names_no_address_is_asked_again(url
 
     async with serve(refuse, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
         port = server.sockets[0].getsockname()[1]
-        consumer = CheckpointConsumer(f"http://127.0.0.1:{port}", TOPIC, "token", group="g")
+        consumer = AsyncCheckpointConsumer(f"http://127.0.0.1:{port}", TOPIC, "token", group="g")
         starting = asyncio.create_task(consumer.start(timeout_seconds=60))
         await asyncio.wait(
             {starting, asyncio.create_task(asked_thrice.wait())}, return_when="FIRST_COMPLETED"
@@ -177,7 +177,7 @@ async def test_an_error_of_a_later_version_counts_by_its_close(
             await connection.receive()
 
     async with serve(end, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
-        endpoint = Endpoint(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
+        endpoint = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
         with pytest.raises(UnrecognisedError if final else ConnectionLost):
             await connect()
 
@@ -194,7 +194,7 @@ async def test_a_refused_handshake_of_a_later_version_counts_by_its_status(statu
         await socket.wait_closed()
 
     async with serve(nothing, "127.0.0.1", 0, process_request=refuse) as server:
-        endpoint = Endpoint(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
+        endpoint = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
         with pytest.raises(UnrecognisedError if final else ConnectionLost):
             await open_connection(endpoint, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=1))
 
@@ -202,8 +202,8 @@ async def test_a_refused_handshake_of_a_later_version_counts_by_its_status(statu
 async def test_a_node_that_is_not_there_is_named_as_the_reason() -> None:
     url = f"http://127.0.0.1:{free_port()}"
     with pytest.raises(ConnectionLost, match=r"refused|failed"):
-        await Producer(url, TOPIC, "token").start(timeout_seconds=0.5)
+        await AsyncProducer(url, TOPIC, "token").start(timeout_seconds=0.5)
     with pytest.raises(ConnectionLost, match=r"refused|failed"):
-        await StreamConsumer(url, TOPIC, "s", "token").start(timeout_seconds=0.5)
+        await AsyncStreamConsumer(url, TOPIC, "s", "token").start(timeout_seconds=0.5)
     with Admin(url, "token") as admin, pytest.raises(ConnectionLost, match=r"refused|failed"):
         admin.get_topic(TOPIC)

@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from scalable.client import Admin, ConnectionLost
-from scalable.client.connection import Endpoint, open_connection
+from scalable.client.connection import ServiceAddress, open_connection
 from scalable.domain.names import TopicName
 from scalable.wire.frames.control import PROTOCOL_VERSION, Hello
 
@@ -64,6 +64,6 @@ def test_a_refusal_that_nests_too_deep_tells_its_status(serve: Serve, body: byte
 
 @pytest.mark.parametrize("body", [*UNREADABLE, REFUSAL])
 async def test_so_does_one_of_a_socket(serve: Serve, body: bytes) -> None:
-    endpoint = Endpoint(serve(503, body), "")
+    endpoint = ServiceAddress(serve(503, body), "")
     with pytest.raises(ConnectionLost, match="HTTP 503"):
         await open_connection(endpoint, "lookup", TOPIC, hello=Hello(protocol=PROTOCOL_VERSION))

@@ -8,6 +8,12 @@ from __future__ import annotations
 import pytest
 
 from scalable.client import (
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
     CheckpointConsumer,
     KeySharedConsumer,
     MultiTopicQueueConsumer,
@@ -16,12 +22,6 @@ from scalable.client import (
     QueueConsumer,
     QueueMessage,
     StreamConsumer,
-    SyncCheckpointConsumer,
-    SyncKeySharedConsumer,
-    SyncMultiTopicQueueConsumer,
-    SyncMultiTopicStreamConsumer,
-    SyncQueueConsumer,
-    SyncStreamConsumer,
 )
 
 NAMESPACE = "public/default"
@@ -29,7 +29,7 @@ URL, TOPIC = "http://localhost", "topic://public/default/t"
 
 
 def test_a_queue_consumer_has_no_order_to_acknowledge_by() -> None:
-    consumer = QueueConsumer(URL, TOPIC, "s", "token")
+    consumer = AsyncQueueConsumer(URL, TOPIC, "s", "token")
     with pytest.raises(AttributeError):
         consumer.acknowledge_all()  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
@@ -44,7 +44,7 @@ def test_a_queue_consumer_has_no_order_to_acknowledge_by() -> None:
 
 
 def test_a_stream_consumer_gives_nothing_back_and_keeps_no_checkpoint() -> None:
-    consumer = StreamConsumer(URL, TOPIC, "s", "token")
+    consumer = AsyncStreamConsumer(URL, TOPIC, "s", "token")
     with pytest.raises(AttributeError):
         consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
@@ -54,7 +54,7 @@ def test_a_stream_consumer_gives_nothing_back_and_keeps_no_checkpoint() -> None:
 
 
 def test_a_key_shared_consumer_has_no_position_in_a_segment() -> None:
-    consumer = KeySharedConsumer(URL, TOPIC, "s", "token")
+    consumer = AsyncKeySharedConsumer(URL, TOPIC, "s", "token")
     with pytest.raises(AttributeError):
         consumer.positions()  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
@@ -64,7 +64,7 @@ def test_a_key_shared_consumer_has_no_position_in_a_segment() -> None:
 
 
 def test_a_checkpoint_consumer_acknowledges_nothing() -> None:
-    consumer = CheckpointConsumer(URL, TOPIC, "token", group="g")
+    consumer = AsyncCheckpointConsumer(URL, TOPIC, "token", group="g")
     with pytest.raises(AttributeError):
         consumer.acknowledge(None)  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
@@ -75,17 +75,17 @@ def test_a_checkpoint_consumer_acknowledges_nothing() -> None:
 
 def test_a_consumer_has_a_topic_or_a_namespace() -> None:
     with pytest.raises(TypeError):
-        StreamConsumer(URL, TOPIC, "s", "token", namespace=NAMESPACE)  # type: ignore[call-arg]
+        AsyncStreamConsumer(URL, TOPIC, "s", "token", namespace=NAMESPACE)  # type: ignore[call-arg]
     with pytest.raises(TypeError):
-        StreamConsumer(URL, TOPIC, "s", "token", properties={})  # type: ignore[call-arg]
+        AsyncStreamConsumer(URL, TOPIC, "s", "token", properties={})  # type: ignore[call-arg]
     with pytest.raises(TypeError):
-        MultiTopicStreamConsumer(URL, NAMESPACE, "s", "token", topic=TOPIC)  # type: ignore[call-arg]
+        AsyncMultiTopicStreamConsumer(URL, NAMESPACE, "s", "token", topic=TOPIC)  # type: ignore[call-arg]
     with pytest.raises(TypeError):
-        MultiTopicQueueConsumer(URL, NAMESPACE, "s", "token", topic=TOPIC)  # type: ignore[call-arg]
+        AsyncMultiTopicQueueConsumer(URL, NAMESPACE, "s", "token", topic=TOPIC)  # type: ignore[call-arg]
 
 
 def test_a_multi_topic_stream_consumer_gives_nothing_back_and_keeps_no_checkpoint() -> None:
-    consumer = MultiTopicStreamConsumer(URL, NAMESPACE, "s", "token")
+    consumer = AsyncMultiTopicStreamConsumer(URL, NAMESPACE, "s", "token")
     with pytest.raises(AttributeError):
         consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
@@ -95,7 +95,7 @@ def test_a_multi_topic_stream_consumer_gives_nothing_back_and_keeps_no_checkpoin
 
 
 def test_a_multi_topic_queue_consumer_has_no_order_to_acknowledge_by() -> None:
-    consumer = MultiTopicQueueConsumer(URL, NAMESPACE, "s", "token")
+    consumer = AsyncMultiTopicQueueConsumer(URL, NAMESPACE, "s", "token")
     with pytest.raises(AttributeError):
         consumer.acknowledge_cumulative(None)  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
@@ -107,14 +107,14 @@ def test_a_multi_topic_queue_consumer_has_no_order_to_acknowledge_by() -> None:
 
 def test_synchronous_faces_have_no_more_than_what_they_stand_before() -> None:
     with pytest.raises(AttributeError):
-        _ = SyncStreamConsumer.negative_acknowledge  # type: ignore[attr-defined]
+        _ = StreamConsumer.negative_acknowledge  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
-        _ = SyncKeySharedConsumer.positions  # type: ignore[attr-defined]
+        _ = KeySharedConsumer.positions  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
-        _ = SyncCheckpointConsumer.acknowledge  # type: ignore[attr-defined]
+        _ = CheckpointConsumer.acknowledge  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
-        _ = SyncQueueConsumer.checkpoint  # type: ignore[attr-defined]
+        _ = QueueConsumer.checkpoint  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
-        _ = SyncMultiTopicQueueConsumer.positions  # type: ignore[attr-defined]
+        _ = MultiTopicQueueConsumer.positions  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
-        _ = SyncMultiTopicStreamConsumer.negative_acknowledge  # type: ignore[attr-defined]
+        _ = MultiTopicStreamConsumer.negative_acknowledge  # type: ignore[attr-defined]

@@ -7,31 +7,33 @@ import pytest
 
 from launch.ports import free_port
 from scalable.client import (
-    CheckpointConsumer,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncNamespaceWatch,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    AsyncTopologyWatch,
     ConnectionLost,
-    Endpoint,
-    KeySharedConsumer,
-    MultiTopicQueueConsumer,
-    MultiTopicStreamConsumer,
-    NamespaceWatch,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
-    TopologyWatch,
+    ServiceAddress,
 )
 from scalable.domain.names import TopicName
 
 TOPIC = TopicName("public", "default", "t")
 CLIENTS: dict[str, Callable[[str], Any]] = {
-    "producer": lambda url: Producer(url, TOPIC, ""),
-    "stream": lambda url: StreamConsumer(url, TOPIC, "s", ""),
-    "key-shared": lambda url: KeySharedConsumer(url, TOPIC, "s", ""),
-    "queue": lambda url: QueueConsumer(url, TOPIC, "s", ""),
-    "checkpoint": lambda url: CheckpointConsumer(url, TOPIC, "", group="g"),
-    "streams of a namespace": lambda url: MultiTopicStreamConsumer(url, "public/default", "s", ""),
-    "queues of a namespace": lambda url: MultiTopicQueueConsumer(url, "public/default", "s", ""),
-    "watch of a topic": lambda url: TopologyWatch(Endpoint(url, ""), TOPIC, client="test"),
-    "watch of a namespace": lambda url: NamespaceWatch(Endpoint(url, ""), "public/default", client="test"),
+    "producer": lambda url: AsyncProducer(url, TOPIC, ""),
+    "stream": lambda url: AsyncStreamConsumer(url, TOPIC, "s", ""),
+    "key-shared": lambda url: AsyncKeySharedConsumer(url, TOPIC, "s", ""),
+    "queue": lambda url: AsyncQueueConsumer(url, TOPIC, "s", ""),
+    "checkpoint": lambda url: AsyncCheckpointConsumer(url, TOPIC, "", group="g"),
+    "streams of a namespace": lambda url: AsyncMultiTopicStreamConsumer(url, "public/default", "s", ""),
+    "queues of a namespace": lambda url: AsyncMultiTopicQueueConsumer(url, "public/default", "s", ""),
+    "watch of a topic": lambda url: AsyncTopologyWatch(ServiceAddress(url, ""), TOPIC, client="test"),
+    "watch of a namespace": lambda url: AsyncNamespaceWatch(
+        ServiceAddress(url, ""), "public/default", client="test"
+    ),
 }
 
 

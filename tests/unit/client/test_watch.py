@@ -8,7 +8,7 @@ import logging
 
 import pytest
 
-from scalable.client import Endpoint
+from scalable.client import ServiceAddress
 from scalable.client.watch.base import Watch
 from scalable.domain.errors import TopicDeleted
 
@@ -26,7 +26,7 @@ class OfATopicThatEnds(Watch[int]):
 
 
 def watch() -> OfATopicThatEnds:
-    return OfATopicThatEnds(Endpoint("http://127.0.0.1:1", "token"), "a topic", client="test")
+    return OfATopicThatEnds(ServiceAddress("http://127.0.0.1:1", "token"), "a topic", client="test")
 
 
 async def ended(started: OfATopicThatEnds) -> None:

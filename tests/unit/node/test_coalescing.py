@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from scalable.node.coalescing import MAX_GATHERED, Gathered, SharedReads
+from scalable.node.coalescing import MAX_GATHERED, ReadCoalescer, WriteBatcher
 
 pytestmark = pytest.mark.asyncio
 
@@ -28,7 +28,7 @@ class Rows:
 
 
 async def test_who_comes_while_a_read_runs_shares_the_next_one() -> None:
-    rows, shared = Rows(), SharedReads[str, int]()
+    rows, shared = Rows(), ReadCoalescer[str, int]()
     first = asyncio.create_task(shared.read("a", rows.read))
     await rows.begun.wait()
     rows.value = 1  # committed after the first read began: those who come now must see it
@@ -40,7 +40,7 @@ async def test_who_comes_while_a_read_runs_shares_the_next_one() -> None:
 
 
 async def test_a_read_is_not_kept() -> None:
-    rows, shared = Rows(), SharedReads[str, int]()
+    rows, shared = Rows(), ReadCoalescer[str, int]()
     rows.may_end.set()
     assert await shared.read("a", rows.read) == 0
     rows.value = 1
@@ -48,7 +48,7 @@ async def test_a_read_is_not_kept() -> None:
 
 
 async def test_one_who_leaves_takes_the_read_from_nobody() -> None:
-    rows, shared = Rows(), SharedReads[str, int]()
+    rows, shared = Rows(), ReadCoalescer[str, int]()
     leaving, staying = (asyncio.create_task(shared.read("a", rows.read)) for _ in range(2))
     await rows.begun.wait()
     leaving.cancel()
@@ -60,7 +60,7 @@ async def test_an_error_is_told_to_all_and_ends_nothing() -> None:
     async def fail() -> int:
         raise LookupError("gone")
 
-    rows, shared = Rows(), SharedReads[str, int]()
+    rows, shared = Rows(), ReadCoalescer[str, int]()
     results = await asyncio.gather(*(shared.read("a", fail) for _ in range(3)), return_exceptions=True)
     assert [type(result) for result in results] == [LookupError] * 3
     rows.may_end.set()
@@ -87,7 +87,7 @@ class Writes:
 
 async def test_what_comes_while_a_write_runs_goes_into_the_next_in_its_order() -> None:
     writes = Writes()
-    gathered = Gathered[str, int, int](writes.write)
+    gathered = WriteBatcher[str, int, int](writes.write)
     first = asyncio.create_task(gathered.write("a", 0))
     assert await writes.begun.get() == "a"
     others = [asyncio.create_task(gathered.write("a", number)) for number in range(1, 101)]
@@ -99,7 +99,7 @@ async def test_what_comes_while_a_write_runs_goes_into_the_next_in_its_order() -
 
 async def test_a_write_is_bounded_and_keys_do_not_wait_for_each_other() -> None:
     writes = Writes()
-    gathered = Gathered[str, int, int](writes.write)
+    gathered = WriteBatcher[str, int, int](writes.write)
     crowd = [asyncio.create_task(gathered.write("a", number)) for number in range(MAX_GATHERED + 1)]
     other = asyncio.create_task(gathered.write("b", 7))
     assert {await writes.begun.get(), await writes.begun.get()} == {"a", "b"}
@@ -110,7 +110,7 @@ async def test_a_write_is_bounded_and_keys_do_not_wait_for_each_other() -> None:
 
 async def test_a_cancelled_caller_is_written_all_the_same() -> None:
     writes = Writes()
-    gathered = Gathered[str, int, int](writes.write)
+    gathered = WriteBatcher[str, int, int](writes.write)
     first, second = (asyncio.create_task(gathered.write("a", number)) for number in range(2))
     assert await writes.begun.get() == "a"
     second.cancel()
@@ -124,7 +124,7 @@ async def test_a_failed_write_fails_for_all_in_it_and_for_no_later_one() -> None
     writes = Writes()
     writes.may_end.set()
     writes.error = LookupError("gone")
-    gathered = Gathered[str, int, int](writes.write)
+    gathered = WriteBatcher[str, int, int](writes.write)
     results = await asyncio.gather(*(gathered.write("a", one) for one in range(3)), return_exceptions=True)
     assert [type(result) for result in results] == [LookupError] * 3
     writes.error = None
@@ -141,7 +141,7 @@ async def test_writes_that_end_with_the_threads_leave_nobody_waiting() -> None:
             return values
         raise asyncio.CancelledError  # as from an executor that was closed
 
-    gathered = Gathered[str, int, int](end)
+    gathered = WriteBatcher[str, int, int](end)
     first = asyncio.create_task(gathered.write("a", 0))
     await begun.wait()
     second = asyncio.create_task(gathered.write("a", 1))

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.node.sampling.hot_keys import MOST_RECORDS, RECORDS_PER_SECOND, Looker
+from scalable.node.sampling.hot_keys import MOST_RECORDS, RECORDS_PER_SECOND, HotKeySampler
 from scalable.node.sampling.sampler import SegmentCounts
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 
@@ -21,13 +21,13 @@ def test_the_keys_are_those_of_the_records(records: list[Record], numbered: bool
             for number, record in enumerate(records)
         ]
     batch = encode_batch(records, published_at_ms=1)
-    found = Looker(clock=lambda: 0.0).keys(batch, decode_header(batch))
+    found = HotKeySampler(clock=lambda: 0.0).keys(batch, decode_header(batch))
     assert sorted(found) == sorted(str(record.key) for record in records)
 
 
 def test_a_budget_bounds_what_is_looked_at() -> None:
     now = [0.0]
-    looker = Looker(clock=lambda: now[0])
+    looker = HotKeySampler(clock=lambda: now[0])
     batch = encode_batch([Record(f"k{number}", b"") for number in range(1_000)], published_at_ms=1)
     header = decode_header(batch)
 
@@ -42,7 +42,7 @@ def test_a_budget_bounds_what_is_looked_at() -> None:
 
 
 def test_keyless_and_damaged_batches_tell_none() -> None:
-    looker = Looker(clock=lambda: 0.0)
+    looker = HotKeySampler(clock=lambda: 0.0)
     keyless = encode_batch([Record(None, b"x")], published_at_ms=1)
     assert looker.keys(keyless, decode_header(keyless)) == []
     keyed = encode_batch([Record("k", b"x" * 100)] * 10, published_at_ms=1)
@@ -55,11 +55,11 @@ def test_keyless_and_damaged_batches_tell_none() -> None:
 
 
 def test_batches_that_cannot_be_read_use_the_budget_up_too() -> None:
-    looker = Looker(clock=lambda: 0.0)
+    looker = HotKeySampler(clock=lambda: 0.0)
     batch = encode_batch([Record(f"k{number}", b"") for number in range(1_000)], published_at_ms=1)
     header = decode_header(batch)
     cut_off = batch[: header.size + 10]
-    assert Looker(clock=lambda: 0.0).keys(cut_off, header) == []
+    assert HotKeySampler(clock=lambda: 0.0).keys(cut_off, header) == []
     for _ in range(10):
         looker.keys(cut_off, header)
     assert looker.keys(batch, header) == []

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from scalable import events
-from scalable.node.notifier import RECHECK_SECONDS, Hub
+from scalable.node.notifier import RECHECK_SECONDS, Notifier
 from scalable.node.pubsub import keys_of
 
 SOON_SECONDS = 5.0
@@ -14,7 +14,7 @@ FOR_WORKERS = {events.OperationRequested, events.ConsumersChanged, events.JobReq
 
 
 async def test_keys_that_fire_between_two_waits_come_together() -> None:
-    hub = Hub()
+    hub = Notifier()
     with hub.watch("a", "b") as watch:
         for _ in range(1_000):
             hub.fire("a")
@@ -24,14 +24,14 @@ async def test_keys_that_fire_between_two_waits_come_together() -> None:
 
 
 async def test_a_key_that_fires_before_the_wait_is_not_lost() -> None:
-    hub = Hub()
+    hub = Notifier()
     with hub.watch("a") as watch:
         hub.fire("a")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"a"}
 
 
 async def test_a_thread_wakes_the_loop() -> None:
-    hub = Hub()
+    hub = Notifier()
     with hub.watch("a") as watch:
         thread = threading.Thread(target=hub.fire_threadsafe, args=("a", "unwatched"))
         thread.start()
@@ -41,7 +41,7 @@ async def test_a_thread_wakes_the_loop() -> None:
 
 async def test_who_is_woken_and_cancelled_at_once_is_cancelled() -> None:
     """A socket ends by cancelling its tasks, often for what wakes them: one that went on would keep it."""
-    hub = Hub()
+    hub = Notifier()
     with hub.watch("a") as watch:
         waiting = asyncio.create_task(watch.wait(60.0))
         await asyncio.sleep(0)
@@ -61,7 +61,7 @@ async def test_who_is_woken_and_cancelled_at_once_is_cancelled() -> None:
 
 
 async def test_keys_come_and_go() -> None:
-    hub = Hub()
+    hub = Notifier()
     with hub.watch() as watch:
         watch.add("a")
         hub.fire("a")
@@ -71,7 +71,7 @@ async def test_keys_come_and_go() -> None:
 
 
 async def test_a_lost_link_wakes_everybody() -> None:
-    hub = Hub()
+    hub = Notifier()
     with hub.watch("a", "b") as one, hub.watch("c") as other:
         hub.resync()
         assert await one.wait() == {"a", "b"}
@@ -79,7 +79,7 @@ async def test_a_lost_link_wakes_everybody() -> None:
 
 
 async def test_nothing_is_kept_of_those_who_left() -> None:
-    hub = Hub()
+    hub = Notifier()
     with hub.watch("a"), hub.watch("a", "b"):
         pass
     hub.fire_threadsafe("a")
@@ -87,7 +87,7 @@ async def test_nothing_is_kept_of_those_who_left() -> None:
 
 
 def test_a_thread_waits_until_the_predicate_gives_a_value() -> None:
-    hub, values = Hub(), iter([None, None, "done"])
+    hub, values = Notifier(), iter([None, None, "done"])
     asked = threading.Semaphore(0)
 
     def predicate() -> str | None:
@@ -110,16 +110,16 @@ def test_a_thread_waits_until_the_predicate_gives_a_value() -> None:
 def test_a_thread_asks_again_although_no_hint_comes() -> None:
     values = iter([None, "done"])
     assert (
-        Hub().wait_blocking("a", timeout_seconds=RECHECK_SECONDS * 5, predicate=lambda: next(values))
+        Notifier().wait_blocking("a", timeout_seconds=RECHECK_SECONDS * 5, predicate=lambda: next(values))
         == "done"
     )
 
 
 def test_a_thread_gives_up_when_time_is_up() -> None:
-    assert Hub().wait_blocking("a", timeout_seconds=0.05, predicate=lambda: None) is None
+    assert Notifier().wait_blocking("a", timeout_seconds=0.05, predicate=lambda: None) is None
 
 
-NOTICES: list[events.Notice] = [
+NOTICES: list[events.Event] = [
     events.NamespacePolicyChanged("public", "default"),
     events.TopicChanged(1, "topic://a/b/c", 2),
     events.TopicDeleted(1, "topic://a/b/c"),
@@ -134,12 +134,12 @@ NOTICES: list[events.Notice] = [
 
 
 @pytest.mark.parametrize("notice", NOTICES, ids=lambda notice: type(notice).__name__)
-def test_a_notice_fires_keys(notice: events.Notice) -> None:
+def test_a_notice_fires_keys(notice: events.Event) -> None:
     assert keys_of(notice)
 
 
 def test_every_notice_is_thought_of() -> None:
     known = {type(notice) for notice in NOTICES} | FOR_WORKERS
     # By name: a class with slots is made twice, and both makes count as subclasses.
-    names = {subclass.__name__ for subclass in events.Notice.__subclasses__()}
+    names = {subclass.__name__ for subclass in events.Event.__subclasses__()}
     assert {notice.__name__ for notice in known} == names

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from scalable.api.core.errors import ANSWERS
+from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.domain.errors import BY_CODE
 from tests.support.paths import ROOT
 from tests.unit.repository import rules
@@ -42,7 +42,7 @@ def test_no_link_is_kept() -> None:
 
 
 def test_every_error_has_a_row_and_every_row_an_error() -> None:
-    assert set(ANSWERS) == set(BY_CODE)
+    assert set(ERROR_RESPONSES) == set(BY_CODE)
 
 
 def test_every_link_of_a_document_leads_somewhere() -> None:

@@ -34,9 +34,9 @@ from scalable.wire.frames.control import (
     Publish,
     QueueClientFrame,
     Receipt,
-    Refused,
     Register,
     Released,
+    SendError,
     ServerFrame,
     count_parts,
     decode,
@@ -108,7 +108,7 @@ def test_server_frames_are_read_as_written() -> None:
     for frame in (
         Assignment(term=1, generation=2, epoch=3, incarnation=4, segments=[owned], releasing=[(1, 0)]),
         Receipt(request_id=1, segment_id=2, base_offset=3),
-        Refused(request_id=1, segment_id=2, code="c", reason="r", fields={"a": [1]}),
+        SendError(request_id=1, segment_id=2, code="c", reason="r", fields={"a": [1]}),
         Acked(segment_id=1, position=2),
     ):
         assert decode(decoder(ServerFrame), encode(frame)) == frame

@@ -9,8 +9,8 @@ from msgspec import Meta
 
 from scalable.api.core.parsing import MAX_NAMES_PAGE, Body, Identifier, Query
 from scalable.domain.errors import ClusterNotFound
-from scalable.metadata.access.tenants import TenantView
-from scalable.metadata.access.tokens import TokenView
+from scalable.metadata.access.tenants import TenantRecord
+from scalable.metadata.access.tokens import TokenRecord
 from scalable.services.access.tokens import IssuedToken
 
 SHORTEST_TTL_SECONDS = 0.001
@@ -65,7 +65,7 @@ def issued_body(issued: IssuedToken) -> dict[str, Any]:
     }
 
 
-def token_body(view: TokenView) -> dict[str, Any]:
+def token_body(view: TokenRecord) -> dict[str, Any]:
     """Write a token of a list."""
     return {
         "id": view.token_id,
@@ -114,6 +114,6 @@ def admin_roles_of(body: TenantInfoBody) -> list[str]:
     return body.admin_roles
 
 
-def tenant_info(view: TenantView) -> dict[str, Any]:
+def tenant_info(view: TenantRecord) -> dict[str, Any]:
     """Write a tenant."""
     return {"adminRoles": list(view.admin_roles), "allowedClusters": [CLUSTER]}

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Identifier, PageSize, Query, TimeMs
-from scalable.metadata.audit.log import AuditFilter, AuditView
+from scalable.metadata.audit.log import AuditFilter, AuditRecord
 
 Sought = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 """What a column is compared with: as long as the longest, and without the character that none can hold."""
@@ -57,7 +57,7 @@ class AuditBody(Body):
     next_below_id: int | None
 
 
-def audit_body(events: list[AuditView], *, limit: int) -> AuditBody:
+def audit_body(events: list[AuditRecord], *, limit: int) -> AuditBody:
     """Write a page."""
     return AuditBody(
         events=[

@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Body, Identifier, PageSize, Query
 from scalable.domain.jobs import MAX_POLICIES, JobKind, JobState
-from scalable.metadata.jobs import JobView
+from scalable.metadata.jobs import JobRecord
 
 Kind = Literal["daily_report", "compact", "policy_replay"]
 State = Literal["QUEUED", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"]
@@ -93,7 +93,7 @@ class JobsBody(Body):
     jobs: list[JobBody]
 
 
-def job_body(job: JobView) -> dict[str, Any]:
+def job_body(job: JobRecord) -> dict[str, Any]:
     """Write a job."""
     return {
         "jobId": job.job_id,

@@ -5,7 +5,7 @@ from typing import Any
 from scalable.api.core.parsing import MAX_TIME_MS, Body, Identifier, Query, TimeMs
 
 
-class TilesQuery(Query):
+class LoadHistoryQuery(Query):
     """A span of minutes, both ends included."""
 
     from_ms: TimeMs = 0
@@ -20,7 +20,7 @@ class LoadReportBody(Body):
     loads: list[dict[str, Any]]
 
 
-class TileReportBody(Body):
+class RollupReportBody(Body):
     """One-minute tiles; one that is there is replaced."""
 
     tiles: list[dict[str, Any]]
@@ -48,7 +48,7 @@ class TileBody(Body):
     max: list[float]
 
 
-class TilesBody(Body):
+class LoadHistoryBody(Body):
     """Tiles, ascending by time."""
 
     tiles: list[TileBody]

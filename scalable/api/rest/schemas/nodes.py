@@ -4,7 +4,7 @@ from typing import Any
 
 from scalable.api.core.parsing import Body, Identifier, PageSize, Query
 from scalable.metadata.controller.leases import LedTopic
-from scalable.metadata.controller.nodes import NodeView
+from scalable.metadata.controller.nodes import NodeRecord
 from scalable.services.controller.nodes import NodePage
 
 
@@ -23,7 +23,7 @@ class NodeBody(Body):
     started_at_ms: int
     heartbeat_age_ms: int
     alive: bool
-    topics_led: int
+    list_led_topics: int
 
 
 class NodesBody(Body):
@@ -57,14 +57,14 @@ def nodes_body(page: NodePage) -> dict[str, Any]:
     }
 
 
-def _node_body(node: NodeView, *, alive: bool) -> dict[str, Any]:
+def _node_body(node: NodeRecord, *, alive: bool) -> dict[str, Any]:
     return {
         "nodeId": str(node.node_id),
         "url": node.url,
         "startedAtMs": node.started_at_ms,
         "heartbeatAgeMs": max(0, round(node.heartbeat_age_seconds * 1000)),
         "alive": alive,
-        "topicsLed": node.topics_led,
+        "topicsLed": node.list_led_topics,
     }
 
 

@@ -16,7 +16,7 @@ from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.metadata.subscriptions.assignments import Attendant
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.leader import SessionState
 from scalable.services.controller.membership import Unit
 from scalable.services.stats.subscriptions import Assignments, SubscriptionStats, TopicStats
@@ -281,7 +281,7 @@ Sessions = Callable[[str], SessionState]
 """What is known of the session of a subscription's consumer, by its name."""
 
 
-def subscription_body(view: SubscriptionView) -> dict[str, Any]:
+def subscription_body(view: SubscriptionRecord) -> dict[str, Any]:
     """A subscription of a list."""
     return {
         "name": view.name,
@@ -370,7 +370,7 @@ def _consumer(name: str, state: SessionState, registered_at_ms: int) -> dict[str
     }
 
 
-def topic_stats_body(stats: TopicStats, sessions: Callable[[SubscriptionView], Sessions]) -> dict[str, Any]:
+def topic_stats_body(stats: TopicStats, sessions: Callable[[SubscriptionRecord], Sessions]) -> dict[str, Any]:
     """A topic with all its subscriptions, by the names of PIP-483."""
     topic = stats.topic
     segments = {

@@ -10,7 +10,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query
 from scalable.api.rest.schemas.access import (
     Actions,
@@ -22,15 +22,15 @@ from scalable.api.rest.schemas.access import (
     token_body,
 )
 from scalable.api.rest.schemas.nodes import PageQuery
-from scalable.api.rest.views.base import DoorView, body_of
-from scalable.domain.access import Level, Right, Scope
+from scalable.api.rest.views.base import EndpointView, body_of
+from scalable.domain.access import Level, Permission, Scope
 from scalable.domain.errors import (
-    AccessFull,
+    AccessQuotaExceeded,
     NamespaceDeleting,
     NamespaceNotFound,
     ScalableError,
-    TenantFixed,
     TenantNotFound,
+    TenantProtected,
     TokenNotFound,
 )
 from scalable.domain.names import validate_part
@@ -43,12 +43,12 @@ _MISSING: Mapping[Level, tuple[type[ScalableError], ...]] = {
 }
 
 
-def _list_door(level: Level) -> dict[str, Door]:
+def _list_door(level: Level) -> dict[str, Endpoint]:
     where = "on a topic, with those of its namespace and tenant" if level is Level.TOPIC else f"on a {level}"
     return {
-        "GET": Door(
+        "GET": Endpoint(
             summary=f"List what each role may do {where}",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             level=level,
             answers={200: Permissions},
             errors=_MISSING[level],
@@ -56,19 +56,19 @@ def _list_door(level: Level) -> dict[str, Door]:
     }
 
 
-def _role_doors(level: Level) -> dict[str, Door]:
+def _role_doors(level: Level) -> dict[str, Endpoint]:
     return {
-        "POST": Door(
+        "POST": Endpoint(
             summary=f"Let a role do these actions on a {level}, in place of what it could there",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             level=level,
             body=Actions,
             answers={204: None},
-            errors=(*_MISSING[level], NamespaceDeleting, TenantFixed, AccessFull),
+            errors=(*_MISSING[level], NamespaceDeleting, TenantProtected, AccessQuotaExceeded),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary=f"Take away what a role was granted on a {level}",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             level=level,
             answers={204: None},
             errors=_MISSING[level],
@@ -76,7 +76,7 @@ def _role_doors(level: Level) -> dict[str, Door]:
     }
 
 
-class PermissionsView(DoorView):
+class PermissionsView(EndpointView):
     """All grants of a scope."""
 
     tag = "Access"
@@ -87,7 +87,7 @@ class PermissionsView(DoorView):
         return Response({role: sorted(actions) for role, actions in granted.items()})
 
 
-class RolePermissionsView(DoorView):
+class RolePermissionsView(EndpointView):
     """The grant of a role in a scope."""
 
     tag = "Access"
@@ -148,22 +148,22 @@ def _scope_of(path: Mapping[str, str]) -> Scope:
 NEVER_STORED = {"Cache-Control": "no-store"}
 
 
-class TokensView(DoorView):
+class TokensView(EndpointView):
     """All tokens."""
 
     tag = "Access"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Mint a token for a role; it is shown this once",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             body=MintBody,
             keeps_answer=False,
             answers={200: IssuedBody},
-            errors=(AccessFull,),
+            errors=(AccessQuotaExceeded,),
         ),
-        "GET": Door(
+        "GET": Endpoint(
             summary="List the tokens that were minted, without the tokens themselves",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             query=PageQuery,
             answers={200: TokensBody},
         ),
@@ -186,14 +186,14 @@ class RevokeQuery(Query):
     role: str = ""
 
 
-class TokenView(DoorView):
+class TokenView(EndpointView):
     """One token."""
 
     tag = "Access"
     doors = {
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Revoke a token for ever; sockets that it opened are closed",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             query=RevokeQuery,
             answers={204: None},
             errors=(TokenNotFound,),

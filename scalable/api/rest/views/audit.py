@@ -4,21 +4,21 @@ import msgspec
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.audit import AuditBody, AuditQuery, audit_body
-from scalable.api.rest.views.base import DoorView
-from scalable.domain.access import Right
+from scalable.api.rest.views.base import EndpointView
+from scalable.domain.access import Permission
 from scalable.services.audit import log as audit_log
 
 
-class AuditView(DoorView):
+class AuditView(EndpointView):
     """Changes and refused attempts."""
 
     tag = "Access"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List what was done or tried, the newest first",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             query=AuditQuery,
             answers={200: AuditBody},
         ),

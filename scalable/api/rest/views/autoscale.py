@@ -9,7 +9,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import (
     DecisionPreviewBody,
     DecisionsBody,
@@ -17,14 +17,14 @@ from scalable.api.core.parsing import (
     EpochQuery,
     ListDecisionsQuery,
 )
-from scalable.api.rest.views.base import DoorView, body_of, namespace_of, topic_of
-from scalable.domain.access import Right
+from scalable.api.rest.views.base import EndpointView, body_of, namespace_of, topic_of
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
-    EpochMoved,
+    EpochMismatch,
+    MalformedPolicy,
     NamespaceNotFound,
     PolicyInvalid,
-    PolicyUnreadable,
-    SegmentsFixed,
+    SegmentsProtected,
     TopicNotFound,
 )
 from scalable.services.autoscale import evaluate as autoscaler
@@ -35,14 +35,14 @@ AS_IT_IS: dict[str, Any] = {}
 """Stands for no body: the topic's own policy counts."""
 
 
-class DecisionsView(DoorView):
+class DecisionsView(EndpointView):
     """What the autoscaler decided."""
 
     tag = "Autoscaler"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List decisions that said something new, the newest first",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             query=ListDecisionsQuery,
             answers={200: DecisionsBody},
             errors=(TopicNotFound,),
@@ -56,19 +56,19 @@ class DecisionsView(DoorView):
         return Response({"decisions": [each.to_json() for each in found], "next": following})
 
 
-class DecisionPreviewView(DoorView):
+class DecisionPreviewView(EndpointView):
     """What the autoscaler would do."""
 
     tag = "Autoscaler"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Tell what would be decided now, under its policy or the given one; changes nothing",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             body=dict[str, Any],
             body_required=False,
             answers={200: DecisionPreviewBody},
-            errors=(TopicNotFound, SegmentsFixed, PolicyUnreadable, PolicyInvalid),
-            only_asks=True,
+            errors=(TopicNotFound, SegmentsProtected, MalformedPolicy, PolicyInvalid),
+            read_only=True,
             keeps_answer=False,
         ),
     }
@@ -80,31 +80,31 @@ class DecisionPreviewView(DoorView):
         return Response({"decision": decision.explanation, "policy": effective.to_json()})
 
 
-class PolicyView(DoorView):
+class PolicyView(EndpointView):
     """A topic's own policy: what it sets over namespace and defaults."""
 
     tag = "Autoscaler"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the topic's own policy; 204 when it sets nothing",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: dict[str, Any], 204: None},
             errors=(TopicNotFound,),
         ),
-        "POST": Door(
+        "POST": Endpoint(
             summary="Replace the topic's own policy",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=EpochQuery,
             body=dict[str, Any],
             answers={204: None},
-            errors=(TopicNotFound, PolicyUnreadable, PolicyInvalid, EpochMoved),
+            errors=(TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Remove the topic's own policy",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=EpochQuery,
             answers={204: None},
-            errors=(TopicNotFound, EpochMoved),
+            errors=(TopicNotFound, EpochMismatch),
         ),
     }
 
@@ -129,14 +129,14 @@ class PolicyView(DoorView):
         return Response(status=204)
 
 
-class EffectivePolicyView(DoorView):
+class EffectivePolicyView(EndpointView):
     """The policy that rules a topic."""
 
     tag = "Autoscaler"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the resolved policy with the source of each field",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: EffectivePolicyBody},
             errors=(TopicNotFound,),
         ),
@@ -146,27 +146,27 @@ class EffectivePolicyView(DoorView):
         return Response(topics.effective_policy(name=topic_of(path)).to_json())
 
 
-class NamespacePolicyView(DoorView):
+class NamespacePolicyView(EndpointView):
     """What a namespace sets of the policy."""
 
     tag = "Autoscaler"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the policy that a namespace sets for its topics; 204 when it sets nothing",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: dict[str, Any], 204: None},
             errors=(NamespaceNotFound,),
         ),
-        "POST": Door(
+        "POST": Endpoint(
             summary="Replace the policy that a namespace sets for its topics",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             body=dict[str, Any],
             answers={204: None},
-            errors=(NamespaceNotFound, PolicyUnreadable, PolicyInvalid),
+            errors=(NamespaceNotFound, MalformedPolicy, PolicyInvalid),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Remove the policy that a namespace sets for its topics",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             answers={204: None},
             errors=(NamespaceNotFound,),
         ),
@@ -188,14 +188,14 @@ class NamespacePolicyView(DoorView):
         return Response(status=204)
 
 
-class EffectiveNamespacePolicyView(DoorView):
+class EffectiveNamespacePolicyView(EndpointView):
     """The policy of topics that set nothing themselves."""
 
     tag = "Autoscaler"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the resolved policy of a namespace with the source of each field",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: EffectivePolicyBody},
             errors=(NamespaceNotFound,),
         ),

@@ -13,13 +13,13 @@ from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from scalable.api.core.access_log import DOOR
-from scalable.api.core.authentication import BearerAuthentication, HasRight
-from scalable.api.core.endpoint import Door
+from scalable.api.core.authentication import BearerAuthentication, HasPermission
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import MAX_BIGINT, Query, read_body, read_query
 from scalable.api.core.request import check_path, check_query, is_utf8
-from scalable.api.rest.openapi import JSON_TYPE, DoorSchema
+from scalable.api.rest.openapi import JSON_TYPE, EndpointSchema
 from scalable.api.rest.views import idempotency
-from scalable.domain.errors import InvalidParameter, ReadOnly, UnreadableBody
+from scalable.domain.errors import InvalidParameter, MalformedBody, ReadOnly
 from scalable.domain.names import TopicName, validate_part
 from scalable.services.audit import log as audit_log
 from scalable.utils import log_context
@@ -41,21 +41,21 @@ class AnyAccept(BaseContentNegotiation):
         return parsers[0]
 
 
-class DoorView(APIView):
+class EndpointView(APIView):
     """A path with a door for each of its methods; without a door a method is not allowed."""
 
     authentication_classes = [BearerAuthentication, SessionAuthentication]
-    permission_classes = [HasRight]
+    permission_classes = [HasPermission]
     content_negotiation_class = AnyAccept
     http_method_names = ["get", "head", "put", "post", "delete"]
-    schema = DoorSchema()
-    doors: ClassVar[Mapping[str, Door]] = {}
+    schema = EndpointSchema()
+    doors: ClassVar[Mapping[str, Endpoint]] = {}
     tag: ClassVar[str] = ""
     _query: Query | None = None
     _idempotent: int | None = None
 
     @property
-    def door(self) -> Door:
+    def door(self) -> Endpoint:
         """The door of this request."""
         method = str(self.request.method)
         return self.doors["GET" if method == "HEAD" else method]
@@ -70,7 +70,7 @@ class DoorView(APIView):
         if settings.SCALABLE_READ_ONLY and self.door.changes(str(request.method), self._query):
             raise ReadOnly
         if self.door.body is None and request._request.body:
-            raise UnreadableBody(problem="no body is expected here")
+            raise MalformedBody(problem="no body is expected here")
         if self.door.takes_keys(str(request.method)):
             self._idempotent = idempotency.begin(request)
 
@@ -93,7 +93,7 @@ class DoorView(APIView):
         if door is None or not door.changes(method, self._query) or not log_context.current().actor:
             return
         match = self.request._request.resolver_match
-        audit_log.record_refusal(
+        audit_log.record_denied(
             action=f"{method} {match.url_name if match else ''}",
             target=self.request.path,
             outcome=str((response.data or {}).get("code", response.status_code)),
@@ -114,7 +114,7 @@ def note_door(request: Request) -> None:
 
 
 def body_of(request: Request, shape: type[_Shape], *, default: _Shape | None = None) -> _Shape:
-    """Read the JSON body; the default stands for an empty one. Raises UnreadableBody, UnknownField."""
+    """Read the JSON body; the default stands for an empty one. Raises MalformedBody, UnknownField."""
     data = request._request.body
     if not data.strip() and default is not None:
         return default

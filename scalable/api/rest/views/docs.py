@@ -11,9 +11,9 @@ from drf_spectacular.generators import SchemaGenerator
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.endpoint import Door
-from scalable.api.rest.views.base import DoorView
-from scalable.domain.access import Right
+from scalable.api.core.endpoint import Endpoint
+from scalable.api.rest.views.base import EndpointView
+from scalable.domain.access import Permission
 from scalable.domain.errors import Unauthenticated
 
 # What draws the pages sets style attributes and has its pictures in addresses.
@@ -47,21 +47,25 @@ def description() -> dict[str, Any]:
     return schema
 
 
-class DescriptionView(DoorView):
+class DescriptionView(EndpointView):
     """The description for programs."""
 
     schema = None  # type: ignore[assignment]
-    doors = {"GET": Door(summary="Describe the REST doors", right=Right.KNOWN, answers={200: dict[str, Any]})}
+    doors = {
+        "GET": Endpoint(
+            summary="Describe the REST doors", right=Permission.KNOWN, answers={200: dict[str, Any]}
+        )
+    }
 
     def get(self, request: Request) -> Response:
         return Response(description())
 
 
-class PagesView(DoorView):
+class PagesView(EndpointView):
     """The description for people, drawn by what the product brings along."""
 
     schema = None  # type: ignore[assignment]
-    doors = {"GET": Door(summary="Show the REST doors", right=Right.KNOWN, answers={200: bytes})}
+    doors = {"GET": Endpoint(summary="Show the REST doors", right=Permission.KNOWN, answers={200: bytes})}
 
     # Django REST framework hands on any HttpResponse; its types only know its own.
     def handle_exception(self, exc: Exception) -> HttpResponse:  # type: ignore[override]

@@ -5,17 +5,17 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.jobs import JobBody, JobsBody, JobsQuery, StartJobBody, job_body
-from scalable.api.rest.views.base import DoorView, body_of
-from scalable.domain.access import Right
+from scalable.api.rest.views.base import EndpointView, body_of
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     JobBusy,
     JobEnded,
     JobFileNotFound,
     JobNotFound,
+    MalformedPolicy,
     PolicyInvalid,
-    PolicyUnreadable,
 )
 from scalable.domain.jobs import JobKind
 from scalable.services import jobs
@@ -28,23 +28,23 @@ CONTENT_SECURITY_POLICY = (
 )
 
 
-class JobsView(DoorView):
+class JobsView(EndpointView):
     """The batch jobs that were asked for."""
 
     tag = "Jobs"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List batch jobs, the newest first",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             query=JobsQuery,
             answers={200: JobsBody},
         ),
-        "POST": Door(
+        "POST": Endpoint(
             summary="Start a batch job, one of a kind at a time",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             body=StartJobBody,
             answers={202: JobBody},
-            errors=(JobBusy, PolicyUnreadable, PolicyInvalid),
+            errors=(JobBusy, MalformedPolicy, PolicyInvalid),
             headers={"Location": "the address of the job"},
         ),
     }
@@ -59,14 +59,14 @@ class JobsView(DoorView):
         return Response(job_body(job), status=202, headers={"Location": f"/admin/v2/jobs/{job.job_id}"})
 
 
-class JobView(DoorView):
+class JobView(EndpointView):
     """One batch job."""
 
     tag = "Jobs"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a batch job: state, progress, result",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             answers={200: JobBody},
             errors=(JobNotFound,),
         ),
@@ -76,14 +76,14 @@ class JobView(DoorView):
         return Response(job_body(jobs.get_job(job_id=path["job_id"])))
 
 
-class CancelJobView(DoorView):
+class CancelJobView(EndpointView):
     """The end of a batch job."""
 
     tag = "Jobs"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Cancel a batch job: one that waits at once, one that runs in a moment",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             answers={200: JobBody},
             errors=(JobNotFound, JobEnded),
         ),
@@ -93,14 +93,14 @@ class CancelJobView(DoorView):
         return Response(job_body(jobs.cancel_job(job_id=path["job_id"], actor=actor_of(request))))
 
 
-class JobFileView(DoorView):
+class JobFileView(EndpointView):
     """A file that a batch job wrote: its report, or one of its tables."""
 
     tag = "Jobs"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a file of a job's result: a report as HTML, a table as CSV or Parquet",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             answers={200: bytes},
             errors=(JobNotFound, JobFileNotFound),
         ),

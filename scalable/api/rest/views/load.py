@@ -3,30 +3,30 @@
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.load import (
+    LoadHistoryBody,
+    LoadHistoryQuery,
     LoadReportBody,
     LoadsBody,
     ReportOutcomeBody,
-    TileReportBody,
-    TilesBody,
-    TilesQuery,
+    RollupReportBody,
 )
-from scalable.api.rest.views.base import DoorView, body_of, topic_of
-from scalable.domain.access import Right
-from scalable.domain.errors import LoadReportUnreadable, TopicNotFound
+from scalable.api.rest.views.base import EndpointView, body_of, topic_of
+from scalable.domain.access import Permission
+from scalable.domain.errors import MalformedLoadReport, TopicNotFound
 from scalable.metadata.load.reports import Tile
 from scalable.services.load import reports as load_reports
 
 
-class LoadsView(DoorView):
+class LoadsView(EndpointView):
     """The rates of a topic's segments."""
 
     tag = "Load"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the rates per segment",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: LoadsBody},
             errors=(TopicNotFound,),
         ),
@@ -36,38 +36,38 @@ class LoadsView(DoorView):
         return Response(load_reports.topic_loads(name=topic_of(path)).to_json())
 
 
-class TilesView(DoorView):
+class LoadHistoryView(EndpointView):
     """The tiles of a topic's map."""
 
     tag = "Load"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get tiles of messages in, per 1/32 of each segment's range; the past in coarser ones",
-            right=Right.LOOKUP,
-            query=TilesQuery,
-            answers={200: TilesBody},
+            right=Permission.LOOKUP,
+            query=LoadHistoryQuery,
+            answers={200: LoadHistoryBody},
             errors=(TopicNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        span = self.query(TilesQuery)
+        span = self.query(LoadHistoryQuery)
         tiles = load_reports.tiles(name=topic_of(path), from_ms=span.from_ms, to_ms=span.to_ms)
         return Response({"tiles": [tile_body(tile) for tile in tiles]})
 
 
-class LoadReportView(DoorView):
+class LoadReportView(EndpointView):
     """What the load pipeline computed."""
 
     tag = "Load"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Report rates; those that changed materially are kept",
-            right=Right.SYSTEM,
+            right=Permission.SYSTEM,
             of_machinery=True,
             body=LoadReportBody,
             answers={200: ReportOutcomeBody},
-            errors=(LoadReportUnreadable,),
+            errors=(MalformedLoadReport,),
         ),
     }
 
@@ -79,23 +79,23 @@ class LoadReportView(DoorView):
         return Response(outcome.to_json())
 
 
-class TileReportView(DoorView):
+class RollupReportView(EndpointView):
     """The tiles that the load pipeline computed."""
 
     tag = "Load"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Report one-minute tiles; one that is there is replaced",
-            right=Right.SYSTEM,
+            right=Permission.SYSTEM,
             of_machinery=True,
-            body=TileReportBody,
+            body=RollupReportBody,
             answers={200: ReportOutcomeBody},
-            errors=(LoadReportUnreadable,),
+            errors=(MalformedLoadReport,),
         ),
     }
 
     def post(self, request: Request) -> Response:
-        outcome = load_reports.report_tiles(tiles=body_of(request, TileReportBody).tiles)
+        outcome = load_reports.report_load_history(tiles=body_of(request, RollupReportBody).tiles)
         return Response(outcome.to_json())
 
 

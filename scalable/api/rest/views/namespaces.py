@@ -7,20 +7,20 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.access import NamespaceBody
-from scalable.api.rest.views.base import DoorView, body_of, namespace_of, topic_of
-from scalable.domain.access import Level, Right
+from scalable.api.rest.views.base import EndpointView, body_of, namespace_of, topic_of
+from scalable.domain.access import Level, Permission
 from scalable.domain.errors import (
     InvalidParameter,
     NamespaceDeleting,
-    NamespaceFixed,
     NamespaceNotEmpty,
     NamespaceNotFound,
+    NamespaceProtected,
     TenantNotFound,
     TopicNotFound,
-    TopicsSwitchedOff,
+    TopicsDisabled,
 )
 from scalable.domain.topics.retention import Resolved
 from scalable.services.policies import namespace as namespace_policies
@@ -58,27 +58,27 @@ class LifetimesShownBody(LifetimesBody, kw_only=True):
     effective: dict[str, EffectiveBody]
 
 
-class TopicLifetimesView(DoorView):
+class TopicLifetimesView(EndpointView):
     """How long a topic keeps messages and sessions."""
 
     tag = "Topics"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get how long a topic keeps messages and sessions",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: LifetimesShownBody},
             errors=(TopicNotFound,),
         ),
-        "POST": Door(
+        "POST": Endpoint(
             summary="Replace how long a topic keeps messages and sessions",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             body=LifetimesBody,
             answers={204: None},
             errors=(TopicNotFound, InvalidParameter),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Let a topic inherit how long it keeps messages and sessions",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             answers={204: None},
             errors=(TopicNotFound,),
         ),
@@ -99,27 +99,27 @@ class TopicLifetimesView(DoorView):
         return Response(status=204)
 
 
-class NamespaceLifetimesView(DoorView):
+class NamespaceLifetimesView(EndpointView):
     """How long the topics of a namespace keep messages and sessions, unless they say otherwise."""
 
     tag = "Tenants and namespaces"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get how long the topics of a namespace keep messages and sessions",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: LifetimesShownBody},
             errors=(NamespaceNotFound,),
         ),
-        "POST": Door(
+        "POST": Endpoint(
             summary="Replace what a namespace sets for its topics",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             body=LifetimesBody,
             answers={204: None},
             errors=(NamespaceNotFound, InvalidParameter),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Let a namespace set nothing for its topics",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             answers={204: None},
             errors=(NamespaceNotFound,),
         ),
@@ -142,31 +142,31 @@ class NamespaceLifetimesView(DoorView):
         return Response(status=204)
 
 
-class NamespaceLifeView(DoorView):
+class NamespaceLifeView(EndpointView):
     """A namespace: made and deleted."""
 
     tag = "Tenants and namespaces"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get what a namespace sets for its topics",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: NamespaceBody},
             errors=(NamespaceNotFound,),
         ),
-        "PUT": Door(
+        "PUT": Endpoint(
             summary="Create a namespace; one that exists stays as it is",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             level=Level.TENANT,
             answers={204: None},
-            errors=(TenantNotFound, NamespaceFixed, NamespaceDeleting),
+            errors=(TenantNotFound, NamespaceProtected, NamespaceDeleting),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Delete a namespace; 202 while many topics are still being deleted",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             level=Level.TENANT,
             query=DeleteNamespaceQuery,
             answers={204: None, 202: None},
-            errors=(NamespaceNotFound, NamespaceNotEmpty, NamespaceFixed, TopicsSwitchedOff),
+            errors=(NamespaceNotFound, NamespaceNotEmpty, NamespaceProtected, TopicsDisabled),
         ),
     }
 

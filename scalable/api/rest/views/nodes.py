@@ -8,23 +8,23 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.nodes import LedTopicsBody, NodesBody, PageQuery, led_topic_body, nodes_body
-from scalable.api.rest.views.base import DoorView
-from scalable.domain.access import Right
+from scalable.api.rest.views.base import EndpointView
+from scalable.domain.access import Permission
 from scalable.domain.errors import NodeNotFound
 from scalable.node import metrics
 from scalable.services.controller import nodes
 
 
-class NodesView(DoorView):
+class NodesView(EndpointView):
     """The web nodes of this instance."""
 
     tag = "Nodes"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List web nodes: who is alive, and how many topics each leads",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             query=PageQuery,
             answers={200: NodesBody},
         ),
@@ -35,14 +35,14 @@ class NodesView(DoorView):
         return Response(nodes_body(nodes.list_nodes(limit=query.limit, offset=query.offset)))
 
 
-class LedTopicsView(DoorView):
+class LedTopicsView(EndpointView):
     """The topics that a node leads."""
 
     tag = "Nodes"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List the topics that a node leads, with term and since when",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             query=PageQuery,
             answers={200: LedTopicsBody},
             errors=(NodeNotFound,),
@@ -55,14 +55,14 @@ class LedTopicsView(DoorView):
         return Response({"topics": [led_topic_body(one) for one in led]})
 
 
-class MetricsView(DoorView):
+class MetricsView(EndpointView):
     """The figures of this node."""
 
     tag = "Nodes"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the figures of this node in Prometheus' text format",
-            right=Right.OBSERVE,
+            right=Permission.OBSERVE,
             answers={200: str},
         ),
     }

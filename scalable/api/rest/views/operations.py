@@ -8,23 +8,23 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import (
+    LayoutChangeQuery,
     ListOperationsQuery,
     MergeBody,
     OperationBody,
     OperationsBody,
     RebucketQuery,
-    ReshapeQuery,
     SplitBody,
 )
 from scalable.api.rest.schemas.topics import PreviewBody, preview_body
-from scalable.api.rest.views.base import DoorView, body_of, segment_id_of, topic_of
+from scalable.api.rest.views.base import EndpointView, body_of, segment_id_of, topic_of
 from scalable.api.rest.views.waiting import answer_operation
-from scalable.domain.access import Right
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BucketCountUnchanged,
-    EpochMoved,
+    EpochMismatch,
     InvalidBoundaries,
     InvalidBucketCount,
     LayoutCorrupt,
@@ -35,8 +35,8 @@ from scalable.domain.errors import (
     SegmentClaimed,
     SegmentNotActive,
     SegmentNotFound,
-    SegmentsFixed,
     SegmentsNotAdjacent,
+    SegmentsProtected,
     SegmentTooNarrow,
     TooManyBuckets,
     TooManyParts,
@@ -46,7 +46,7 @@ from scalable.domain.errors import (
 from scalable.services.operations import preview
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.preview import Preview
-from scalable.services.operations.requests import OperationView as StoredOperation
+from scalable.services.operations.requests import OperationRecord as StoredOperation
 
 RESHAPE_ANSWERS: dict[int, Any] = {204: None, 202: OperationBody, 200: PreviewBody}
 RESHAPE_HEADERS = {"Location": "with 202, the address of the operation"}
@@ -56,15 +56,15 @@ RESHAPE_ERRORS = (
     TopicDeleted,
     SegmentNotFound,
     SegmentNotActive,
-    SegmentsFixed,
+    SegmentsProtected,
     SegmentClaimed,
-    EpochMoved,
+    EpochMismatch,
     OperationAborted,
     LayoutCorrupt,
 )
 
 
-class ReshapeView(DoorView):
+class ReshapeView(EndpointView):
     """What the changes of a layout share."""
 
     tag = "Split and merge"
@@ -73,7 +73,7 @@ class ReshapeView(DoorView):
         self, request: Request, ask: Callable[..., StoredOperation], tell: Callable[..., Preview], **what: Any
     ) -> Response:
         """Do it and answer, or tell what it would do."""
-        query = self.query(ReshapeQuery)
+        query = self.query(LayoutChangeQuery)
         if query.preview:
             return Response(preview_body(tell(**what, expected_epoch=query.epoch)))
         start = partial(ask, **what, expected_epoch=query.epoch, actor=actor_of(request))
@@ -89,10 +89,10 @@ class SplitView(ReshapeView):
     """A segment's split."""
 
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Split a segment in two, or at the given boundaries",
-            right=Right.ADMIN,
-            query=ReshapeQuery,
+            right=Permission.ADMIN,
+            query=LayoutChangeQuery,
             body=SplitBody,
             body_required=False,
             answers=RESHAPE_ANSWERS,
@@ -116,10 +116,10 @@ class MergeView(ReshapeView):
     """A merge of two or more neighbours."""
 
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Merge two or more neighbours",
-            right=Right.ADMIN,
-            query=ReshapeQuery,
+            right=Permission.ADMIN,
+            query=LayoutChangeQuery,
             body=MergeBody,
             answers=RESHAPE_ANSWERS,
             errors=(*RESHAPE_ERRORS, TooManyParts, SegmentsNotAdjacent),
@@ -135,10 +135,10 @@ class MergePairView(ReshapeView):
     """A merge of two neighbours named in the path."""
 
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Merge two neighbours",
-            right=Right.ADMIN,
-            query=ReshapeQuery,
+            right=Permission.ADMIN,
+            query=LayoutChangeQuery,
             answers=RESHAPE_ANSWERS,
             errors=(*RESHAPE_ERRORS, SegmentsNotAdjacent),
             headers=RESHAPE_HEADERS,
@@ -154,9 +154,9 @@ class RebucketView(ReshapeView):
     """Another number of entry buckets for a segment."""
 
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Replace a segment by one of the same range with another number of entry buckets",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=RebucketQuery,
             answers=RESHAPE_ANSWERS,
             errors=(*RESHAPE_ERRORS, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets),
@@ -175,14 +175,14 @@ class RebucketView(ReshapeView):
         )
 
 
-class OperationsView(DoorView):
+class OperationsView(EndpointView):
     """The splits, merges and rebuckets of a topic."""
 
     tag = "Split and merge"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List operations, the newest first",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             query=ListOperationsQuery,
             answers={200: OperationsBody},
             errors=(TopicNotFound,),
@@ -197,14 +197,14 @@ class OperationsView(DoorView):
         return Response({"operations": [operation.to_json() for operation in operations]})
 
 
-class OperationView(DoorView):
+class OperationView(EndpointView):
     """One split, merge or rebucket."""
 
     tag = "Split and merge"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get an operation with its step and timings",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: OperationBody},
             errors=(TopicNotFound, OperationNotFound),
         ),
@@ -215,14 +215,14 @@ class OperationView(DoorView):
         return Response(operation.to_json())
 
 
-class AbortView(DoorView):
+class AbortView(EndpointView):
     """The end of an operation before its point of no return."""
 
     tag = "Split and merge"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Abort an operation that has not begun to terminate segments",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             answers={200: OperationBody},
             errors=(TopicNotFound, OperationNotFound, OperationNotAbortable),
         ),
@@ -235,14 +235,14 @@ class AbortView(DoorView):
         return Response(operation.to_json())
 
 
-class RetryView(DoorView):
+class RetryView(EndpointView):
     """An operation that failed or was aborted, asked for anew."""
 
     tag = "Split and merge"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Ask anew for what failed or was aborted; hurry on what is under way",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             answers=RETRY_ANSWERS,
             errors=(
                 *RESHAPE_ERRORS,

@@ -14,7 +14,7 @@ from msgspec import Meta
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import (
     BatchesQuery,
     PositionsBody,
@@ -23,17 +23,17 @@ from scalable.api.core.parsing import (
 )
 from scalable.api.rest.openapi import OCTETS_TYPE
 from scalable.api.rest.schemas.stats import SegmentStatsBody, segment_stats_body
-from scalable.api.rest.views.base import DoorView, body_of, segment_id_of, topic_of
-from scalable.domain.access import Right
+from scalable.api.rest.views.base import EndpointView, body_of, segment_id_of, topic_of
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
-    CursorNeeded,
+    CursorInUse,
     InvalidParameter,
     InvalidRange,
     SegmentClaimed,
     SegmentNotFound,
     SegmentNotLoaded,
     SegmentNotPrunable,
-    SegmentsFixed,
+    SegmentsProtected,
     SegmentStoreMissing,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
@@ -69,17 +69,17 @@ class SeekSegmentQuery(RoutedQuery):
     timestamp: TimeMs | None = None
 
 
-class SystemView(DoorView):
+class SystemView(EndpointView):
     """What the views of segments share."""
 
     tag = "Segments (system)"
 
 
-def _door(summary: str, *errors: Any, query: type[Query] = RoutedQuery, **more: Any) -> Door:
+def _door(summary: str, *errors: Any, query: type[Query] = RoutedQuery, **more: Any) -> Endpoint:
     answers = more.pop("answers", {204: None})
-    return Door(
+    return Endpoint(
         summary=summary,
-        right=Right.SYSTEM,
+        right=Permission.SYSTEM,
         query=query,
         answers=answers,
         errors=(*FOUND, *errors),
@@ -121,7 +121,9 @@ class TerminateSegmentView(SystemView):
     """The end of a segment's writes."""
 
     doors = {
-        "POST": _door("Let a segment take no more messages; again is fine", SegmentsFixed, SegmentNotLoaded)
+        "POST": _door(
+            "Let a segment take no more messages; again is fine", SegmentsProtected, SegmentNotLoaded
+        )
     }
 
     def post(self, request: Request, **path: str) -> Response:
@@ -138,7 +140,7 @@ class SegmentSubscriptionView(SystemView):
             SubscriptionNotFound,
             SegmentNotLoaded,
         ),
-        "DELETE": _door("Remove what a deleted subscription left in a segment", CursorNeeded),
+        "DELETE": _door("Remove what a deleted subscription left in a segment", CursorInUse),
     }
 
     def put(self, request: Request, **path: str) -> Response:
@@ -214,14 +216,14 @@ def _subscription(path: dict[str, str]) -> str:
     return validate_part(path["subscription"], "subscription")
 
 
-class SegmentStatsView(DoorView):
+class SegmentStatsView(EndpointView):
     """A segment's offsets, size, load and subscriptions."""
 
     tag = "Load"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a segment's offsets, size, rates and subscriptions",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: SegmentStatsBody},
             errors=(TopicNotFound, SegmentNotFound, SegmentStoreMissing),
         ),
@@ -239,14 +241,14 @@ TERMINATED_HEADER = "X-Scalable-Terminated"
 _BATCH_HEAD = struct.Struct(">QI")
 
 
-class PositionsView(DoorView):
+class PositionsView(EndpointView):
     """Where the segments of a topic begin and end."""
 
     tag = "Messages"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the offsets of all segments",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: PositionsBody},
             errors=(TopicNotFound,),
         ),
@@ -256,14 +258,14 @@ class PositionsView(DoorView):
         return Response(streams.positions(name=topic_of(path)).to_json())
 
 
-class BatchesView(DoorView):
+class BatchesView(EndpointView):
     """The stored batches of a segment."""
 
     tag = "Messages"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Read batches: base offset (u64), length (u32) and octets of each, big-endian",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             query=BatchesQuery,
             answers={200: bytes},
             errors=(TopicNotFound, TopicDeleted, SegmentNotFound, SegmentStoreMissing),

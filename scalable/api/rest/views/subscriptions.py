@@ -4,7 +4,7 @@ from msgspec import UNSET
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.stats import ExtendedStatsBody, extension_of
 from scalable.api.rest.schemas.subscriptions import (
     AssignmentsBody,
@@ -26,8 +26,8 @@ from scalable.api.rest.schemas.subscriptions import (
     subscription_body,
     topic_stats_body,
 )
-from scalable.api.rest.views.base import DoorView, body_of, topic_of
-from scalable.domain.access import Right
+from scalable.api.rest.views.base import EndpointView, body_of, topic_of
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     InvalidParameter,
     PositionInvalid,
@@ -39,7 +39,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView as StoredSubscription
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord as StoredSubscription
 from scalable.node.forwarding import answer_of_leader
 from scalable.node.leader import SessionState
 from scalable.node.runtime import node
@@ -55,14 +55,14 @@ POSITION_ERRORS: tuple[type[ScalableError], ...] = (SegmentNotFound, PositionInv
 MOVE_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch)
 
 
-class SubscriptionsView(DoorView):
+class SubscriptionsView(EndpointView):
     """The subscriptions of a topic."""
 
     tag = "Subscriptions"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List subscriptions",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: SubscriptionsBody},
             errors=(TopicNotFound,),
         ),
@@ -73,29 +73,29 @@ class SubscriptionsView(DoorView):
         return Response({"subscriptions": [subscription_body(each) for each in found]})
 
 
-class SubscriptionView(DoorView):
+class SubscriptionView(EndpointView):
     """One subscription."""
 
     tag = "Subscriptions"
     doors = {
-        "PUT": Door(
+        "PUT": Endpoint(
             summary="Create a subscription on every segment; one that exists stays as it is",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             query=CreateSubscriptionQuery,
             body=StartBody,
             body_required=False,
             answers={204: None},
             errors=(TopicNotFound, SubscriptionTypeMismatch, *POSITION_ERRORS),
         ),
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a subscription with its backlog and its consumers",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: SubscriptionStatsBody},
             errors=(TopicNotFound, SubscriptionNotFound),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Delete a subscription with its position; its consumers end",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             answers={204: None},
             errors=(TopicNotFound, SubscriptionNotFound),
         ),
@@ -123,14 +123,14 @@ class SubscriptionView(DoorView):
         return Response(status=204)
 
 
-class AssignmentsView(DoorView):
+class AssignmentsView(EndpointView):
     """Who reads what of a subscription."""
 
     tag = "Subscriptions"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the consumers of a subscription with what they own",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             answers={200: AssignmentsBody},
             errors=(TopicNotFound, SubscriptionNotFound),
         ),
@@ -142,14 +142,14 @@ class AssignmentsView(DoorView):
         return told or Response(assignments_body(view, sessions_of(view.subscription)))
 
 
-class SeekView(DoorView):
+class SeekView(EndpointView):
     """Where a subscription goes on."""
 
     tag = "Subscriptions"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Go on from a time or from positions, in all segments or in none",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             query=SeekQuery,
             body=StartBody,
             body_required=False,
@@ -172,14 +172,14 @@ class SeekView(DoorView):
         )
 
 
-class SkipAllView(DoorView):
+class SkipAllView(EndpointView):
     """The whole backlog of a subscription."""
 
     tag = "Subscriptions"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Skip all messages that there are",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             query=PreviewQuery,
             answers={200: MovedBody, 204: None},
             errors=MOVE_ERRORS,
@@ -193,14 +193,14 @@ class SkipAllView(DoorView):
         )
 
 
-class SkipView(DoorView):
+class SkipView(EndpointView):
     """The next messages of a subscription, passed over."""
 
     tag = "Subscriptions"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Skip the next messages, those of ancestors first",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             query=SkipQuery,
             answers={200: MovedBody, 204: None},
             errors=MOVE_ERRORS,
@@ -219,14 +219,14 @@ class SkipView(DoorView):
         )
 
 
-class PeekView(DoorView):
+class PeekView(EndpointView):
     """The next messages of a subscription, looked at."""
 
     tag = "Subscriptions"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Look at the next messages; nothing is moved",
-            right=Right.CONSUME,
+            right=Permission.CONSUME,
             query=PeekQuery,
             answers={200: PeekedBody},
             errors=(TopicNotFound, SubscriptionNotFound),
@@ -239,14 +239,14 @@ class PeekView(DoorView):
         return Response(peeked_body(peeked))
 
 
-class TopicStatsView(DoorView):
+class TopicStatsView(EndpointView):
     """A topic in numbers."""
 
     tag = "Subscriptions"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a topic's rates, its subscriptions, and which segments wait for which",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: ExtendedStatsBody},
             errors=(TopicNotFound,),
         ),

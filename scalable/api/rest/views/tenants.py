@@ -4,17 +4,17 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of, subject_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.access import NamesQuery, TenantInfoBody, admin_roles_of, tenant_info
-from scalable.api.rest.views.base import DoorView, body_of
+from scalable.api.rest.views.base import EndpointView, body_of
 from scalable.api.rest.views.topics import TOTAL_HEADER
-from scalable.domain.access import Level, Right
+from scalable.domain.access import Level, Permission
 from scalable.domain.errors import (
     ClusterNotFound,
     TenantExists,
-    TenantFixed,
     TenantNotEmpty,
     TenantNotFound,
+    TenantProtected,
 )
 from scalable.domain.names import validate_part
 from scalable.services.access import tenants
@@ -22,14 +22,14 @@ from scalable.services.access import tenants
 TOTAL = {TOTAL_HEADER: "how many there are, of which a page is answered"}
 
 
-class TenantsView(DoorView):
+class TenantsView(EndpointView):
     """All tenants."""
 
     tag = "Tenants and namespaces"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List the tenants in which the caller may do anything",
-            right=Right.KNOWN,
+            right=Permission.KNOWN,
             query=NamesQuery,
             answers={200: list[str]},
             headers=TOTAL,
@@ -44,38 +44,38 @@ class TenantsView(DoorView):
         return Response([each.name for each in found], headers={TOTAL_HEADER: str(total)})
 
 
-class TenantView(DoorView):
+class TenantView(EndpointView):
     """One tenant."""
 
     tag = "Tenants and namespaces"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a tenant's admin roles",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             level=Level.TENANT,
             answers={200: TenantInfoBody},
             errors=(TenantNotFound,),
         ),
-        "PUT": Door(
+        "PUT": Endpoint(
             summary="Create a tenant",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             body=TenantInfoBody,
             body_required=False,
             answers={204: None},
             errors=(TenantExists, ClusterNotFound),
         ),
-        "POST": Door(
+        "POST": Endpoint(
             summary="Replace a tenant's admin roles",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             body=TenantInfoBody,
             answers={204: None},
-            errors=(TenantNotFound, TenantFixed, ClusterNotFound),
+            errors=(TenantNotFound, TenantProtected, ClusterNotFound),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Delete a tenant without namespaces",
-            right=Right.SUPERUSER,
+            right=Permission.SUPERUSER,
             answers={204: None},
-            errors=(TenantNotFound, TenantFixed, TenantNotEmpty),
+            errors=(TenantNotFound, TenantProtected, TenantNotEmpty),
         ),
     }
 
@@ -97,14 +97,14 @@ class TenantView(DoorView):
         return Response(status=204)
 
 
-class TenantNamespacesView(DoorView):
+class TenantNamespacesView(EndpointView):
     """The namespaces of a tenant."""
 
     tag = "Tenants and namespaces"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List a tenant's namespaces in which the caller may do anything",
-            right=Right.KNOWN,
+            right=Permission.KNOWN,
             query=NamesQuery,
             answers={200: list[str]},
             errors=(TenantNotFound,),

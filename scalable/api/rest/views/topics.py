@@ -16,17 +16,17 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import actor_of
-from scalable.api.core.endpoint import Door
+from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import (
     CreateTopicQuery,
     DeleteTopicQuery,
     EpochQuery,
-    ListFiguresQuery,
+    ListSummariesQuery,
     ListTopicsQuery,
     Properties,
     Query,
     TopicBody,
-    TopicFiguresPage,
+    TopicSummaryPage,
     read_body,
 )
 from scalable.api.rest.schemas.topics import (
@@ -40,11 +40,11 @@ from scalable.api.rest.schemas.topics import (
     located_body,
     node_body,
 )
-from scalable.api.rest.views.base import DoorView, body_of, namespace_of, require_json, topic_of
+from scalable.api.rest.views.base import EndpointView, body_of, namespace_of, require_json, topic_of
 from scalable.api.rest.views.waiting import when_unclaimed
-from scalable.domain.access import Right
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
-    EpochMoved,
+    EpochMismatch,
     InvalidFilter,
     InvalidInitialSegments,
     InvalidParameter,
@@ -52,7 +52,7 @@ from scalable.domain.errors import (
     NamespaceNotFound,
     NotSupported,
     SegmentClaimed,
-    SegmentsFixed,
+    SegmentsProtected,
     TopicDeleted,
     TopicExists,
     TopicNotFound,
@@ -65,14 +65,14 @@ from scalable.services.topics import lifecycle as topics
 TOTAL_HEADER = "X-Scalable-Total"
 
 
-class NamespaceView(DoorView):
+class NamespaceView(EndpointView):
     """The topics of a namespace."""
 
     tag = "Topics"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List topics",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             query=ListTopicsQuery,
             answers={200: list[str]},
             errors=(NamespaceNotFound, InvalidFilter),
@@ -92,22 +92,22 @@ class NamespaceView(DoorView):
         return Response([str(name) for name in names], headers={TOTAL_HEADER: str(total)})
 
 
-class FiguresView(DoorView):
+class TopicSummariesView(EndpointView):
     """The topics of a namespace with their figures, for lists that people read."""
 
     tag = "Topics"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List topics with their figures: a page, filtered and sorted",
-            right=Right.LOOKUP,
-            query=ListFiguresQuery,
-            answers={200: TopicFiguresPage},
+            right=Permission.LOOKUP,
+            query=ListSummariesQuery,
+            answers={200: TopicSummaryPage},
             errors=(NamespaceNotFound, InvalidFilter),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        query = self.query(ListFiguresQuery)
+        query = self.query(ListSummariesQuery)
         wanted = topics.Wanted(
             search=query.search,
             properties=parse_filters(query.property),
@@ -115,39 +115,39 @@ class FiguresView(DoorView):
             sort=query.sort,
             descending=query.descending,
         )
-        found = topics.list_figures(
+        found = topics.list_summaries(
             **namespace_of(path), wanted=wanted, limit=query.limit, offset=query.offset
         )
         page = [figures_body(one) for one in found.topics]
         return Response({"topics": page, "total": found.total, "totalExact": found.exact})
 
 
-class TopicView(DoorView):
+class TopicView(EndpointView):
     """One topic."""
 
     tag = "Topics"
     doors = {
-        "PUT": Door(
+        "PUT": Endpoint(
             summary="Create a topic; the body holds its properties",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=CreateTopicQuery,
             body=Properties,
             body_required=False,
             answers={204: None},
             errors=(NamespaceNotFound, NamespaceDeleting, TopicExists, InvalidInitialSegments),
         ),
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a topic's metadata",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: TopicBody},
             errors=(TopicNotFound,),
         ),
-        "DELETE": Door(
+        "DELETE": Endpoint(
             summary="Delete a topic with its messages, once its splits and merges have ended",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=DeleteTopicQuery,
             answers={204: None},
-            errors=(TopicNotFound, TopicDeleted, SegmentsFixed, SegmentClaimed, EpochMoved),
+            errors=(TopicNotFound, TopicDeleted, SegmentsProtected, SegmentClaimed, EpochMismatch),
         ),
     }
 
@@ -178,7 +178,7 @@ class TopicView(DoorView):
 
 
 def properties_of(request: Request) -> dict[str, str]:
-    """The properties in the body, none when it is empty; raises UnreadableBody."""
+    """The properties in the body, none when it is empty; raises MalformedBody."""
     data = request._request.body
     if not data.strip():
         return {}
@@ -200,7 +200,7 @@ def parse_filters(entries: Iterable[str]) -> dict[str, str]:
     return filters
 
 
-def topic_body(view: topics.TopicView) -> dict[str, Any]:
+def topic_body(view: topics.TopicRecord) -> dict[str, Any]:
     """The metadata of a topic by the names of PIP-468's ScalableTopicMetadata."""
     return {
         "name": str(view.name),
@@ -230,24 +230,24 @@ def figures_body(figures: topics.TopicFigures) -> dict[str, Any]:
     }
 
 
-class PropertiesView(DoorView):
+class PropertiesView(EndpointView):
     """All properties of one topic."""
 
     tag = "Topics"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get a topic's properties",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             answers={200: Properties},
             errors=(TopicNotFound,),
         ),
-        "PUT": Door(
+        "PUT": Endpoint(
             summary="Replace all properties of a topic",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=EpochQuery,
             body=Properties,
             answers={204: None},
-            errors=(TopicNotFound, EpochMoved),
+            errors=(TopicNotFound, EpochMismatch),
         ),
     }
 
@@ -265,14 +265,14 @@ class PropertiesView(DoorView):
         return Response(status=204)
 
 
-class LocateView(DoorView):
+class LocateView(EndpointView):
     """The place of a key."""
 
     tag = "Split and merge"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Find the segment of a key, now or at a time, and how far each subscription is with it",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             query=LocateQuery,
             answers={200: LocatedBody},
             errors=(TopicNotFound,),
@@ -286,14 +286,14 @@ class LocateView(DoorView):
         return Response(located_body(found, at_time_ms))
 
 
-class LineageView(DoorView):
+class LineageView(EndpointView):
     """The DAG of a topic's segments."""
 
     tag = "Split and merge"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="Get the segments as nodes and edges, pruned ones too",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             query=LineageQuery,
             answers={200: LineageBody},
             errors=(TopicNotFound,),
@@ -308,14 +308,14 @@ class LineageView(DoorView):
         return Response(lineage_body(found))
 
 
-class HistoryView(DoorView):
+class HistoryView(EndpointView):
     """The segments that were pruned."""
 
     tag = "Split and merge"
     doors = {
-        "GET": Door(
+        "GET": Endpoint(
             summary="List the segments that were pruned, the last first",
-            right=Right.LOOKUP,
+            right=Permission.LOOKUP,
             query=HistoryQuery,
             answers={200: HistoryBody},
             errors=(TopicNotFound,),
@@ -343,14 +343,14 @@ class MigrateQuery(Query):
     force: bool = False
 
 
-class MigrateView(DoorView):
+class MigrateView(EndpointView):
     """An ordinary topic that becomes a scalable one."""
 
     tag = "Topics"
     doors = {
-        "POST": Door(
+        "POST": Endpoint(
             summary="Migrate an ordinary topic: not without an adapter for Pulsar",
-            right=Right.ADMIN,
+            right=Permission.ADMIN,
             query=MigrateQuery,
             answers={},
             errors=(NotSupported,),

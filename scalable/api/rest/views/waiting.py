@@ -22,9 +22,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
-from scalable.node.notifier import hub, operation_key
+from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.requests import OperationView
+from scalable.services.operations.requests import OperationRecord
 
 WAITING_REQUESTS_MAX = 64
 RETRY_AFTER_SECONDS = 1.0
@@ -34,7 +34,7 @@ RESPOND_ASYNC = "respond-async"
 _places = threading.BoundedSemaphore(WAITING_REQUESTS_MAX)
 
 
-def answer_operation(request: Request, start: Callable[[], OperationView]) -> Response:
+def answer_operation(request: Request, start: Callable[[], OperationRecord]) -> Response:
     """Start an operation and answer its end (204), or its address at once or when the wait is over (202).
 
     Raises what `start` raises, the error of an operation that failed, OperationAborted, TooManyRequests, and
@@ -76,7 +76,7 @@ def when_unclaimed(request: Request, name: TopicName, act: Callable[[], object])
             if left_seconds <= 0 or prefers_async(request):
                 raise
             with _place():
-                hub.wait_blocking(
+                notifier.wait_blocking(
                     operation_key(claimed.operation_id),
                     timeout_seconds=left_seconds,
                     predicate=partial(_ended, name, claimed.operation_id),
@@ -104,9 +104,9 @@ def _place() -> Iterator[None]:
         _places.release()
 
 
-def _await_end(started: OperationView) -> OperationView:
+def _await_end(started: OperationRecord) -> OperationRecord:
     """The operation once it ended, or as it is when the wait is over; raises OperationNotFound."""
-    finished = hub.wait_blocking(
+    finished = notifier.wait_blocking(
         operation_key(started.operation_id),
         timeout_seconds=settings.SCALABLE_OPERATION_WAIT_SECONDS,
         predicate=partial(_finished, started),
@@ -114,20 +114,20 @@ def _await_end(started: OperationView) -> OperationView:
     return finished or operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
 
 
-def _finished(started: OperationView) -> OperationView | None:
+def _finished(started: OperationRecord) -> OperationRecord | None:
     operation = operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
     connections.close_all()
     return operation if operation.outcome is not None else None
 
 
-def _raise_failure(operation: OperationView) -> None:
+def _raise_failure(operation: OperationRecord) -> None:
     if operation.outcome is Outcome.ABORTED:
         raise OperationAborted(operation_id=operation.operation_id)
     if operation.outcome is Outcome.FAILED:
         raise error_from_json(operation.error or {})
 
 
-def _accepted(request: Request, operation: OperationView, *, preference_applied: bool = False) -> Response:
+def _accepted(request: Request, operation: OperationRecord, *, preference_applied: bool = False) -> Response:
     name = operation.topic
     path = {"tenant": name.tenant, "namespace": name.namespace, "topic": name.name}
     location = reverse("operation", kwargs={**path, "operation_id": operation.operation_id}, request=request)

@@ -21,8 +21,8 @@ from scalable.api.core.errors import close_code_of, internal_error
 from scalable.api.core.request import check_scope
 from scalable.api.server.websocket import CUT
 from scalable.api.ws.core.handshake import deny, pass_of, subprotocol_of, topic_of
-from scalable.api.ws.core.send_queue import Ending, Entry, Lane, Message, Outbox, Perishable, Send
-from scalable.domain.access import Right, Subject
+from scalable.api.ws.core.send_queue import Ending, Entry, FrameWriter, Message, Perishable, Send, SendQueue
+from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     FrameInvalid,
     FrameTooLarge,
@@ -40,8 +40,8 @@ from scalable.domain.errors import (
     Unauthenticated,
 )
 from scalable.domain.names import TopicName
-from scalable.node.connections import doorkeeper
-from scalable.node.notifier import hub, topic_key
+from scalable.node.connections import connection_registry
+from scalable.node.notifier import notifier, topic_key
 from scalable.node.runtime import node
 from scalable.utils import log_context
 from scalable.wire.frames.control import (
@@ -49,8 +49,8 @@ from scalable.wire.frames.control import (
     Close,
     ErrorFrame,
     Frame,
-    Gone,
     Hello,
+    TopicDeletedFrame,
     Welcome,
     decode,
     decoder,
@@ -76,7 +76,7 @@ PROTOCOL_ERRORS = (
 class Socket(AsyncConsumer):
     """A socket; subclasses answer `opened`, `frame_received`, `data_received` and `closed`."""
 
-    right: ClassVar[Right] = Right.LOOKUP
+    right: ClassVar[Permission] = Permission.LOOKUP
     frames: ClassVar["msgspec.json.Decoder[Frame]"] = decoder(Hello | Close)
 
     scope: Any
@@ -90,15 +90,15 @@ class Socket(AsyncConsumer):
         self._tasks: set[asyncio.Task[None]] = set()
         self._sender: asyncio.Task[None] | None = None
         self._main: asyncio.Task[Any] | None = None
-        self._lane: Lane | None = None
+        self._lane: FrameWriter | None = None
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._dropped = self._turned_out = self._is_torn_down = False
 
     # For subclasses.
 
-    def make_outbox(self) -> Outbox:
+    def make_outbox(self) -> SendQueue:
         """The bounds of what may wait to be sent."""
-        return Outbox()
+        return SendQueue()
 
     def read_path(self) -> None:
         """Read what the path names; raises InvalidName."""
@@ -176,7 +176,7 @@ class Socket(AsyncConsumer):
             self.outbox.end(Ending(close_code_of(error), error.code), drop=True)
             self._call_later("linger", self._linger_seconds, self._cut)
 
-    def turn_out(self, error: ScalableError) -> None:
+    def evict(self, error: ScalableError) -> None:
         """Close whoever may stay no longer: what waits is thrown away, and nothing more is taken in."""
         if not self._dropped:
             self._dropped = True
@@ -227,9 +227,9 @@ class Socket(AsyncConsumer):
         """Let the peer in, or answer the handshake with the error."""
         try:
             shown = await pass_of(self.scope, right=self.right)
-            doorkeeper.admit(self, shown)
+            connection_registry.admit(self, shown)
             self.subject = shown.subject
-            if settings.SCALABLE_READ_ONLY and self.right is not Right.LOOKUP:
+            if settings.SCALABLE_READ_ONLY and self.right is not Permission.LOOKUP:
                 raise ReadOnly
             log_context.name_actor(self.subject.role)
             check_scope(self.scope)
@@ -239,7 +239,7 @@ class Socket(AsyncConsumer):
             await deny(self.scope, self._send, known)
             raise StopConsumer from error
         await self._send({"type": "websocket.accept", "subprotocol": subprotocol_of(self.scope)})
-        self._lane = Lane(self._send, on_stall=self._lane_stalled)
+        self._lane = FrameWriter(self._send, on_stall=self._lane_stalled)
         self._sender = asyncio.create_task(self._send_frames(self._lane))
         self._call_later("hello", settings.SCALABLE_SOCKET_HELLO_SECONDS, self._check_hello)
         self._watch_expiry()
@@ -291,7 +291,7 @@ class Socket(AsyncConsumer):
         except ScalableError as error:  # without what it was opened for, a socket has no use
             self.fail(error)
 
-    async def _send_frames(self, lane: Lane) -> None:
+    async def _send_frames(self, lane: FrameWriter) -> None:
         while not isinstance(entry := await self.outbox.take(), Ending):
             await lane.turn()  # only what leaves now can be told to be in time
             frame = entry.if_in_time() if isinstance(entry, Perishable) else entry
@@ -329,7 +329,7 @@ class Socket(AsyncConsumer):
         if left > 0:
             self._call_later("expiry", min(left, CLOCK_SECONDS), self._watch_expiry)
         else:
-            self.turn_out(Unauthenticated(problem="the token has expired"))
+            self.evict(Unauthenticated(problem="the token has expired"))
 
     def _check_hello(self) -> None:
         if self.hello is None:
@@ -365,7 +365,7 @@ class Socket(AsyncConsumer):
             if self._lane is not None:
                 await self._lane.close()
         finally:
-            doorkeeper.part(self)
+            connection_registry.part(self)
             await self.closed()
 
 
@@ -415,7 +415,7 @@ class FollowingSocket(Socket):
     def end_with_topic(self) -> None:
         """Say that the topic is gone, and close."""
         error = TopicDeleted(topic=str(self.topic))
-        self.push(Gone(topic=str(self.topic), incarnation=self.incarnation))
+        self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=self.incarnation))
         self.end_by(error)
 
     def fail(self, error: BaseException) -> None:
@@ -443,7 +443,7 @@ class FollowingSocket(Socket):
             self.end_with_topic()
 
     async def _watch_topic(self) -> None:
-        with hub.watch(topic_key(self.incarnation)) as watch:
+        with notifier.watch(topic_key(self.incarnation)) as watch:
             while await node.crowds.topic_exists(self.incarnation):
                 await watch.wait(RECHECK_SECONDS)
         self.end_with_topic()

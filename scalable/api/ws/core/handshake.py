@@ -11,9 +11,9 @@ from django.http import HttpRequest, parse_cookie
 from django.http.request import split_domain_port, validate_host
 
 from scalable.api.core.authentication import subject_of_user
-from scalable.api.core.errors import answer_of, close_code_of, headers_of
+from scalable.api.core.errors import close_code_of, headers_of, response_for
 from scalable.api.core.sessions import SessionStore
-from scalable.domain.access import Right, Subject
+from scalable.domain.access import Permission, Subject
 from scalable.domain.access import Scope as Reach
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
@@ -28,7 +28,7 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 ORIGIN_RIGHT = "sockets of this site's own pages"
 
 
-async def pass_of(scope: Scope, *, right: Right) -> Pass:
+async def pass_of(scope: Scope, *, right: Permission) -> Pass:
     """What a handshake shows at the door; raises InvalidParameter, Unauthenticated, Forbidden.
 
     The rules are at hand then, so that the door can be opened without a wait.
@@ -50,7 +50,7 @@ async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
     if "websocket.http.response" not in scope.get("extensions", {}):
         await send({"type": "websocket.close", "code": close_code_of(error), "reason": error.code})
         return
-    status = answer_of(error).status
+    status = response_for(error).status
     told = {"Content-Type": "application/json", **headers_of(error, status)}
     headers = [(name.lower().encode(), value.encode()) for name, value in told.items()]
     await send({"type": "websocket.http.response.start", "status": status, "headers": headers})
@@ -136,7 +136,7 @@ def _page_scheme(scope: Scope) -> str:
     return "https" if scope.get("scheme") in {"wss", "https"} else "http"
 
 
-async def _pass_of_session(scope: Scope, right: Right, reach: Reach) -> Pass:
+async def _pass_of_session(scope: Scope, right: Permission, reach: Reach) -> Pass:
     key = parse_cookie(header_of(scope, b"cookie") or "").get(settings.SESSION_COOKIE_NAME)
     found = await node.call(_read_session, session_key=key) if key else None
     if found is None:

@@ -47,7 +47,7 @@ class Perishable:
 Entry = str | bytes | Perishable
 
 
-class Outbox:
+class SendQueue:
     """Frames in order; bulky ones wait for room, the others go in at once or find the reader too slow."""
 
     def __init__(
@@ -153,7 +153,7 @@ PEER_IS_GONE = (OSError, RuntimeError)
 """What servers raise for a peer that left or is about to; its disconnect message follows."""
 
 
-class Lane:
+class FrameWriter:
     """One message after the other; nearly always the server takes it without waiting.
 
     When it makes us wait, a task carries on, `busy_since` says since when (loop time, seconds), and

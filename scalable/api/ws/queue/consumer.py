@@ -15,9 +15,9 @@ from scalable.api.core.errors import internal_error
 from scalable.api.ws.core.ack_batch import Outcomes, Range, united
 from scalable.api.ws.core.concurrency import some_at_once
 from scalable.api.ws.core.consumer import FollowingSocket
-from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, Message, Outbox
+from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, Message, SendQueue
 from scalable.api.ws.queue.dispatcher import Pages, QueueContext, QueueReader, gates
-from scalable.domain.access import Right
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     FrameInvalid,
     PermitsExceeded,
@@ -27,8 +27,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.node.notifier import hub, subscription_key
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messaging import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -63,9 +63,9 @@ MAX_WAITING_RANGES = 100_000
 class QueueSocket(FollowingSocket):
     """One consumer of a QUEUE subscription."""
 
-    right = Right.CONSUME
+    right = Permission.CONSUME
     frames = decoder(QueueClientFrame)
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,9 +82,9 @@ class QueueSocket(FollowingSocket):
         self._context: QueueContext | None = None
         self._node_ends = False
 
-    def make_outbox(self) -> Outbox:
+    def make_outbox(self) -> SendQueue:
         """Deliveries wait for room; answers go in at once."""
-        return Outbox(max_frames=64, headroom=HEADROOM_FRAMES)
+        return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
         """Check the subscription and begin to follow it."""
@@ -233,7 +233,7 @@ class QueueSocket(FollowingSocket):
 
     async def _tell_reopened(self) -> None:
         """Tell of drained segments that a seek opened again; raises SubscriptionNotFound, TopicDeleted."""
-        with hub.watch(subscription_key(self.subscription.subscription_id)) as watch:
+        with notifier.watch(subscription_key(self.subscription.subscription_id)) as watch:
             while True:
                 reopened = await node.call(
                     queues.reopened,

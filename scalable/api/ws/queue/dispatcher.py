@@ -23,8 +23,8 @@ from django.conf import settings
 from scalable.api.ws.core.send_queue import Perishable
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import TopicName
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.node.notifier import hub, queue_key, segment_key, subscription_key
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.node.notifier import notifier, queue_key, segment_key, subscription_key
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import queues
@@ -52,13 +52,13 @@ class SegmentGate:
     """One segment of one subscription, for as long as any consumer on this node has it attached."""
 
     def __init__(
-        self, subscription: SubscriptionView, segment_id: int, *, resync_seconds: Callable[[], float]
+        self, subscription: SubscriptionRecord, segment_id: int, *, resync_seconds: Callable[[], float]
     ) -> None:
         self.members = 0
         self._resync_seconds = resync_seconds
         self._watching = ExitStack()
         self._watch = self._watching.enter_context(
-            hub.watch(
+            notifier.watch(
                 segment_key(subscription.incarnation, segment_id),
                 queue_key(subscription.subscription_id, segment_id),
                 subscription_key(subscription.subscription_id),  # it was sought, in any segment
@@ -119,14 +119,14 @@ class Gates:
         """How long a segment of which nothing is heard is left alone; longer, the more of them there are."""
         return max(float(settings.SCALABLE_WATCH_RESYNC_SECONDS), len(self._gates) / RECHECKS_PER_SECOND)
 
-    def acknowledged(self, subscription: SubscriptionView, segment_id: int) -> None:
+    def acknowledged(self, subscription: SubscriptionRecord, segment_id: int) -> None:
         """Tell the gate, if this node has one, that messages of the segment were acknowledged."""
         gate = self._gates.get((subscription.subscription_id, segment_id))
         if gate is not None:
             gate.acknowledged()
 
     @contextmanager
-    def join(self, subscription: SubscriptionView, segment_id: int) -> Iterator[SegmentGate]:
+    def join(self, subscription: SubscriptionRecord, segment_id: int) -> Iterator[SegmentGate]:
         """Stand at a segment's gate; the first to come opens it, the last to leave closes it."""
         key = (subscription.subscription_id, segment_id)
         gate = self._gates.get(key)
@@ -204,7 +204,7 @@ class QueueContext:
     """What all readers of a socket share; `pages` bounds how many claims they hold in memory at once."""
 
     topic: TopicName
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
     consumer: str
     pages: Pages
     deliver: Callable[[Perishable], Awaitable[None]]

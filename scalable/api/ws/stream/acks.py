@@ -21,7 +21,7 @@ from scalable.domain.errors import (
     SegmentNotOwned,
 )
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -43,7 +43,7 @@ class Acknowledgements:
 
     def __init__(
         self,
-        subscription: SubscriptionView,
+        subscription: SubscriptionRecord,
         consumer: str,
         *,
         push: Callable[[Frame], None],

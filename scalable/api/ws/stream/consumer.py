@@ -11,10 +11,10 @@ import msgspec
 from django.conf import settings
 
 from scalable.api.ws.core.consumer import FollowingSocket, error_frame
-from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, Outbox
+from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
 from scalable.api.ws.stream.acks import Acknowledgements
 from scalable.api.ws.stream.dispatcher import ReaderContext, SegmentReader
-from scalable.domain.access import Right
+from scalable.domain.access import Permission
 from scalable.domain.errors import (
     FrameInvalid,
     GenerationSuperseded,
@@ -25,8 +25,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
-from scalable.node.notifier import Watch, hub, segment_key, subscription_key
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.node.notifier import Watch, notifier, segment_key, subscription_key
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames.control import (
@@ -50,9 +50,9 @@ MAX_PAGES = 4
 class ConsumeSocket(FollowingSocket):
     """One consumer's way out of the segments that it owns."""
 
-    right = Right.CONSUME
+    right = Permission.CONSUME
     frames = decoder(ConsumeClientFrame)
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,9 +62,9 @@ class ConsumeSocket(FollowingSocket):
         self._watch: Watch | None = None
         self._context: ReaderContext | None = None
 
-    def make_outbox(self) -> Outbox:
+    def make_outbox(self) -> SendQueue:
         """Deliveries wait for room; answers go in at once."""
-        return Outbox(max_frames=64, headroom=HEADROOM_FRAMES)
+        return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
         """Check the subscription and begin to follow it."""
@@ -85,7 +85,7 @@ class ConsumeSocket(FollowingSocket):
             deliver=self.push_when_room,
             owned=self._acks.know_owned,
         )
-        self._watch = hub.watch(subscription_key(self.subscription.subscription_id))
+        self._watch = notifier.watch(subscription_key(self.subscription.subscription_id))
         self.follow(self.subscription.incarnation)
         self.spawn(self.unless_gone(self._pass_wakes_on(self._watch)))
         self.spawn(self._acks.write())

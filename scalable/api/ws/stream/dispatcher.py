@@ -10,7 +10,7 @@ from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import streams
@@ -39,7 +39,7 @@ class ReaderContext:
     """What all readers of a socket share; `pages` bounds how many pages they hold in memory at once."""
 
     topic: TopicName
-    subscription: SubscriptionView
+    subscription: SubscriptionRecord
     consumer: str
     pages: asyncio.Semaphore
     deliver: Callable[[str | bytes], Awaitable[None]]

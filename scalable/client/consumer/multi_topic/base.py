@@ -15,11 +15,18 @@ from itertools import count
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
-from scalable.client.connection import Backoff, ConnectionLost, Endpoint, Urls, least_pause_seconds, logger
+from scalable.client.connection import (
+    Backoff,
+    ConnectionLost,
+    ServiceAddress,
+    Urls,
+    least_pause_seconds,
+    logger,
+)
 from scalable.client.consumer.base import MessageKind, Receiver, SharedPrefetch
-from scalable.client.consumer.queue.consumer import QueueConsumer
-from scalable.client.consumer.stream.consumer import StreamConsumer
-from scalable.client.watch.namespace import NamespaceWatch, TopicsChange
+from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
+from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import SessionSuperseded, SubscriptionNotFound
 from scalable.domain.names import NamespaceName, TopicName
 
@@ -141,7 +148,7 @@ class Branch(Generic[ReceiverKind]):
             self._closed(consumer)
 
 
-ConsumerKind = TypeVar("ConsumerKind", bound=StreamConsumer | QueueConsumer)
+ConsumerKind = TypeVar("ConsumerKind", bound=AsyncStreamConsumer | AsyncQueueConsumer)
 
 OPENING_AT_ONCE = 16
 LEAVE_SECONDS = 10.0
@@ -173,8 +180,8 @@ class MultiTopicReceiver(Receiver[MessageKind], Generic[MessageKind, ConsumerKin
         self.subscription = subscription
         self._url, self._token = url, token
         self._prefetch = SharedPrefetch(prefetch_messages)
-        self._watch = NamespaceWatch(
-            Endpoint(url, token),
+        self._watch = AsyncNamespaceWatch(
+            ServiceAddress(url, token),
             namespace,
             properties=properties,
             client=self.name,
@@ -348,6 +355,6 @@ class MultiTopicReceiver(Receiver[MessageKind], Generic[MessageKind, ConsumerKin
         return None
 
 
-async def _flush(consumer: StreamConsumer | QueueConsumer) -> None:
+async def _flush(consumer: AsyncStreamConsumer | AsyncQueueConsumer) -> None:
     with suppress(Exception):  # it ended; what was not durable by then is delivered again
         await consumer.flush()

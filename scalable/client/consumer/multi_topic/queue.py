@@ -10,8 +10,8 @@ from scalable.client.connection import Urls
 from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
 from scalable.client.consumer.queue.consumer import (
     DEFAULT_PREFETCH_MESSAGES,
+    AsyncQueueConsumer,
     NegativeAckBackoff,
-    QueueConsumer,
 )
 from scalable.client.consumer.queue.receive_queue import QueueMessage
 from scalable.domain.names import NamespaceName, TopicName
@@ -27,11 +27,11 @@ class MultiTopicQueueMessage(QueueMessage):
     """Which of the consumers inside delivered it."""
 
 
-class MultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, QueueConsumer]):
+class AsyncMultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, AsyncQueueConsumer]):
     """A member of the QUEUE subscriptions of one name of all topics of a namespace with some properties.
 
-    Use it as `async with MultiTopicQueueConsumer(...) as consumer`. Topics that come later are read, too, and
-    those that go are left. Each topic is read as `QueueConsumer` says; its subscription is made if it is new.
+    Use it as `async with AsyncMultiTopicQueueConsumer(...) as consumer`. Topics that come later are read, too, and
+    those that go are left. Each topic is read as `AsyncQueueConsumer` says; its subscription is made if it is new.
     A topic that cannot be subscribed to is tried again, after 100 ms at first and 30 minutes at last.
     `prefetch_messages` bounds what waits in memory of all topics together, at least one message a segment.
     """
@@ -92,9 +92,9 @@ class MultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, QueueCo
             consumer.negative_acknowledge(message)
         return consumer is not None
 
-    def _make(self, topic: TopicName, *, came_later: bool) -> QueueConsumer:
+    def _make(self, topic: TopicName, *, came_later: bool) -> AsyncQueueConsumer:
         late = came_later and self._start_position == "latest"
-        return QueueConsumer(
+        return AsyncQueueConsumer(
             self._url,
             topic,
             self.subscription,
@@ -112,7 +112,7 @@ class MultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, QueueCo
         own = topic.name.endswith(f"-{self.subscription}{DEAD_LETTER_SUFFIX}")
         return not own and topic != self._dead_letter_topic
 
-    def _hand_out(self, consumer: QueueConsumer, number: int) -> MultiTopicQueueMessage | None:
+    def _hand_out(self, consumer: AsyncQueueConsumer, number: int) -> MultiTopicQueueMessage | None:
         message = consumer._next_message()
         if message is None:
             return None

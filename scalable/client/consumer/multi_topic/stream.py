@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from scalable.client.connection import Urls
 from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
-from scalable.client.consumer.stream.consumer import StreamConsumer
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.receive_queue import Message
 from scalable.domain.names import NamespaceName, TopicName
@@ -114,11 +114,11 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 """Positions by topic and segment, for this consumer alone, and for as long as it owns the segments."""
 
 
-class MultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, StreamConsumer]):
+class AsyncMultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, AsyncStreamConsumer]):
     """A member of the STREAM subscriptions of one name of all topics of a namespace with some properties.
 
-    Use it as `async with MultiTopicStreamConsumer(...) as consumer`. Topics that come later are read, too,
-    and those that go are left. Each topic is read as `StreamConsumer` says, so the messages of a key of one
+    Use it as `async with AsyncMultiTopicStreamConsumer(...) as consumer`. Topics that come later are read, too,
+    and those that go are left. Each topic is read as `AsyncStreamConsumer` says, so the messages of a key of one
     topic come in order. A topic that cannot be subscribed to is tried again, after 100 ms at first and 30
     minutes at last. `prefetch_messages` bounds what waits in memory of all topics together, at least one
     message a segment.
@@ -212,9 +212,9 @@ class MultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, StreamConsu
             if consumer is not None:
                 consumer._acknowledge_owned(place.segment_id, position, generation=place.generation)
 
-    def _make(self, topic: TopicName, *, came_later: bool) -> StreamConsumer:
+    def _make(self, topic: TopicName, *, came_later: bool) -> AsyncStreamConsumer:
         late = came_later and self._initial_position == "latest"
-        return StreamConsumer(
+        return AsyncStreamConsumer(
             self._url,
             topic,
             self.subscription,
@@ -227,7 +227,7 @@ class MultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, StreamConsu
     def _forget(self, number: int) -> None:
         self._handed_out.forget(number)
 
-    def _hand_out(self, consumer: StreamConsumer, number: int) -> MultiTopicMessage | None:
+    def _hand_out(self, consumer: AsyncStreamConsumer, number: int) -> MultiTopicMessage | None:
         message = consumer._next_message()
         if message is None:
             return None

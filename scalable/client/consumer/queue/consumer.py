@@ -9,12 +9,12 @@ from typing import NamedTuple
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.admin.subscriptions import Edge
-from scalable.client.connection import Backoff, ConnectionLost, Endpoint, Urls, keep_running, logger
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, Urls, keep_running, logger
 from scalable.client.consumer.base import Membership, Prefetch, Receiver
 from scalable.client.consumer.queue.dead_letter import DeadLetters, default_topic
-from scalable.client.consumer.queue.fetcher import QueueLink
-from scalable.client.consumer.queue.receive_queue import QueueInbox, QueueMessage
-from scalable.client.watch.topology import Topology, TopologyWatch
+from scalable.client.consumer.queue.fetcher import QueueFetcher
+from scalable.client.consumer.queue.receive_queue import QueueMessage, QueueReceiveQueue
+from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -39,13 +39,13 @@ class NegativeAckBackoff(NamedTuple):
         return min(self.max_seconds, self.min_seconds * growth)
 
 
-class QueueConsumer(Receiver[QueueMessage]):
-    """One member of a QUEUE subscription; use it as `async with QueueConsumer(...) as consumer`.
+class AsyncQueueConsumer(Receiver[QueueMessage]):
+    """One member of a QUEUE subscription; use it as `async with AsyncQueueConsumer(...) as consumer`.
 
     Any number of members share every segment, sealed ones too; there is no order between messages. A message
     that is handed out belongs to this member for `ack_timeout_seconds` at least (None: the server's setting);
     if it is neither acknowledged nor given back by then, it is delivered again, to any member. Delivered more
-    than `max_deliveries` times, it goes to the `dead_letter_topic` instead (PIP-460, QueueConsumer).
+    than `max_deliveries` times, it goes to the `dead_letter_topic` instead (PIP-460, AsyncQueueConsumer).
     `prefetch_messages` bounds, per segment, what waits in memory.
     """
 
@@ -75,18 +75,18 @@ class QueueConsumer(Receiver[QueueMessage]):
         self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
-        self._endpoint = Endpoint(url, token)
+        self._endpoint = ServiceAddress(url, token)
         self._start_position = start
         self._max_deliveries = max_deliveries
         self._rest = _checked_backoff(negative_ack_backoff)
-        self._inbox = QueueInbox(self._membership, max_deliveries=max_deliveries)
+        self._inbox = QueueReceiveQueue(self._membership, max_deliveries=max_deliveries)
         self._dead_letters = self._make_dead_letters(url, token, dead_letter_topic)
         self._burying: dict[tuple[int, int], asyncio.Task[None]] = {}
-        self._watch = TopologyWatch(
+        self._watch = AsyncTopologyWatch(
             self._endpoint, self.topic, client=self.name, on_change=self._follow_topology
         )
         self._prefetch, self._ack_timeout_seconds = Prefetch.of(prefetch_messages), ack_timeout_seconds
-        self._links: list[QueueLink] = []
+        self._links: list[QueueFetcher] = []
         """One for so many segments as one socket attaches."""
         self._backoff = Backoff()
         self._serving: list[asyncio.Task[None]] = []
@@ -140,8 +140,8 @@ class QueueConsumer(Receiver[QueueMessage]):
             self._links.append(link)
             self._serving.append(asyncio.create_task(self._serve(link), name=f"consumer {self.name}"))
 
-    def _make_link(self, socket: int) -> QueueLink:
-        return QueueLink(
+    def _make_link(self, socket: int) -> QueueFetcher:
+        return QueueFetcher(
             self._endpoint,
             self._membership,
             inbox=self._inbox,
@@ -247,7 +247,7 @@ class QueueConsumer(Receiver[QueueMessage]):
 
     # Behind the scenes
 
-    async def _serve(self, link: QueueLink) -> None:
+    async def _serve(self, link: QueueFetcher) -> None:
         try:
             await link.run()
         except TopicNotFound:

@@ -10,7 +10,7 @@ from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.connection import Backoff, Urls, least_pause_seconds, logger
 from scalable.client.consumer.queue.receive_queue import QueueMessage
-from scalable.client.producer.producer import Producer
+from scalable.client.producer.producer import AsyncProducer
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TopicExists, TopicNotFound
 from scalable.domain.names import TopicName
 
@@ -41,7 +41,7 @@ class DeadLetters:
         self.topic = topic
         self._url, self._token = url, token
         self._source, self._subscription = source, subscription
-        self._producer: Producer | None = None
+        self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
         self._attempts = 0
         self._refusal: Exception | None = None
@@ -77,7 +77,7 @@ class DeadLetters:
             with suppress(Exception):
                 await producer.close(timeout_seconds=CLOSE_SECONDS)
 
-    async def _send(self, producer: Producer, message: QueueMessage) -> None:
+    async def _send(self, producer: AsyncProducer, message: QueueMessage) -> None:
         try:
             try:
                 await self._send_with(producer, message, self._properties(message))
@@ -94,7 +94,7 @@ class DeadLetters:
             raise
 
     async def _send_with(
-        self, producer: Producer, message: QueueMessage, properties: Mapping[str, str]
+        self, producer: AsyncProducer, message: QueueMessage, properties: Mapping[str, str]
     ) -> None:
         await producer.send(
             message.key, message.value, properties=properties, event_time_ms=message.event_time_ms
@@ -110,7 +110,7 @@ class DeadLetters:
             DELIVERIES: str(message.deliveries),
         }
 
-    async def _connected(self) -> Producer:
+    async def _connected(self) -> AsyncProducer:
         """Connect if need be; those that waited while an attempt failed share its outcome."""
         attempts = self._attempts
         async with self._connecting:
@@ -120,7 +120,7 @@ class DeadLetters:
                 self._producer = await self._attempt()
             return self._producer
 
-    async def _attempt(self) -> Producer:
+    async def _attempt(self) -> AsyncProducer:
         self._attempts, self._refusal = self._attempts + 1, None
         try:
             producer = await self._open()
@@ -129,13 +129,13 @@ class DeadLetters:
             raise
         return producer
 
-    async def _open(self) -> Producer:
-        producer = Producer(self._url, self.topic, self._token)
+    async def _open(self) -> AsyncProducer:
+        producer = AsyncProducer(self._url, self.topic, self._token)
         try:
             await producer.start()
         except TopicNotFound:
             await asyncio.to_thread(self._create_topic)
-            producer = Producer(self._url, self.topic, self._token)
+            producer = AsyncProducer(self._url, self.topic, self._token)
             await producer.start()
         return producer
 

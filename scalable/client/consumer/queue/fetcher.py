@@ -11,7 +11,7 @@ from scalable.client._utils import time_limit
 from scalable.client.connection import (
     Backoff,
     Connection,
-    Endpoint,
+    ServiceAddress,
     error_of,
     first_to_end,
     keep_running,
@@ -19,8 +19,8 @@ from scalable.client.connection import (
     open_connection,
 )
 from scalable.client.consumer.base import Membership, Prefetch
-from scalable.client.consumer.queue.receive_queue import QueueInbox, QueueSegment
-from scalable.domain.errors import CursorSought, PositionInvalid, SegmentNotFound
+from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue, QueueSegment
+from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound
 from scalable.wire.frames.control import (
     Detached,
     ErrorFrame,
@@ -42,7 +42,7 @@ LOOK_SHARE = 1 / 32
 """Of a claim's time: how often is noted that the event loop runs."""
 
 
-class QueueLink:
+class QueueFetcher:
     """Keeps one queue socket open for as long as it runs; `changed` is called after each frame.
 
     `socket` tells which of the consumer's it is, and thereby which segments of the inbox are its own.
@@ -50,10 +50,10 @@ class QueueLink:
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: ServiceAddress,
         membership: Membership,
         *,
-        inbox: QueueInbox,
+        inbox: QueueReceiveQueue,
         prefetch: Prefetch,
         ack_timeout_seconds: float | None,
         socket: int,
@@ -201,8 +201,8 @@ class QueueLink:
         elif segment is None:
             level = logging.WARNING if frame.segment_id is None else logging.DEBUG
             logger.log(level, "consumer %s: %s", self._consumer, error)
-        elif isinstance(error, CursorSought):
-            self._inbox.on_sought(segment.segment_id, error.incarnation, error.current)
+        elif isinstance(error, CursorReset):
+            self._inbox.on_cursor_reset(segment.segment_id, error.incarnation, error.current)
         else:
             logger.warning("consumer %s, segment %s: %s", self._consumer, segment.segment_id, error)
             self.interruptions += 1  # its attachment ends, and gives back what it held

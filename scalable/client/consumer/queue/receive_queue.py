@@ -143,7 +143,7 @@ class QueueSegment:
         return bool(self.acknowledged or self.sent)
 
 
-class QueueInbox:
+class QueueReceiveQueue:
     """The segments of one consumer, and the messages that wait for the application.
 
     `lease_seconds`: how long a claim lasts. What waits longer than half of it without a renewal that was
@@ -370,7 +370,7 @@ class QueueInbox:
         if segment is not None:
             segment.sent -= {(incarnation, offset) for first, end in ranges for offset in range(first, end)}
 
-    def on_sought(self, segment_id: int, refused: int, current: int) -> None:
+    def on_cursor_reset(self, segment_id: int, refused: int, current: int) -> None:
         """Note that acknowledgements of one life of the position are void, for it has another one."""
         segment = self.segments.get(segment_id)
         if segment is not None:

@@ -11,7 +11,7 @@ from typing import Any
 from scalable.client.connection import Connection, ConnectionLost, Urls, error_of
 from scalable.client.consumer.base import Start, checkpoint_body, checkpoint_of, registration
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, Member
-from scalable.client.consumer.stream.receive_queue import Inbox, Message, OwnedSegment
+from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.wire.frames.control import (
@@ -78,8 +78,8 @@ class CheckpointSegment(OwnedSegment):
         return self.received
 
 
-class CheckpointConsumer(Member):
-    """One member of a CHECKPOINT group; use it as `async with CheckpointConsumer(...) as consumer`.
+class AsyncCheckpointConsumer(Member):
+    """One member of a CHECKPOINT group; use it as `async with AsyncCheckpointConsumer(...) as consumer`.
 
     It acknowledges nothing: `checkpoint()` gives what this member handed out, to be kept by the application.
     `start` is where a new group begins; a group without other members goes on from a checkpoint that is given
@@ -99,7 +99,7 @@ class CheckpointConsumer(Member):
     ) -> None:
         super().__init__(url, topic, group, token, name=name, prefetch_messages=prefetch_messages)
         self.skipped: list[Skipped] = []
-        self._inbox = Inbox(self.topic, self._own)
+        self._inbox = StreamReceiveQueue(self.topic, self._own)
         self._first = registration(start, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         self._requests: dict[int, asyncio.Future[Committed]] = {}

@@ -56,8 +56,8 @@ def _positions(positions: dict[int, int], generations: dict[int, int]) -> Positi
     return made
 
 
-class StreamConsumer(Member):
-    """One member of a STREAM subscription; use it as `async with StreamConsumer(...) as consumer`.
+class AsyncStreamConsumer(Member):
+    """One member of a STREAM subscription; use it as `async with AsyncStreamConsumer(...) as consumer`.
 
     Messages of a key come in order, each to one member; after a split or merge the children's messages come
     when all of the parents' are acknowledged. A member that comes back under its `name` within the grace

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from scalable.client.connection import (
     Backoff,
     Connection,
-    Endpoint,
+    ServiceAddress,
     error_of,
     first_to_end,
     keep_running,
@@ -17,7 +17,7 @@ from scalable.client.connection import (
     open_connection,
 )
 from scalable.client.consumer.base import Membership, Prefetch
-from scalable.client.consumer.stream.receive_queue import Inbox, OwnedSegment
+from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames.control import (
@@ -37,15 +37,15 @@ ACK_DELAY_SECONDS = 0.005
 ATTACH_AGAIN_SECONDS = 1.0
 
 
-class ConsumeLink:
+class StreamFetcher:
     """Keeps one consume socket open for as long as it runs; `changed` is called after each frame."""
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: ServiceAddress,
         membership: Membership,
         *,
-        inbox: Inbox,
+        inbox: StreamReceiveQueue,
         prefetch: Prefetch,
         changed: Callable[[], None],
     ) -> None:

@@ -12,7 +12,7 @@ from scalable.client.connection import (
     Backoff,
     Connection,
     ConnectionLost,
-    Endpoint,
+    ServiceAddress,
     Urls,
     error_of,
     first_to_end,
@@ -21,8 +21,8 @@ from scalable.client.connection import (
     open_connection,
 )
 from scalable.client.consumer.base import Membership, Prefetch, Receiver
-from scalable.client.consumer.stream.fetcher import ConsumeLink
-from scalable.client.consumer.stream.receive_queue import Inbox, Message
+from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.receive_queue import Message, StreamReceiveQueue
 from scalable.domain.errors import (
     GenerationSuperseded,
     NotLeader,
@@ -67,11 +67,11 @@ class Member(Receiver[Message]):
         self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
-        self._endpoint = Endpoint(url, token)
+        self._endpoint = ServiceAddress(url, token)
         self._leader_url: str | None = None
         self._prefetch = Prefetch.of(prefetch_messages)
         self._inbox = self._make_inbox()
-        self._links: dict[str, tuple[ConsumeLink, asyncio.Task[None]]] = {}
+        self._links: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
         self._closing = self._said_goodbye = False
@@ -90,9 +90,9 @@ class Member(Receiver[Message]):
     async def _finish(self) -> None:
         """Make durable what must be before this member leaves."""
 
-    def _make_inbox(self) -> Inbox:
+    def _make_inbox(self) -> StreamReceiveQueue:
         """Make what keeps the messages of each segment."""
-        return Inbox(self.topic)
+        return StreamReceiveQueue(self.topic)
 
     async def _say_farewell(self, connection: Connection) -> None:
         """Tell the controller what it needs to know before the leave; nothing, unless a kind says so."""
@@ -277,7 +277,7 @@ class Member(Receiver[Message]):
     def _link_to(self, url: str) -> None:
         if url in self._links:
             return
-        link = ConsumeLink(
+        link = StreamFetcher(
             self._endpoint.at(url),
             self._membership,
             inbox=self._inbox,
@@ -286,7 +286,7 @@ class Member(Receiver[Message]):
         )
         self._links[url] = link, asyncio.create_task(self._serve(link), name=f"{self.name} at {url}")
 
-    async def _serve(self, link: ConsumeLink) -> None:
+    async def _serve(self, link: StreamFetcher) -> None:
         try:
             await link.run()
         except TopicNotFound:

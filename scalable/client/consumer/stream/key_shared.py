@@ -7,18 +7,18 @@ import msgspec
 from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import Start, registration
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, Member
-from scalable.client.consumer.stream.receive_queue import Inbox, Message, OwnedBucket
+from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames.control import Register, Released
 
 
-class KeySharedConsumer(Member):
-    """One member of a key-shared STREAM subscription; use it as `async with KeySharedConsumer(...)`.
+class AsyncKeySharedConsumer(Member):
+    """One member of a key-shared STREAM subscription; use it as `async with AsyncKeySharedConsumer(...)`.
 
     Members own disjoint entry buckets of the segments (PIP-460, Scaling reads beyond the segment count): the
     messages of a key come in order, each to one member, and a bucket passes on when its owner has
-    acknowledged what it had. The arguments are those of `StreamConsumer`; `prefetch_messages` bounds, per
+    acknowledged what it had. The arguments are those of `AsyncStreamConsumer`; `prefetch_messages` bounds, per
     bucket, what waits in memory.
     """
 
@@ -67,8 +67,8 @@ class KeySharedConsumer(Member):
         """Wait until all acknowledgements are durable; raises what ended the consumer."""
         await self._wait_until_durable()
 
-    def _make_inbox(self) -> Inbox:
-        return Inbox(self.topic, OwnedBucket)
+    def _make_inbox(self) -> StreamReceiveQueue:
+        return StreamReceiveQueue(self.topic, OwnedBucket)
 
     def _registration(self) -> Register:
         return self._register

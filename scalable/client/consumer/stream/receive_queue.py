@@ -211,7 +211,7 @@ def messages_of(
     ]
 
 
-class Inbox:
+class StreamReceiveQueue:
     """What one consumer owns, by segment and bucket, and the messages that wait for the application."""
 
     def __init__(

@@ -18,7 +18,7 @@ from pythonjsonlogger.json import JsonFormatter
 from launch.processes.process import ManagedProcess
 from scalable.api.core.access_log import SOCKETS, Observed, request_id_of, shown
 from scalable.api.ws.routing import doors
-from scalable.client import Admin, Endpoint, Producer, TopologyWatch
+from scalable.client import Admin, AsyncProducer, AsyncTopologyWatch, ServiceAddress
 from scalable.domain.names import TopicName
 from scalable.node.executor import ServiceExecutor
 from scalable.utils import log_context
@@ -88,8 +88,8 @@ async def test_messages_and_sockets_are_counted(live_node: LiveNode, http: httpx
     with Admin(live_node.url, live_node.admin_token) as admin:
         await asyncio.to_thread(admin.create_topic, TOPIC)
     before = figures(http)
-    watch = TopologyWatch(Endpoint(live_node.url, live_node.admin_token), TopicName.parse(TOPIC))
-    async with watch, Producer(live_node.url, TOPIC, live_node.admin_token) as producer:
+    watch = AsyncTopologyWatch(ServiceAddress(live_node.url, live_node.admin_token), TopicName.parse(TOPIC))
+    async with watch, AsyncProducer(live_node.url, TOPIC, live_node.admin_token) as producer:
         for number in range(5):
             await producer.send("key", str(number).encode())
         during = figures(http)
@@ -169,7 +169,7 @@ def test_every_line_of_a_node_and_a_worker_is_an_object_and_says_what_it_is_abou
     with Admin(node.url, node.admin_token) as admin:
         admin.create_topic("topic://public/default/lines")
         admin.split("topic://public/default/lines", 0)
-        done = admin.operations("topic://public/default/lines")[0]["operationId"]
+        done = admin.list_operations("topic://public/default/lines")[0]["operationId"]
     named = f"/operations/{done}"
     for headers, role in ((node.headers, "admin"), ({}, "")):
         httpx.post(f"{node.url}/admin/v2/scalable/public/default/lines{named}/abort", headers=headers)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from django.conf import settings
 from pytest_django.fixtures import Settings
 
-from scalable.domain.access import GRANTABLE, Right, Scope
+from scalable.domain.access import GRANTABLE, Permission, Scope
 from scalable.domain.errors import Forbidden, InvalidName, TokenNotFound, Unauthenticated
 from scalable.services.access import tokens
 from scalable.services.access.authorization import authenticate, mint_token, require
@@ -32,17 +32,17 @@ TOPIC, SAMPLES = Scope("public", "default", "orders"), Scope("system", "load", "
 @pytest.mark.parametrize(
     ("role", "scope", "rights"),
     [
-        ("admin", TOPIC, {*GRANTABLE, Right.SUPERUSER, Right.OBSERVE, Right.KNOWN}),
-        ("admin", SAMPLES, {Right.LOOKUP, Right.SUPERUSER, Right.OBSERVE, Right.KNOWN}),
-        ("system", TOPIC, {Right.LOOKUP, Right.SYSTEM, Right.OBSERVE, Right.KNOWN}),
-        ("system", SAMPLES, {*GRANTABLE, Right.SYSTEM, Right.OBSERVE, Right.KNOWN}),
-        ("somebody", TOPIC, {Right.KNOWN}),
-        ("somebody", SAMPLES, {Right.KNOWN}),
+        ("admin", TOPIC, {*GRANTABLE, Permission.SUPERUSER, Permission.OBSERVE, Permission.KNOWN}),
+        ("admin", SAMPLES, {Permission.LOOKUP, Permission.SUPERUSER, Permission.OBSERVE, Permission.KNOWN}),
+        ("system", TOPIC, {Permission.LOOKUP, Permission.SYSTEM, Permission.OBSERVE, Permission.KNOWN}),
+        ("system", SAMPLES, {*GRANTABLE, Permission.SYSTEM, Permission.OBSERVE, Permission.KNOWN}),
+        ("somebody", TOPIC, {Permission.KNOWN}),
+        ("somebody", SAMPLES, {Permission.KNOWN}),
     ],
 )
-def test_rights_of_roles(db: None, role: str, scope: Scope, rights: set[Right]) -> None:
+def test_rights_of_roles(db: None, role: str, scope: Scope, rights: set[Permission]) -> None:
     subject = authenticate(token=mint_token(role=role))
-    for right in Right:
+    for right in Permission:
         if right in rights:
             assert require(subject=subject, right=right, scope=scope) is subject
         else:
@@ -52,7 +52,7 @@ def test_rights_of_roles(db: None, role: str, scope: Scope, rights: set[Right]) 
 
 def test_nobody_has_no_right() -> None:
     with pytest.raises(Unauthenticated):
-        require(subject=None, right=Right.KNOWN)
+        require(subject=None, right=Permission.KNOWN)
 
 
 def _unsigned() -> str:

@@ -10,12 +10,12 @@ from django.db import transaction
 from django.test import Client
 from django.urls import URLPattern, URLResolver, get_resolver
 
-from scalable.api.core.endpoint import Door
-from scalable.api.rest.views.base import DoorView
+from scalable.api.core.endpoint import Endpoint
+from scalable.api.rest.views.base import EndpointView
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.routing import doors as socket_doors
 from scalable.asgi import socket_application
-from scalable.domain.access import GRANTABLE, Right
+from scalable.domain.access import GRANTABLE, Permission
 from scalable.node.runtime import node
 from scalable.services.access.acl_cache import rules
 from scalable.services.access.authorization import mint_token
@@ -60,11 +60,11 @@ def _path(pattern: Any) -> str:
     return f"/{text}"
 
 
-def _view(pattern: URLPattern) -> type[DoorView]:
+def _view(pattern: URLPattern) -> type[EndpointView]:
     view = getattr(pattern.callback, "view_class", None)
     assert view is not None, f"{pattern} is a door without a rule"
-    assert issubclass(view, DoorView), f"{pattern} is a door without a rule"
-    door_view: type[DoorView] = view
+    assert issubclass(view, EndpointView), f"{pattern} is a door without a rule"
+    door_view: type[EndpointView] = view
     return door_view
 
 
@@ -75,7 +75,7 @@ KNOCKS = {
 }
 
 
-def each_door(*rights: Right) -> pytest.MarkDecorator:
+def each_door(*rights: Permission) -> pytest.MarkDecorator:
     """Run a test for each door that wants one of these rights."""
     chosen = {name: knock for name, knock in KNOCKS.items() if knock[2].right in rights}
     return pytest.mark.parametrize(("method", "path", "door"), chosen.values(), ids=chosen)
@@ -97,8 +97,8 @@ def _knock(token: str, method: str, path: str) -> tuple[int, str]:
     return answer.status_code, body.get("code", "")
 
 
-@each_door(*Right)
-def test_who_may_enter(callers: dict[str, str], method: str, path: str, door: Door) -> None:
+@each_door(*Permission)
+def test_who_may_enter(callers: dict[str, str], method: str, path: str, door: Endpoint) -> None:
     for caller in INVALID:
         assert _knock(callers[caller], method, path) == (401, "unauthenticated"), caller
     for caller in VALID - may_enter(door.right, door.level):
@@ -109,10 +109,10 @@ def test_who_may_enter(callers: dict[str, str], method: str, path: str, door: Do
 
 @each_door(*GRANTABLE)
 def test_the_tenant_of_the_system_is_its_own(
-    callers: dict[str, str], method: str, path: str, door: Door
+    callers: dict[str, str], method: str, path: str, door: Endpoint
 ) -> None:
     path = path.replace("/public", "/system")
-    may_look = {"superuser"} if door.right is Right.LOOKUP else set()
+    may_look = {"superuser"} if door.right is Permission.LOOKUP else set()
     for caller in {"superuser", "tenant admin", "namespace admin"} - may_look:
         assert _knock(callers[caller], method, path) == (403, "forbidden"), caller
     for caller in {"system"} | may_look:
@@ -120,12 +120,12 @@ def test_the_tenant_of_the_system_is_its_own(
 
 
 @each_door(*GRANTABLE)
-def test_a_scoped_right_has_a_scope(method: str, path: str, door: Door) -> None:
+def test_a_scoped_right_has_a_scope(method: str, path: str, door: Endpoint) -> None:
     assert "/public" in path
 
 
-@each_door(*set(Right) - {Right.KNOWN})
-def test_a_stranger_learns_nothing(db: None, method: str, path: str, door: Door) -> None:
+@each_door(*set(Permission) - {Permission.KNOWN})
+def test_a_stranger_learns_nothing(db: None, method: str, path: str, door: Endpoint) -> None:
     """The answer is the same for what is there, what is not, and what cannot be read."""
     for address in (path, path.replace("nothing", "%00"), f"{path}?odd=1"):
         for body in (None, b"{"):
@@ -146,25 +146,25 @@ def test_a_grant_on_a_topic_opens_that_topic_alone(rest: Rest, orders: Orders) -
 
 
 RIGHTS = {
-    "POST-split": Right.ADMIN,
-    "POST-merge": Right.ADMIN,
-    "POST-merge-pair": Right.ADMIN,
-    "POST-rebucket": Right.ADMIN,
-    "POST-policy": Right.ADMIN,
-    "PUT-topic": Right.ADMIN,
-    "DELETE-topic": Right.ADMIN,
-    "GET-topic": Right.LOOKUP,
-    "GET-namespace": Right.LOOKUP,
-    "GET-batches": Right.CONSUME,
-    "GET-peek": Right.CONSUME,
-    "PUT-subscription": Right.CONSUME,
-    "POST-seek": Right.CONSUME,
-    "GET-assignments": Right.ADMIN,
-    "POST-topic-role-permissions": Right.ADMIN,
-    "POST-namespace-role-permissions": Right.ADMIN,
-    "POST-tokens": Right.SUPERUSER,
-    "POST-load-reports": Right.SYSTEM,
-    "POST-tile-reports": Right.SYSTEM,
+    "POST-split": Permission.ADMIN,
+    "POST-merge": Permission.ADMIN,
+    "POST-merge-pair": Permission.ADMIN,
+    "POST-rebucket": Permission.ADMIN,
+    "POST-policy": Permission.ADMIN,
+    "PUT-topic": Permission.ADMIN,
+    "DELETE-topic": Permission.ADMIN,
+    "GET-topic": Permission.LOOKUP,
+    "GET-namespace": Permission.LOOKUP,
+    "GET-batches": Permission.CONSUME,
+    "GET-peek": Permission.CONSUME,
+    "PUT-subscription": Permission.CONSUME,
+    "POST-seek": Permission.CONSUME,
+    "GET-assignments": Permission.ADMIN,
+    "POST-topic-role-permissions": Permission.ADMIN,
+    "POST-namespace-role-permissions": Permission.ADMIN,
+    "POST-tokens": Permission.SUPERUSER,
+    "POST-load-reports": Permission.SYSTEM,
+    "POST-tile-reports": Permission.SYSTEM,
 }
 
 
@@ -248,11 +248,11 @@ SOCKETS: dict[str, tuple[str, type[Socket]]] = {
 }
 each_socket = pytest.mark.parametrize(("path", "socket"), SOCKETS.values(), ids=SOCKETS)
 SOCKET_RIGHTS = {
-    "lookup": Right.LOOKUP,
-    "produce": Right.PRODUCE,
-    "consume": Right.CONSUME,
-    "queue": Right.CONSUME,
-    "controller": Right.CONSUME,
+    "lookup": Permission.LOOKUP,
+    "produce": Permission.PRODUCE,
+    "consume": Permission.CONSUME,
+    "queue": Permission.CONSUME,
+    "controller": Permission.CONSUME,
 }
 
 
@@ -277,7 +277,7 @@ async def _handshake(path: str, *subprotocols: str, **headers: str) -> tuple[boo
 @each_socket
 async def test_who_may_open_a_socket(threads: None, path: str, socket: type[Socket]) -> None:
     callers = await node.call(make_callers)
-    of_the_system = {"system", "superuser"} if socket.right is Right.LOOKUP else {"system"}
+    of_the_system = {"system", "superuser"} if socket.right is Permission.LOOKUP else {"system"}
     for caller in INVALID:
         offered = [f"bearer.{callers[caller]}"] if callers[caller] else []
         assert await _handshake(path, "scalable.v1", *offered) == (False, 4401), caller

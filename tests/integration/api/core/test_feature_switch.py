@@ -44,7 +44,7 @@ async def test_the_whole_feature_can_be_taken_away_and_its_data_stays(processes:
         assert ask(without, method, path) == (404, "unknown_path"), path
     for end in ("", "?force=true"):
         refused = ask(without, "DELETE", "/admin/v2/namespaces/public/default" + end)
-        assert refused == (412, "topics_switched_off")
+        assert refused == (412, "topics_disabled")
     assert ask(without, "PUT", "/admin/v2/namespaces/public/empty")[0] == 204
     assert ask(without, "DELETE", "/admin/v2/namespaces/public/empty?force=true")[0] == 204
     assert ask(without, "GET", "/admin/v2/nodes")[0] == 200

@@ -15,9 +15,9 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.frames.control import (
     Ack,
     Acked,
@@ -57,7 +57,7 @@ Door = Callable[[LiveNode, int], Awaitable[str]]
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders`: segment 0 is sealed and holds [START, END); `g` is the only one that is behind."""
     made = make_topic("orders", segments=1)
     subscribe(made)
@@ -69,7 +69,7 @@ def topic(live_node: LiveNode) -> TopicView:
         acknowledge(made, START, cursor=cursor)
     retention.trim_topic(incarnation=made.incarnation)
     drive(request(OperationKind.SPLIT, made))
-    assert segment_port().stats(SegmentKey(made.incarnation, 0)).start_offset == START
+    assert get_storage().stats(SegmentKey(made.incarnation, 0)).start_offset == START
     return made
 
 
@@ -80,7 +80,7 @@ def incarnation() -> int:
 
 def life_of_queue() -> int:
     """The incarnation of the queue's cursor on segment 0."""
-    return incarnation_of(segment_port(), SegmentKey(incarnation(), 0), "q")
+    return incarnation_of(get_storage(), SegmentKey(incarnation(), 0), "q")
 
 
 async def checkpoint_at(position: int) -> CheckpointBody:

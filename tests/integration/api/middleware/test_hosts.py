@@ -45,7 +45,7 @@ def test_a_request_of_the_old_protocol_need_name_no_host(live_node: LiveNode) ->
 
 
 def test_a_socket_does_not_begin_before_what_was_asked_first_is_answered(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_HEAD_SECONDS="0.5")
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5")
     own = (node.url.removeprefix("http://"),)
     first = request("/admin/v2/tenants", own, node.headers)
     socket = request("/ws/v2/scalable/topics/public/default", own, {**node.headers, **UPGRADE})

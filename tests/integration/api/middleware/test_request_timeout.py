@@ -62,7 +62,7 @@ def bodies(**headers: str) -> dict[str, Begun]:
 
 
 def test_a_head_that_has_no_end_is_not_awaited(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_HEAD_SECONDS=SHORT)
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT)
     ends = asyncio.run(ends_of(node, HEADS))
     assert {name: end.answer for name, end in ends.items()} == dict.fromkeys(HEADS, b"")
     assert min(end.seconds for end in ends.values()) >= float(SHORT)
@@ -72,7 +72,7 @@ def test_a_head_that_has_no_end_is_not_awaited(processes: ProcessFactory) -> Non
 
 
 def test_a_head_without_bounds_is_refused(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_HEAD_SECONDS=LONG, SCALABLE_REQUEST_BODY_SECONDS=LONG)
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=LONG, SCALABLE_REQUEST_BODY_SECONDS=LONG)
     much = b"x" * 40_000
     authorized = in_chunks(**node.headers)
     flood = {
@@ -112,7 +112,7 @@ def cookie_name(node: LiveNode) -> str:
 
 
 def test_a_stranger_is_refused_before_any_body_is_there(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_HEAD_SECONDS=SHORT, SCALABLE_REQUEST_BODY_SECONDS=LONG)
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT, SCALABLE_REQUEST_BODY_SECONDS=LONG)
     strangers = {
         "nobody": {},
         "a token of somebody else": {"Authorization": "Bearer a.b.c"},
@@ -167,7 +167,7 @@ async def steadily(size_bytes: int, *, bytes_per_second: int) -> AsyncIterator[b
 def test_what_takes_long_and_is_not_unfinished_goes_on(processes: ProcessFactory) -> None:
     """Slow and steady bodies, waits for an operation (there is no worker), idle connections, sockets."""
     node = processes.node(
-        SCALABLE_REQUEST_HEAD_SECONDS=SHORT,
+        SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT,
         SCALABLE_REQUEST_BODY_SECONDS=SHORT,
         SCALABLE_OPERATION_WAIT_SECONDS="3",
     )
@@ -189,7 +189,7 @@ def test_what_takes_long_and_is_not_unfinished_goes_on(processes: ProcessFactory
 
 
 def test_what_was_not_finished_leaves_nothing_behind(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_HEAD_SECONDS=SHORT, SCALABLE_REQUEST_BODY_SECONDS=SHORT)
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT, SCALABLE_REQUEST_BODY_SECONDS=SHORT)
     assert is_missing(node)
 
     async def scenario() -> None:
@@ -205,7 +205,7 @@ def test_encrypted_connections_have_the_same_limits(
 ) -> None:
     authority = Authority(tmp_path, "authority")
     issued = authority.issue("node", *LOCAL)
-    limits = {"SCALABLE_REQUEST_HEAD_SECONDS": SHORT, "SCALABLE_REQUEST_BODY_SECONDS": SHORT}
+    limits = {"SCALABLE_HEADER_TIMEOUT_SECONDS": SHORT, "SCALABLE_REQUEST_BODY_SECONDS": SHORT}
     port, tls = free_port(), Tls(issued.cert, issued.key)
     process = processes.run(web_spec(port=port, environment={**service_environment, **limits}, tls=tls))
     node = LiveNode(f"https://127.0.0.1:{port}", process, token("admin"), token("system"))

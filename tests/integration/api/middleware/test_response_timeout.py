@@ -68,7 +68,9 @@ def test_strangers_who_are_gone_take_no_connection_along(processes: ProcessFacto
 @pytest.mark.parametrize("requests", [2, 6])
 def test_who_takes_no_answer_keeps_no_connection(processes: ProcessFactory, requests: int) -> None:
     node = processes.node(
-        SCALABLE_REQUEST_CONNECTIONS="2", SCALABLE_EXECUTOR_THREADS="1", SCALABLE_REQUEST_ANSWER_SECONDS=LONG
+        SCALABLE_REQUEST_CONNECTIONS="2",
+        SCALABLE_EXECUTOR_THREADS="1",
+        SCALABLE_RESPONSE_TIMEOUT_SECONDS=LONG,
     )
     make_large(node)
     links = [connect(node) for _ in range(4)]
@@ -82,7 +84,7 @@ def test_who_takes_no_answer_keeps_no_connection(processes: ProcessFactory, requ
 
 @pytest.mark.slow
 def test_who_takes_no_answer_for_long_is_cut(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_ANSWER_SECONDS=SHORT)
+    node = processes.node(SCALABLE_RESPONSE_TIMEOUT_SECONDS=SHORT)
     make_large(node)
     with connect(node) as link:
         link.sendall(get(TOPIC, **node.headers) * 6)

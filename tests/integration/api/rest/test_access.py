@@ -38,10 +38,10 @@ def test_a_topics_permissions_are_those_that_hold(rest: Rest) -> None:
 
 
 REFUSED: list[tuple[str, str, object, int, str]] = [
-    ("POST", f"{SCOPES['namespace']}/permissions/worker", [], 400, "unreadable_body"),
-    ("POST", f"{SCOPES['namespace']}/permissions/worker", ["functions"], 400, "unreadable_body"),
-    ("POST", f"{SCOPES['namespace']}/permissions/worker", {"actions": ["produce"]}, 400, "unreadable_body"),
-    ("POST", f"{SCOPES['namespace']}/permissions/worker", None, 400, "unreadable_body"),
+    ("POST", f"{SCOPES['namespace']}/permissions/worker", [], 400, "malformed_body"),
+    ("POST", f"{SCOPES['namespace']}/permissions/worker", ["functions"], 400, "malformed_body"),
+    ("POST", f"{SCOPES['namespace']}/permissions/worker", {"actions": ["produce"]}, 400, "malformed_body"),
+    ("POST", f"{SCOPES['namespace']}/permissions/worker", None, 400, "malformed_body"),
     ("POST", f"{SCOPES['namespace']}/permissions/a%2Fb", ["lookup"], 404, "unknown_path"),
     ("POST", f"{SCOPES['namespace']}/permissions/a%00b", ["lookup"], 400, "invalid_name"),
     ("POST", f"{SCOPES['namespace']}/permissions/{'x' * 256}", ["lookup"], 400, "invalid_name"),
@@ -49,10 +49,10 @@ REFUSED: list[tuple[str, str, object, int, str]] = [
     ("POST", "/admin/v2/namespaces/public/nowhere/permissions/w", ["lookup"], 404, "namespace_not_found"),
     ("DELETE", "/admin/v2/scalable/public/nowhere/t/permissions/w", None, 404, "namespace_not_found"),
     ("GET", "/admin/v2/tenants/nowhere/permissions", None, 404, "tenant_not_found"),
-    ("POST", TOKENS, {"role": ""}, 400, "unreadable_body"),
+    ("POST", TOKENS, {"role": ""}, 400, "malformed_body"),
     ("POST", TOKENS, {"role": "a/b"}, 400, "invalid_name"),
-    ("POST", TOKENS, {"role": "w", "ttlSeconds": 0}, 400, "unreadable_body"),
-    ("POST", TOKENS, {"role": "w", "ttlSeconds": 1e12}, 400, "unreadable_body"),
+    ("POST", TOKENS, {"role": "w", "ttlSeconds": 0}, 400, "malformed_body"),
+    ("POST", TOKENS, {"role": "w", "ttlSeconds": 1e12}, 400, "malformed_body"),
     ("POST", TOKENS, {"role": "w", "for": "ever"}, 400, "unknown_field"),
     ("DELETE", f"{TOKENS}/unknown", None, 404, "token_not_found"),
     ("DELETE", f"{TOKENS}/a%00b", None, 404, "token_not_found"),

@@ -8,7 +8,7 @@ import pytest
 from django.db import DatabaseError, connection, transaction
 from django.test import override_settings
 
-from scalable.domain.access import Right
+from scalable.domain.access import Permission
 from scalable.metadata.audit.log import AuditFilter
 from scalable.models import Namespace
 from scalable.services.audit import log as audit_log
@@ -132,7 +132,7 @@ def test_what_is_rolled_back_was_not_done(db: None) -> None:
 CHANGES = [
     pytest.param(method, path, id=name)
     for name, (method, path, door) in KNOCKS.items()
-    if door.changes(method) and door.right is not Right.KNOWN
+    if door.changes(method) and door.right is not Permission.KNOWN
 ]
 MACHINERY = {"POST-load-reports", "POST-tile-reports"}
 ONLY_ASKED = {"POST-decision-preview"}

@@ -3,7 +3,7 @@
 import pytest
 
 from scalable.domain.names import TopicName
-from scalable.node.notifier import Hub
+from scalable.node.notifier import Notifier
 from scalable.services.topics import lifecycle as topics
 from tests.support.rest.client import NAMESPACE, Rest
 
@@ -23,7 +23,7 @@ def test_a_deletion_that_waited_leaves_the_next_topic_of_the_name(
         if reborn:
             topics.create_topic(name=NAME, actor="somebody else")
 
-    monkeypatch.setattr(Hub, "wait_blocking", meanwhile)
+    monkeypatch.setattr(Notifier, "wait_blocking", meanwhile)
     code = "topic_deleted" if reborn else "topic_not_found"
     assert rest.refused("DELETE", PATH) == (404, code)
     assert rest.call("GET", PATH).status_code == (200 if reborn else 404)

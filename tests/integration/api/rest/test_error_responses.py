@@ -68,25 +68,25 @@ PATHS: list[Refusal] = [
     ("GET", f"{NAMESPACE}?property=owner=", None, 412, "invalid_filter"),
     ("GET", f"{NAMESPACE}?property=a=b%00", None, 412, "invalid_filter"),
     # Bodies.
-    ("PUT", f"{NAMESPACE}/x", {"owner": 7}, 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", {"owner": None}, 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", {"owner": "a\x00b"}, 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", b'{"owner":"\\ud800"}', 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", {"owner": LONG * 17}, 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", {f"p{number}": "" for number in range(101)}, 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", b'{"owner":"a","owner":"b"}', 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", b'{"owner":"a","\\u006fwner":"a"}', 400, "unreadable_body"),
+    ("PUT", f"{NAMESPACE}/x", {"owner": 7}, 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", {"owner": None}, 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", {"owner": "a\x00b"}, 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", b'{"owner":"\\ud800"}', 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", {"owner": LONG * 17}, 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", {f"p{number}": "" for number in range(101)}, 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", b'{"owner":"a","owner":"b"}', 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", b'{"owner":"a","\\u006fwner":"a"}', 400, "malformed_body"),
     (
         "POST",
         f"{NAMESPACES}/public/default/scalableTopicAutoScalePolicy",
         b'{"maxSegments":4,"maxSegments":8}',
         400,
-        "unreadable_body",
+        "malformed_body",
     ),
-    ("PUT", f"{NAMESPACE}/x", ["owner"], 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", b"{", 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", b"\xff\xfe", 400, "unreadable_body"),
-    ("PUT", f"{NAMESPACE}/x", b"[" * 100_000, 400, "unreadable_body"),
+    ("PUT", f"{NAMESPACE}/x", ["owner"], 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", b"{", 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", b"\xff\xfe", 400, "malformed_body"),
+    ("PUT", f"{NAMESPACE}/x", b"[" * 100_000, 400, "malformed_body"),
     # Load reports are the system's.
     ("POST", "/admin/v2/scalable-load/reports", {}, 403, "forbidden"),
     ("POST", "/admin/v2/scalable-load/tiles", {"tiles": []}, 403, "forbidden"),
@@ -109,15 +109,15 @@ def test_refusals_without_a_topic(
 @pytest.mark.parametrize("query", ["", "?force=true"])
 def test_a_namespace_of_the_system_stays(db: None, query: str) -> None:
     refusal = Rest("system").refused("DELETE", f"{NAMESPACES}/system/load{query}")
-    assert refusal == (412, "namespace_fixed")
+    assert refusal == (412, "namespace_protected")
 
 
 def test_a_topic_of_the_system_stays(db: None) -> None:
     samples = f"{ROOT}/system/load/samples"
-    assert Rest("system").refused("DELETE", samples) == (412, "segments_fixed")
-    assert Rest("system").refused("DELETE", f"{samples}?force=true") == (412, "segments_fixed")
+    assert Rest("system").refused("DELETE", samples) == (412, "segments_protected")
+    assert Rest("system").refused("DELETE", f"{samples}?force=true") == (412, "segments_protected")
     sealing = samples.replace("/scalable/", "/segments/") + "/0000-ffff-0/terminate"
-    assert Rest("system").refused("POST", sealing) == (412, "segments_fixed")
+    assert Rest("system").refused("POST", sealing) == (412, "segments_protected")
     assert Rest("system").refused("DELETE", f"{ROOT}/system/load/nothing") == (404, "topic_not_found")
     (segment,) = Rest("system").json(samples)["segments"].values()
     assert segment["state"] == "ACTIVE"
@@ -126,7 +126,7 @@ def test_a_topic_of_the_system_stays(db: None) -> None:
 def test_nothing_is_made_that_would_stay_for_ever(db: None) -> None:
     for method in ("PUT", "DELETE"):
         assert Rest("system").call(method, f"{ROOT}/system/load/other").status_code == 204
-    assert Rest("system").refused("PUT", f"{NAMESPACES}/system/mine") == (412, "namespace_fixed")
+    assert Rest("system").refused("PUT", f"{NAMESPACES}/system/mine") == (412, "namespace_protected")
 
 
 def test_a_request_for_a_foreign_host_is_refused_in_the_one_form(rest: Rest) -> None:
@@ -138,11 +138,11 @@ ON_A_TOPIC: list[Refusal] = [
     ("DELETE", "", None, 409, "segment_claimed"),
     ("DELETE", "?force=perhaps", None, 400, "invalid_parameter"),
     ("GET", "?verbose=true", None, 400, "unknown_field"),
-    ("DELETE", "", {"force": True}, 400, "unreadable_body"),
-    ("POST", "/lifetimes", {"retentionSeconds": -2}, 400, "unreadable_body"),
-    ("POST", "/lifetimes", {"retentionSeconds": 1.5}, 400, "unreadable_body"),
-    ("POST", "/lifetimes", {"retentionSeconds": "1h"}, 400, "unreadable_body"),
-    ("POST", "/lifetimes", {"sessionGraceSeconds": -1}, 400, "unreadable_body"),
+    ("DELETE", "", {"force": True}, 400, "malformed_body"),
+    ("POST", "/lifetimes", {"retentionSeconds": -2}, 400, "malformed_body"),
+    ("POST", "/lifetimes", {"retentionSeconds": 1.5}, 400, "malformed_body"),
+    ("POST", "/lifetimes", {"retentionSeconds": "1h"}, 400, "malformed_body"),
+    ("POST", "/lifetimes", {"sessionGraceSeconds": -1}, 400, "malformed_body"),
     ("POST", "/lifetimes", {"retentionMinutes": 1}, 400, "unknown_field"),
     # Split.
     ("POST", "/split/99", None, 404, "segment_not_found"),
@@ -154,11 +154,11 @@ ON_A_TOPIC: list[Refusal] = [
     ("POST", "/split/{sealed}", None, 412, "segment_not_active"),
     ("POST", "/split/{narrow}", None, 412, "segment_too_narrow"),
     ("POST", "/split/{claimed}", {"boundaries": [60_000]}, 409, "segment_claimed"),
-    ("POST", "/split/{free}?expectedEpoch=0", None, 409, "epoch_moved"),
-    ("POST", "/autoScalePolicy?expectedEpoch=0", {"maxSegments": 8}, 409, "epoch_moved"),
-    ("DELETE", "/autoScalePolicy?expectedEpoch=0", None, 409, "epoch_moved"),
-    ("PUT", "/properties?expectedEpoch=0", {"a": "b"}, 409, "epoch_moved"),
-    ("DELETE", "?force=true&expectedEpoch=0", None, 409, "epoch_moved"),
+    ("POST", "/split/{free}?expectedEpoch=0", None, 409, "epoch_mismatch"),
+    ("POST", "/autoScalePolicy?expectedEpoch=0", {"maxSegments": 8}, 409, "epoch_mismatch"),
+    ("DELETE", "/autoScalePolicy?expectedEpoch=0", None, 409, "epoch_mismatch"),
+    ("PUT", "/properties?expectedEpoch=0", {"a": "b"}, 409, "epoch_mismatch"),
+    ("DELETE", "?force=true&expectedEpoch=0", None, 409, "epoch_mismatch"),
     ("DELETE", "?expectedEpoch=x", None, 400, "invalid_parameter"),
     ("POST", "/split/{free}?expectedEpoch=now", None, 400, "invalid_parameter"),
     ("POST", "/split/{free}?wait=no", None, 400, "unknown_field"),
@@ -171,13 +171,13 @@ ON_A_TOPIC: list[Refusal] = [
     ("POST", "/split/{free}", {"boundaries": [16_384]}, 400, "invalid_boundaries"),
     ("POST", "/split/{free}", {"boundaries": [20_000, 20_000]}, 400, "invalid_boundaries"),
     ("POST", "/split/{free}", {"boundaries": [20_001, 20_000]}, 400, "invalid_boundaries"),
-    ("POST", "/split/{free}", {"boundaries": ["20000"]}, 400, "unreadable_body"),
-    ("POST", "/split/{free}", {"boundaries": [20_000.5]}, 400, "unreadable_body"),
-    ("POST", "/split/{free}", {"boundaries": [True]}, 400, "unreadable_body"),
-    ("POST", "/split/{free}", b'{"boundaries":[NaN]}', 400, "unreadable_body"),
-    ("POST", "/split/{free}", b'{"boundaries":[1e999]}', 400, "unreadable_body"),
+    ("POST", "/split/{free}", {"boundaries": ["20000"]}, 400, "malformed_body"),
+    ("POST", "/split/{free}", {"boundaries": [20_000.5]}, 400, "malformed_body"),
+    ("POST", "/split/{free}", {"boundaries": [True]}, 400, "malformed_body"),
+    ("POST", "/split/{free}", b'{"boundaries":[NaN]}', 400, "malformed_body"),
+    ("POST", "/split/{free}", b'{"boundaries":[1e999]}', 400, "malformed_body"),
     ("POST", "/split/{free}", {"boundary": 20_000}, 400, "unknown_field"),
-    ("POST", "/split/{free}", [20_000], 400, "unreadable_body"),
+    ("POST", "/split/{free}", [20_000], 400, "malformed_body"),
     # Rebucket.
     ("POST", "/rebucket/99?bucketCount=8", None, 404, "segment_not_found"),
     ("POST", "/rebucket/one?bucketCount=8", None, 400, "invalid_parameter"),
@@ -188,25 +188,25 @@ ON_A_TOPIC: list[Refusal] = [
     ("POST", "/rebucket/{free}?bucketCount=-1", None, 412, "invalid_bucket_count"),
     ("POST", "/rebucket/{free}?bucketCount=1025", None, 412, "invalid_bucket_count"),
     ("POST", "/rebucket/{free}?bucketCount=many", None, 400, "invalid_parameter"),
-    ("POST", "/rebucket/{free}?bucketCount=8&expectedEpoch=0", None, 409, "epoch_moved"),
+    ("POST", "/rebucket/{free}?bucketCount=8&expectedEpoch=0", None, 409, "epoch_mismatch"),
     ("POST", "/rebucket/{narrow}?bucketCount=1", None, 412, "bucket_count_unchanged"),
-    ("POST", "/rebucket/{free}?bucketCount=8", {}, 400, "unreadable_body"),
+    ("POST", "/rebucket/{free}?bucketCount=8", {}, 400, "malformed_body"),
     # Merge.
     ("POST", "/merge/{free}/{free}", None, 412, "segments_not_adjacent"),
     ("POST", "/merge/{narrow}/{free}", None, 412, "segments_not_adjacent"),
     ("POST", "/merge/{sealed}/{free}", None, 412, "segment_not_active"),
     ("POST", "/merge/{free}/99", None, 404, "segment_not_found"),
     ("POST", "/merge/2/{claimed}", None, 409, "segment_claimed"),
-    ("POST", "/merge/1/2", {"segmentIds": [1, 2]}, 400, "unreadable_body"),
+    ("POST", "/merge/1/2", {"segmentIds": [1, 2]}, 400, "malformed_body"),
     ("POST", "/merge/1/two", None, 400, "invalid_parameter"),
-    ("POST", "/merge", None, 400, "unreadable_body"),
-    ("POST", "/merge", {}, 400, "unreadable_body"),
+    ("POST", "/merge", None, 400, "malformed_body"),
+    ("POST", "/merge", {}, 400, "malformed_body"),
     ("POST", "/merge", {"segmentIds": []}, 412, "segments_not_adjacent"),
     ("POST", "/merge", {"segmentIds": [1]}, 412, "segments_not_adjacent"),
     ("POST", "/merge", {"segmentIds": [1, 2, 2]}, 412, "segments_not_adjacent"),
-    ("POST", "/merge", {"segmentIds": [-1, 2]}, 400, "unreadable_body"),
+    ("POST", "/merge", {"segmentIds": [-1, 2]}, 400, "malformed_body"),
     ("POST", "/merge", {"segmentIds": [1, 2], "epoch": 1}, 400, "unknown_field"),
-    ("POST", "/merge?expectedEpoch=7", {"segmentIds": [1, 2]}, 409, "epoch_moved"),
+    ("POST", "/merge?expectedEpoch=7", {"segmentIds": [1, 2]}, 409, "epoch_mismatch"),
     # Operations.
     ("GET", f"/operations/{UNKNOWN_OPERATION}", None, 404, "operation_not_found"),
     ("GET", "/operations/not-an-id", None, 404, "operation_not_found"),
@@ -216,16 +216,16 @@ ON_A_TOPIC: list[Refusal] = [
     ("GET", "/operations?unfinished=2", None, 400, "invalid_parameter"),
     ("GET", "/decisions?limit=1001", None, 400, "invalid_parameter"),
     # Policies.
-    ("POST", "/autoScalePolicy", None, 400, "unreadable_body"),
-    ("POST", "/autoScalePolicy", [], 400, "unreadable_body"),
+    ("POST", "/autoScalePolicy", None, 400, "malformed_body"),
+    ("POST", "/autoScalePolicy", [], 400, "malformed_body"),
     ("POST", "/autoScalePolicy", {"maxSegment": 4}, 400, "unknown_field"),
-    ("POST", "/autoScalePolicy", {"maxSegments": "4"}, 400, "policy_unreadable"),
-    ("POST", "/autoScalePolicy", {"profile": "magic"}, 400, "policy_unreadable"),
-    ("POST", "/autoScalePolicy", b'{"splitMsgRateInThreshold":NaN}', 400, "unreadable_body"),
-    ("POST", "/autoScalePolicy", b'{"splitMsgRateInThreshold":1e999}', 400, "unreadable_body"),
-    ("POST", "/autoScalePolicy", b'{"maxSegments":4,"maxSegments":4}', 400, "unreadable_body"),
-    ("POST", "/decisions/preview", b'{"maxSegments":4,"maxSegments":8}', 400, "unreadable_body"),
-    ("PUT", "/properties", b'{"owner":"a","owner":"b"}', 400, "unreadable_body"),
+    ("POST", "/autoScalePolicy", {"maxSegments": "4"}, 400, "malformed_policy"),
+    ("POST", "/autoScalePolicy", {"profile": "magic"}, 400, "malformed_policy"),
+    ("POST", "/autoScalePolicy", b'{"splitMsgRateInThreshold":NaN}', 400, "malformed_body"),
+    ("POST", "/autoScalePolicy", b'{"splitMsgRateInThreshold":1e999}', 400, "malformed_body"),
+    ("POST", "/autoScalePolicy", b'{"maxSegments":4,"maxSegments":4}', 400, "malformed_body"),
+    ("POST", "/decisions/preview", b'{"maxSegments":4,"maxSegments":8}', 400, "malformed_body"),
+    ("PUT", "/properties", b'{"owner":"a","owner":"b"}', 400, "malformed_body"),
     ("POST", "/autoScalePolicy", {"mergePeakSeconds": 3_601}, 412, "policy_invalid"),
     ("POST", "/decisions/preview", {"mergePeakSeconds": 3_601}, 412, "policy_invalid"),
     ("POST", "/autoScalePolicy", {"minMergeSegments": 5, "maxMergeSegments": 3}, 412, "policy_invalid"),
@@ -246,10 +246,10 @@ ON_A_TOPIC: list[Refusal] = [
     ("PUT", f"/subscriptions/{LONG}", None, 400, "invalid_name"),
     ("DELETE", "/subscriptions/nobody", None, 404, "subscription_not_found"),
     # A segment has one spelling; with two of them one body could name it twice.
-    ("PUT", "/subscriptions/s", {"positions": {"00": 0}}, 400, "unreadable_body"),
-    ("PUT", "/subscriptions/s", {"positions": {"0\n": 0}}, 400, "unreadable_body"),
-    ("PUT", "/subscriptions/s", {"positions": {"\u0660": 0}}, 400, "unreadable_body"),
-    ("POST", "/subscriptions/s/seek", {"positions": {"1": 0, "01": 0}}, 400, "unreadable_body"),
+    ("PUT", "/subscriptions/s", {"positions": {"00": 0}}, 400, "malformed_body"),
+    ("PUT", "/subscriptions/s", {"positions": {"0\n": 0}}, 400, "malformed_body"),
+    ("PUT", "/subscriptions/s", {"positions": {"\u0660": 0}}, 400, "malformed_body"),
+    ("POST", "/subscriptions/s/seek", {"positions": {"1": 0, "01": 0}}, 400, "malformed_body"),
 ]
 
 
@@ -270,13 +270,13 @@ def test_another_type_of_a_subscription_is_refused(rest: Rest, orders: Orders) -
 
 
 REPORTS = [
-    ("reports", {"reporter": "r", "watermarkMs": 1}, "unreadable_body"),
-    ("reports", {"reporter": "r", "watermarkMs": -1, "loads": []}, "unreadable_body"),
-    ("reports", {"reporter": "", "watermarkMs": 1, "loads": []}, "load_report_unreadable"),
-    ("reports", {"reporter": "r", "watermarkMs": 1, "loads": [{"topic": "t"}]}, "load_report_unreadable"),
+    ("reports", {"reporter": "r", "watermarkMs": 1}, "malformed_body"),
+    ("reports", {"reporter": "r", "watermarkMs": -1, "loads": []}, "malformed_body"),
+    ("reports", {"reporter": "", "watermarkMs": 1, "loads": []}, "malformed_load_report"),
+    ("reports", {"reporter": "r", "watermarkMs": 1, "loads": [{"topic": "t"}]}, "malformed_load_report"),
     ("reports", {"reporter": "r", "watermarkMs": 1, "loads": [], "more": 1}, "unknown_field"),
-    ("tiles", {"tiles": [{}]}, "load_report_unreadable"),
-    ("tiles", {}, "unreadable_body"),
+    ("tiles", {"tiles": [{}]}, "malformed_load_report"),
+    ("tiles", {}, "malformed_body"),
 ]
 
 
@@ -292,14 +292,14 @@ def test_a_form_is_no_json(rest: Rest) -> None:
     refusal = rest.refused(
         "PUT", f"{NAMESPACE}/x", b"owner=me", Content_Type="application/x-www-form-urlencoded"
     )
-    assert refusal == (415, "unreadable_body")
+    assert refusal == (415, "malformed_body")
 
 
 @pytest.mark.parametrize("charset", ["utf-16", "latin-1", "us-ascii", "none-such"])
 def test_json_is_in_utf_8(rest: Rest, charset: str) -> None:
     path = f"{NAMESPACE}/x"
     refusal = rest.refused("PUT", path, b"{}", Content_Type=f"application/json; charset={charset}")
-    assert refusal == (415, "unreadable_body")
+    assert refusal == (415, "malformed_body")
     for number, known in enumerate(('"UTF-8"', "utf8")):
         answer = rest.call("PUT", f"{path}{number}", b"{}", Content_Type=f"application/json; charset={known}")
         assert answer.status_code == 204

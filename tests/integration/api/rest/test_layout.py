@@ -25,7 +25,7 @@ def report(segment_id: int, parts: list[float]) -> None:
     outcome = load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**one, **rates}])
     assert outcome.written == 1
     minute_ms = now_ms // 60_000 * 60_000
-    load_reports.report_tiles(tiles=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
+    load_reports.report_load_history(tiles=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
 
 
 def test_a_key_is_in_one_segment(rest: Rest) -> None:
@@ -130,7 +130,7 @@ def test_what_cannot_be_done_cannot_be_previewed(rest: Rest, orders: Orders) -> 
     split = f"{PATH}/split"
     assert rest.refused("POST", f"{split}/{orders.sealed}?preview=true") == (412, "segment_not_active")
     assert rest.refused("POST", f"{split}/{orders.narrow}?preview=true") == (412, "segment_too_narrow")
-    assert rest.refused("POST", f"{split}/1?preview=true&expectedEpoch=9") == (409, "epoch_moved")
+    assert rest.refused("POST", f"{split}/1?preview=true&expectedEpoch=9") == (409, "epoch_mismatch")
     assert rest.refused("POST", f"{PATH}/merge/1/3?preview=true") == (412, "segments_not_adjacent")
 
 

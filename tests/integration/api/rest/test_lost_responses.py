@@ -9,7 +9,7 @@ import psutil
 import pytest
 from django.db import connection, transaction
 
-from scalable.domain.errors import IdempotencyAnswerLost, IdempotencyKeyBusy
+from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyResponseLost
 from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.services.audit import idempotency
@@ -21,7 +21,7 @@ from tests.system.faults.waiting import until
 
 PATH = f"{NAMESPACE}/orders"
 TOO_LARGE = "x" * (idempotency.MAX_BODY_CHARACTERS + 1)
-LOST = (409, "idempotency_answer_lost")
+LOST = (409, "idempotency_response_lost")
 
 
 def take(key: str = "k") -> int:
@@ -95,7 +95,7 @@ def test_a_fault_behind_the_commit_frees_no_key(rest: Rest, status: int, body: s
     with transaction.atomic():
         audit_log.record("topic.create", "orders")
     idempotency.finish(row_id, status=status, body=body, headers={})
-    with pytest.raises(IdempotencyAnswerLost):
+    with pytest.raises(IdempotencyResponseLost):
         take()
 
 

@@ -12,9 +12,9 @@ import pytest
 from django.db import connection, connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-from scalable.client.consumer.stream.receive_queue import Inbox
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.metadata.controller import leases
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
 from tests.integration.api.ws.test_controller import paused
 from tests.support.client.proxy import Relay
@@ -30,7 +30,7 @@ NODES = "/admin/v2/nodes"
 
 
 @pytest.fixture
-def topic(processes: ProcessFactory) -> TopicView:
+def topic(processes: ProcessFactory) -> TopicRecord:
     """The topic `orders` with two segments."""
     return make_topic("orders", segments=2)
 
@@ -59,18 +59,18 @@ async def led_by(url: str, *, asked: LiveNode) -> dict[str, int]:
     return {one["topic"]: one["term"] for one in answer.json()["topics"]}
 
 
-async def leading_url(topic: TopicView) -> str | None:
+async def leading_url(topic: TopicRecord) -> str | None:
     """Where the living leader is, as written down."""
     lease = await ask(leases.read, topic.incarnation, timeout_seconds=2)
     return lease.url if lease.alive else None
 
 
-async def is_led_by(node: LiveNode, topic: TopicView) -> bool:
+async def is_led_by(node: LiveNode, topic: TopicRecord) -> bool:
     return await leading_url(topic) == node.url
 
 
 async def test_any_node_tells_who_is_alive_and_who_leads_what(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     first, second = processes.node(**PATIENT), processes.node(**PATIENT)
     async with member(first, "a"):
@@ -84,7 +84,7 @@ async def test_any_node_tells_who_is_alive_and_who_leads_what(
 
 
 async def test_a_killed_nodes_topics_are_taken_over_by_themselves(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     first, second = processes.node(**PATIENT), processes.node(**PATIENT)
     async with member(first, "a"):
@@ -108,7 +108,7 @@ def test_what_is_no_node_and_pages_past_the_bounds_are_refused(live_node: LiveNo
 
 
 async def test_a_leader_that_slept_demotes_itself_though_everybody_is_still_connected(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     """The session is idle, so nothing but the node itself can find out; the watcher sees no term go back."""
     first, second = processes.node(**PATIENT), processes.node(**PATIENT)
@@ -127,7 +127,7 @@ async def test_a_leader_that_slept_demotes_itself_though_everybody_is_still_conn
 
 
 async def test_a_leader_that_slept_through_a_split_gives_up_all_its_topics_and_changes_nothing(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     """What it had sent before is known to be older, whenever it arrives; nobody sees an epoch go back."""
     other = await ask(make_topic, "returns", segments=1)
@@ -152,13 +152,13 @@ async def test_a_leader_that_slept_through_a_split_gives_up_all_its_topics_and_c
         assert told == sorted(told)
     assert await led_by(first.url, asked=second) == {}
     assert await led_by(second.url, asked=first) == dict.fromkeys(both, 2)
-    inbox = Inbox(topic.name)
+    inbox = StreamReceiveQueue(topic.name)
     assert inbox.apply(b.assignment)
     assert not inbox.apply(old.assignment)
 
 
 async def test_a_leader_whose_database_was_out_of_reach_past_its_lease_leads_no_more(
-    processes: ProcessFactory, topic: TopicView, service_environment: dict[str, str]
+    processes: ProcessFactory, topic: TopicRecord, service_environment: dict[str, str]
 ) -> None:
     host = service_environment["DATABASE_URL"].rpartition("@")[2].partition("/")[0]
     async with Relay(f"http://{host}") as relay:
@@ -258,7 +258,7 @@ def no_heartbeats() -> Iterator[None]:
 
 
 def test_with_no_node_able_to_lead_nobody_is_sent_in_circles(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     nodes = [processes.node(**QUICK), processes.node(**QUICK)]
     with no_heartbeats():

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from django.contrib.staticfiles import finders
 
-from scalable.api.core.errors import ANSWERS
+from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.core.parsing import Body
 from scalable.api.rest.urls import urlpatterns
-from scalable.api.rest.views.base import DoorView
+from scalable.api.rest.views.base import EndpointView
 from scalable.api.rest.views.docs import description
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
@@ -54,24 +54,24 @@ def test_every_door_is_described_with_all_it_may_answer() -> None:
     for pattern in urlpatterns:
         view = getattr(pattern.callback, "view_class", None)
         assert view is not None
-        assert issubclass(view, DoorView)
+        assert issubclass(view, EndpointView)
         if pattern.name in UNDESCRIBED:
             continue
         path = "/" + re.sub(r"<str:(\w+)>", r"{\1}", str(pattern.pattern))
         for method, door in view.doors.items():
             answers = paths[path][method.lower()]["responses"]
             expected = {str(status) for status in door.answers}
-            expected |= {str(ANSWERS[error.code].status) for error in door.errors}
+            expected |= {str(ERROR_RESPONSES[error.code].status) for error in door.errors}
             assert ("415" in answers) == (door.body is not None), (method, path)
             assert expected <= set(answers), (method, path)
             for error in door.errors:
-                assert f"`{error.code}`" in answers[str(ANSWERS[error.code].status)]["description"]
+                assert f"`{error.code}`" in answers[str(ERROR_RESPONSES[error.code].status)]["description"]
 
 
 def test_another_type_of_body_and_another_method_are_refused_as_described(db: None) -> None:
     path = "/admin/v2/scalable/public/default/typed"
     answer = Rest().call("PUT", path, b"a=1", Content_Type="text/plain")
-    assert (answer.status_code, answer.json()["code"]) == (415, "unreadable_body")
+    assert (answer.status_code, answer.json()["code"]) == (415, "malformed_body")
     assert answer.json()["reason"] == 'The body cannot be read: "text/plain" is not JSON in UTF-8.'
     answer = Rest().call("PATCH", path)
     described = description()["paths"]["/admin/v2/scalable/{tenant}/{namespace}/{topic}"]

@@ -67,8 +67,8 @@ def test_a_rebucket_shows_in_the_metadata(admin: httpx.Client, celery_worker_pro
 
 
 def test_waiting_hears_of_the_end_although_hints_are_off(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_HINTS_ENABLED="false")
-    processes.worker(SCALABLE_HINTS_ENABLED="false")
+    node = processes.node(SCALABLE_PUBSUB_ENABLED="false")
+    processes.worker(SCALABLE_PUBSUB_ENABLED="false")
     with client_of(node) as client:
         client.put(PATH)
         answer = client.post(f"{PATH}/split/0")

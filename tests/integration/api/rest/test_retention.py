@@ -10,12 +10,12 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.client import Admin
 from scalable.domain.errors import (
     InvalidParameter,
+    MalformedBody,
     NamespaceDeleting,
     NamespaceNotEmpty,
     NamespaceNotFound,
     SegmentClaimed,
     TopicNotFound,
-    UnreadableBody,
 )
 from scalable.models import Namespace
 from scalable.services.policies import retention as retention_policies
@@ -105,7 +105,7 @@ def test_the_client_has_all_of_it(admin: Admin) -> None:
     effective = admin.lifetimes(topic)["effective"]
     assert effective["retentionSeconds"] == {"value": -1, "source": "topic"}
     assert effective["sessionGraceSeconds"] == {"value": 7.0, "source": "namespace"}
-    with pytest.raises(UnreadableBody):
+    with pytest.raises(MalformedBody):
         admin.set_lifetimes(topic, retention_seconds=-2)
     with pytest.raises(NamespaceNotEmpty):
         admin.delete_namespace("public/apart")

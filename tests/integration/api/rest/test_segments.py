@@ -6,7 +6,7 @@ from scalable.domain.names import TopicName
 from scalable.services.messaging import streams
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Orders, Rest
 
@@ -44,16 +44,16 @@ def test_a_missing_store_of_an_active_segment_is_made_with_its_cursors(
     rest: Rest, orders: Orders, system: Rest
 ) -> None:
     rest.call("PUT", f"{orders.path}/subscriptions/s")
-    segment_port().delete(key_of(orders.free))
+    get_storage().delete(key_of(orders.free))
     for body in (["s"], None, []):
         assert system.call("PUT", path_of(orders.free), body).status_code == 204
-    assert segment_port().backlog(key_of(orders.free), subscription="s") == 0
+    assert get_storage().backlog(key_of(orders.free), subscription="s") == 0
     assert system.refused("PUT", path_of(orders.free), ["other"]) == (404, "subscription_not_found")
 
 
 def test_a_sealed_segment_is_not_made_again(rest: Rest, orders: Orders, system: Rest) -> None:
     assert system.call("PUT", path_of(orders.sealed)).status_code == 204
-    segment_port().delete(key_of(orders.sealed))
+    get_storage().delete(key_of(orders.sealed))
     assert system.refused("PUT", path_of(orders.sealed)) == (404, "segment_store_missing")
 
 
@@ -67,10 +67,10 @@ def test_a_descriptor_names_range_and_id(rest: Rest, orders: Orders, system: Res
 def test_terminate_may_be_repeated_and_a_split_completes_it(rest: Rest, orders: Orders, system: Rest) -> None:
     for _ in range(2):
         assert system.call("POST", f"{path_of(orders.free)}/terminate").status_code == 204
-    assert segment_port().stats(key_of(orders.free)).terminated
+    assert get_storage().stats(key_of(orders.free)).terminated
     missing = f"{ROOT}/0000-3fff-99/terminate"
     assert system.refused("POST", missing) == (404, "segment_not_found")
-    segment_port().delete(key_of(2))
+    get_storage().delete(key_of(2))
     assert system.refused("POST", f"{path_of(2)}/terminate") == (503, "segment_not_loaded")
 
 
@@ -103,15 +103,15 @@ def test_a_store_that_an_operation_makes_is_not_a_leftover(rest: Rest, orders: O
 def test_cursors_of_a_segment(rest: Rest, orders: Orders, system: Rest) -> None:
     rest.call("PUT", f"{orders.path}/subscriptions/s")
     cursor = f"{path_of(orders.free)}/subscription/s"
-    segment_port().delete_cursor(key_of(orders.free), subscription="s")
+    get_storage().delete_cursor(key_of(orders.free), subscription="s")
     for _ in range(2):
         assert system.call("PUT", cursor).status_code == 204
     assert system.json(f"{cursor}/backlog") == 0
-    assert system.refused("DELETE", cursor) == (409, "cursor_needed")
-    segment_port().create_cursor(key_of(orders.free), subscription="left", position=None)
+    assert system.refused("DELETE", cursor) == (409, "cursor_in_use")
+    get_storage().create_cursor(key_of(orders.free), subscription="left", position=None)
     for _ in range(2):
         assert system.call("DELETE", f"{path_of(orders.free)}/subscription/left").status_code == 204
-    assert segment_port().cursor(key_of(orders.free), subscription="left") is None
+    assert get_storage().cursor(key_of(orders.free), subscription="left") is None
     assert system.refused("PUT", f"{path_of(orders.free)}/subscription/left") == (
         404,
         "subscription_not_found",
@@ -140,7 +140,7 @@ def test_a_segment_that_is_not_loaded_is_told_from_an_unknown_subscription(
 ) -> None:
     rest.call("PUT", f"{orders.path}/subscriptions/s")
     cursor = f"{path_of(orders.free)}/subscription/s"
-    segment_port().delete(key_of(orders.free))
+    get_storage().delete(key_of(orders.free))
     assert system.refused("POST", f"{cursor}/seek?timestamp=0") == (503, "segment_not_loaded")
     assert system.refused("POST", f"{cursor}/skip-all") == (503, "segment_not_loaded")
     assert system.refused("GET", f"{cursor}/backlog") == (404, "segment_store_missing")

@@ -8,7 +8,7 @@ import pytest
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from tests.integration.storage.samples import LOW, batch
 from tests.support.rest.client import NAMESPACE, Rest, settle
 from tests.support.topology import append
@@ -137,8 +137,8 @@ def test_stats_and_assignments_of_nobody(grown: Rest) -> None:
 def test_stats_tell_what_is_out_with_a_queue_and_who_produced(grown: Rest) -> None:
     done(grown, "PUT", f"{SUBSCRIPTION}?type=QUEUE")
     topic = topics.get_topic(name=TopicName("public", "default", "orders")).incarnation
-    segment_port().append(SegmentKey(topic, 1), [batch(0, 3, within=LOW)], producer="till")
-    segment_port().claim(
+    get_storage().append(SegmentKey(topic, 1), [batch(0, 3, within=LOW)], producer="till")
+    get_storage().claim(
         SegmentKey(topic, 0),
         subscription="s",
         consumer="c",
@@ -167,11 +167,11 @@ REFUSED: list[tuple[str, str, object, int, str]] = [
     ("PUT", "?initialPosition=latest&timestamp=1", None, 400, "invalid_parameter"),
     ("PUT", "?timestamp=1", {"positions": {}}, 400, "invalid_parameter"),
     ("PUT", "?keyShared=perhaps", None, 400, "invalid_parameter"),
-    ("PUT", "", {"positions": {"nine": 1}}, 400, "unreadable_body"),
-    ("PUT", "", {"positions": {"0": -1}}, 400, "unreadable_body"),
-    ("PUT", "", {"positions": {"0": 1.5}}, 400, "unreadable_body"),
+    ("PUT", "", {"positions": {"nine": 1}}, 400, "malformed_body"),
+    ("PUT", "", {"positions": {"0": -1}}, 400, "malformed_body"),
+    ("PUT", "", {"positions": {"0": 1.5}}, 400, "malformed_body"),
     ("PUT", "", {"position": {}}, 400, "unknown_field"),
-    ("PUT", "", b"{", 400, "unreadable_body"),
+    ("PUT", "", b"{", 400, "malformed_body"),
     ("PUT", "", {"positions": {"9": 0}}, 404, "segment_not_found"),
     ("PUT", "", {"positions": {"0": 11}}, 400, "position_invalid"),
     ("PUT", "", {"positions": {}, "incarnation": 1}, 400, "invalid_parameter"),
@@ -183,7 +183,7 @@ REFUSED: list[tuple[str, str, object, int, str]] = [
     ("POST", "/seek?timestamp=1&preview=true", None, 404, "subscription_not_found"),
     ("POST", "/seek?timestamp=1", {"positions": {}}, 400, "invalid_parameter"),
     ("POST", "/skip-all", None, 404, "subscription_not_found"),
-    ("POST", "/skip-all", {}, 400, "unreadable_body"),
+    ("POST", "/skip-all", {}, 400, "malformed_body"),
     ("POST", "/skip?count=0", None, 400, "invalid_parameter"),
     ("POST", "/skip?count=9223372036854775808", None, 400, "invalid_parameter"),
     ("GET", "/peek?count=101", None, 400, "invalid_parameter"),

@@ -41,7 +41,7 @@ def test_a_tenant_needs_no_body_and_no_other_cluster(rest: Rest) -> None:
 def test_the_tenant_of_the_system_stays(rest: Rest, method: str) -> None:
     assert rest.refused(method, f"{TENANTS}/system", {} if method == "POST" else None) == (
         412,
-        "tenant_fixed",
+        "tenant_protected",
     )
 
 
@@ -97,9 +97,9 @@ def test_the_policy_of_a_namespace_holds_for_its_topics(rest: Rest) -> None:
         ({"minSegments": 1_000_000}, (412, "policy_invalid")),
         ({"splitMsgRateInThreshold": 0}, (412, "policy_invalid")),
         ({"splitCooldownSeconds": -1}, (412, "policy_invalid")),
-        ({"maxSegments": "many"}, (400, "policy_unreadable")),
+        ({"maxSegments": "many"}, (400, "malformed_policy")),
         ({"unheard": 1}, (400, "unknown_field")),
-        ([], (400, "unreadable_body")),
+        ([], (400, "malformed_body")),
     ],
 )
 def test_a_policy_that_cannot_be(rest: Rest, body: object, refusal: tuple[int, str]) -> None:

@@ -20,7 +20,7 @@ def test_a_change_of_properties_is_told_and_raises_the_revision(
 ) -> None:
     rest.call("PUT", f"{NAMESPACE}/tagged")
     before = rest.json(f"{NAMESPACE}/tagged")
-    heard: list[events.Notice] = []
+    heard: list[events.Event] = []
     events.listen(heard.append)
     try:
         with django_capture_on_commit_callbacks(execute=True):  # type: ignore[operator]
@@ -38,5 +38,5 @@ def test_what_is_refused_changes_nothing(rest: Rest) -> None:
     assert rest.refused("PUT", PATH, {"owner": "ada"}) == (404, "topic_not_found")
     rest.call("PUT", f"{NAMESPACE}/tagged", {"owner": "ada"})
     for body in ({"": "x"}, {"owner": 1}, ["owner"], {"owner": "a" * 4097}, b"{", None):
-        assert rest.refused("PUT", PATH, body) == (400, "unreadable_body")
+        assert rest.refused("PUT", PATH, body) == (400, "malformed_body")
     assert rest.json(PATH) == {"owner": "ada"}

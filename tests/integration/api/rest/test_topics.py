@@ -222,7 +222,7 @@ def test_what_would_be_decided_is_told_under_this_policy_and_another(rest: Rest,
     told = rest.call("POST", path, {"enabled": False}).json()
     assert (told["decision"]["rule"], told["policy"]["sources"]["enabled"]) == ("DISABLED", "topic")
     assert rest.refused("POST", path, {"minSegments": 9, "maxSegments": 8}) == (412, "policy_invalid")
-    assert rest.refused("POST", path, {"minSegments": "many"}) == (400, "policy_unreadable")
+    assert rest.refused("POST", path, {"minSegments": "many"}) == (400, "malformed_policy")
     assert rest.json(f"{orders.path}/decisions") == {"decisions": [], "next": None}
 
 

@@ -30,7 +30,7 @@ async def test_a_revocation_cuts_a_socket_that_was_dropped_before(
     socket, is_cut = Socket(), asyncio.Event()
     socket.scope = {"extensions": {CUT: is_cut.set}}
     socket.drop(ReaderTooSlow(limit=1))
-    socket.turn_out(Unauthenticated(problem="the token was revoked"))
+    socket.evict(Unauthenticated(problem="the token was revoked"))
     async with asyncio.timeout(LONG / 2):
         await is_cut.wait()
 
@@ -53,7 +53,7 @@ async def test_who_is_turned_out_while_it_ends_ends_in_order(monkeypatch: pytest
 
     socket = Slow()
     socket.scope = {"extensions": {CUT: is_cut.set}}
-    socket.turn_out(Unauthenticated(problem="the token was revoked"))
+    socket.evict(Unauthenticated(problem="the token was revoked"))
     await socket(socket.scope, gone, nothing)
     assert ended == [True]
 

@@ -97,7 +97,7 @@ def test_a_handshake_that_cannot_be_read_is_answered(live_node: LiveNode) -> Non
 
 
 def test_a_handshake_with_a_body_is_no_handshake(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_REQUEST_HEAD_SECONDS="0.5")
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5")
     begun = {
         what: Begun(handshake(node, TOPICS, {**node.headers, **headers}))
         for what, headers in WITH_BODY.items()

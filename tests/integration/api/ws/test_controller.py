@@ -10,11 +10,11 @@ import pytest
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.leader import SessionState
 from scalable.node.runtime import node as this_node
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,
@@ -37,7 +37,7 @@ QUICK_FAILOVER = {"SCALABLE_NODE_HEARTBEAT_SECONDS": "0.2", "SCALABLE_NODE_TIMEO
 
 
 @pytest.fixture
-def topic(processes: ProcessFactory) -> TopicView:
+def topic(processes: ProcessFactory) -> TopicRecord:
     """The topic `orders` with four segments."""
     return make_topic("orders", segments=4)
 
@@ -59,7 +59,7 @@ async def nothing_is_pushed(to: Member, seconds: float) -> None:
             await to.peer.connection.recv()
 
 
-async def owners(topic: TopicView) -> dict[int, str | None]:
+async def owners(topic: TopicRecord) -> dict[int, str | None]:
     """Who owns which segment, as written down."""
 
     def read() -> dict[int, str | None]:
@@ -71,7 +71,7 @@ async def owners(topic: TopicView) -> dict[int, str | None]:
 
 
 async def test_who_comes_back_in_time_finds_its_segments_and_disturbs_nobody(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
@@ -86,7 +86,7 @@ async def test_who_comes_back_in_time_finds_its_segments_and_disturbs_nobody(
 
 
 async def test_a_change_is_told_to_those_whom_it_concerns(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**LONG_GRACE)
     async with member(node, "a") as a, member(node, "b") as b:
@@ -118,7 +118,7 @@ async def test_a_socket_that_stands_in_a_send_ends_with_its_connection_and_the_g
         await this_node.stop()
 
 
-def _group() -> SubscriptionView:
+def _group() -> SubscriptionRecord:
     topic = make_topic("orders")
     return subscriptions.create_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
 
@@ -128,7 +128,7 @@ async def _is(state: SessionState, incarnation: int, key: tuple[int, str]) -> bo
 
 
 async def test_whose_grace_is_over_loses_its_segments_and_may_come_back(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**SHORT_GRACE)
     async with member(node, "b") as b:
@@ -141,7 +141,7 @@ async def test_whose_grace_is_over_loses_its_segments_and_may_come_back(
 
 
 async def test_the_newer_connection_wins_and_the_late_end_of_the_older_harms_nothing(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**SHORT_GRACE)
     async with member(node, "a") as old, member(node, "a") as new:
@@ -152,7 +152,7 @@ async def test_the_newer_connection_wins_and_the_late_end_of_the_older_harms_not
         assert set((await owners(topic)).values()) == {"a"}
 
 
-async def test_who_leaves_is_replaced_at_once(processes: ProcessFactory, topic: TopicView) -> None:
+async def test_who_leaves_is_replaced_at_once(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
         async with member(node, "a") as a:
@@ -168,7 +168,7 @@ async def test_who_leaves_is_replaced_at_once(processes: ProcessFactory, topic: 
 
 
 async def test_a_leave_that_is_followed_at_once_by_the_end_of_the_connection_counts(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     """The frames of one write: registration, leave, and the connection is cut without waiting for a word."""
     node = processes.node(**LONG_GRACE)
@@ -192,14 +192,14 @@ async def test_a_leave_that_is_followed_at_once_by_the_end_of_the_connection_cou
         assert await owners(topic) == dict.fromkeys(range(4), "b")
 
 
-async def generation(topic: TopicView) -> int:
+async def generation(topic: TopicRecord) -> int:
     """The generation of the subscription's owners."""
     (subscription,) = await ask(metadata.of_topic, topic.incarnation)
     return subscription.generation
 
 
 async def test_a_leave_for_the_session_of_a_former_leader_ends_a_grace_and_nobody_who_is_here(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     """It registers nothing: that would take the session of a successor of the name."""
     node = processes.node(**LONG_GRACE)
@@ -221,7 +221,7 @@ async def test_a_leave_for_the_session_of_a_former_leader_ends_a_grace_and_nobod
 
 
 async def test_a_leave_ends_the_peers_own_session_on_a_connection_that_only_the_peer_knows_to_be_broken(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     """A namesake's session, of another id, stays."""
     node = processes.node(**LONG_GRACE)
@@ -252,12 +252,12 @@ async def leave_from_elsewhere(node: LiveNode, left: Member, *, session_id: str 
         assert await peer.close_code() == 1000
 
 
-async def are_registered(topic: TopicView, *names: str) -> bool:
+async def are_registered(topic: TopicRecord, *names: str) -> bool:
     """Tell whether exactly these consumers are registered."""
     return [name for _, name in await registered(topic)] == list(names)
 
 
-async def test_leaving_twice_is_fine(processes: ProcessFactory, topic: TopicView) -> None:
+async def test_leaving_twice_is_fine(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     for _ in range(2):
         async with member(node, "a") as a:
@@ -268,7 +268,7 @@ async def test_leaving_twice_is_fine(processes: ProcessFactory, topic: TopicView
 
 
 async def test_a_registration_whose_answer_was_lost_is_repeated(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**LONG_GRACE)
     async with socket(node, CONTROL, consumer="a") as lost:
@@ -282,12 +282,12 @@ async def test_a_registration_whose_answer_was_lost_is_repeated(
         assert (await again.peer.expect(ErrorFrame)).code == "frame_invalid"
 
 
-async def registered(topic: TopicView) -> list[tuple[int, str]]:
+async def registered(topic: TopicRecord) -> list[tuple[int, str]]:
     """The registered consumers."""
     return await ask(metadata.registrations, topic.incarnation)
 
 
-async def test_another_node_names_the_leader(processes: ProcessFactory, topic: TopicView) -> None:
+async def test_another_node_names_the_leader(processes: ProcessFactory, topic: TopicRecord) -> None:
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
     async with member(first, "a"), socket(second, CONTROL, consumer="b") as elsewhere:
         await elsewhere.expect(Welcome)
@@ -298,7 +298,7 @@ async def test_another_node_names_the_leader(processes: ProcessFactory, topic: T
 
 
 async def test_a_new_leader_keeps_everyone_for_a_full_grace(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     timing = {"SCALABLE_SESSION_GRACE_SECONDS": "4", **QUICK_FAILOVER}
     first = processes.node(**timing)
@@ -315,7 +315,7 @@ async def test_a_new_leader_keeps_everyone_for_a_full_grace(
         await back.until_owned(0, 1, 2, 3)
 
 
-async def leads(node: LiveNode, topic: TopicView) -> bool:
+async def leads(node: LiveNode, topic: TopicRecord) -> bool:
     """Tell whether a node can lead the topic by now."""
     async with socket(node, CONTROL, consumer="probe") as peer:
         await peer.expect(Welcome)
@@ -328,7 +328,7 @@ async def leads(node: LiveNode, topic: TopicView) -> bool:
 
 
 async def test_a_leader_that_wakes_up_too_late_changes_nothing(
-    processes: ProcessFactory, topic: TopicView
+    processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     timing = {"SCALABLE_SESSION_GRACE_SECONDS": "600", **QUICK_FAILOVER}
     first, second = processes.node(**timing), processes.node(**timing)
@@ -354,7 +354,7 @@ def paused(node: LiveNode) -> Iterator[None]:
         node.process.send_signal(signal.SIGCONT)
 
 
-async def test_a_queue_subscription_has_no_sessions(processes: ProcessFactory, topic: TopicView) -> None:
+async def test_a_queue_subscription_has_no_sessions(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node()
     await ask(
         subscriptions.create_subscription, name=topic.name, subscription="s", kind=SubscriptionType.QUEUE

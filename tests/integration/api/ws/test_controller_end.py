@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from scalable.api.core.errors import ANSWERS
+from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.ws.controller import ControllerSocket
 from scalable.api.ws.core.send_queue import Ending
 from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
@@ -18,11 +18,11 @@ from scalable.wire.frames.control import (
     Commit,
     ErrorFrame,
     Frame,
-    Gone,
     Hello,
     Register,
     Released,
     SegmentEnded,
+    TopicDeletedFrame,
     decode,
     decoder,
 )
@@ -31,7 +31,7 @@ INCARNATION = 7
 MISSING = SubscriptionNotFound(subscription="#3")
 LED_BY_NOBODY = TermSuperseded(topic="topic://public/default/orders", term=1, current_term=0)
 NO_TOPIC = TopicNotFound(topic="topic://public/default/orders")
-GROUP = SubscriptionView(3, INCARNATION, "s", SubscriptionType.CHECKPOINT, 1, 0)
+GROUP = SubscriptionRecord(3, INCARNATION, "s", SubscriptionType.CHECKPOINT, 1, 0)
 FRAMES = [
     Released(segment_id=0, generation=1),
     SegmentEnded(segment_id=0, generation=1, position=0),
@@ -81,7 +81,7 @@ async def ended(frame: Frame, *, registered: bool) -> tuple[Frame, Ending]:
     said, ending = await session.outbox.take(), await session.outbox.take()
     assert isinstance(said, str)
     assert isinstance(ending, Ending)
-    return decode(decoder(Gone | ErrorFrame), said), ending
+    return decode(decoder(TopicDeletedFrame | ErrorFrame), said), ending
 
 
 @pytest.mark.parametrize("error", [MISSING, LED_BY_NOBODY, NO_TOPIC], ids=lambda error: error.code)
@@ -92,8 +92,8 @@ async def test_what_meets_no_subscription_since_the_topic_is_gone_ends_with_the_
     without = Without(monkeypatch, topic_lives=False, error=error)
     said, ending = await ended(frame, registered=True)
     assert (said, ending.code) == (
-        Gone(topic="topic://public/default/orders", incarnation=INCARNATION),
-        ANSWERS["topic_deleted"].close_code,
+        TopicDeletedFrame(topic="topic://public/default/orders", incarnation=INCARNATION),
+        ERROR_RESPONSES["topic_deleted"].close_code,
     )
     assert without.asked_for == INCARNATION
 
@@ -103,7 +103,7 @@ async def test_a_registration_that_meets_no_subscription_ends_with_the_topic(
 ) -> None:
     without = Without(monkeypatch, topic_lives=False)
     said, _ = await ended(Register(), registered=False)
-    assert (type(said), without.asked_for) == (Gone, INCARNATION)
+    assert (type(said), without.asked_for) == (TopicDeletedFrame, INCARNATION)
 
 
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
@@ -115,7 +115,7 @@ async def test_while_the_topic_lives_the_subscription_alone_is_gone(
     assert isinstance(said, ErrorFrame)
     assert (said.fields, ending.code) == (
         {"subscription": "s"},
-        ANSWERS["subscription_not_found"].close_code,
+        ERROR_RESPONSES["subscription_not_found"].close_code,
     )
 
 
@@ -126,4 +126,4 @@ async def test_while_another_leads_the_topic_the_term_alone_is_over(
     Without(monkeypatch, topic_lives=True, error=LED_BY_NOBODY)
     said, ending = await ended(frame, registered=True)
     assert isinstance(said, ErrorFrame)
-    assert (said.code, ending.code) == ("term_superseded", ANSWERS["term_superseded"].close_code)
+    assert (said.code, ending.code) == ("term_superseded", ERROR_RESPONSES["term_superseded"].close_code)

@@ -2,13 +2,13 @@
 
 import pytest
 
-from scalable.api.core.errors import ANSWERS
+from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import rest, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL
 
-ENDED = ANSWERS["subscription_not_found"].close_code
+ENDED = ERROR_RESPONSES["subscription_not_found"].close_code
 
 
 @pytest.fixture
@@ -37,4 +37,4 @@ async def test_the_end_of_the_topic_is_another_end(subscribed: LiveNode) -> None
     async with socket(subscribed, CONSUME, consumer="a") as reader:
         await reader.expect(Welcome)
         rest(subscribed, "DELETE", "public/default/orders")
-        assert await reader.close_code() == ANSWERS["topic_deleted"].close_code
+        assert await reader.close_code() == ERROR_RESPONSES["topic_deleted"].close_code

@@ -150,7 +150,7 @@ async def test_any_node_serves_the_watch(processes: ProcessFactory) -> None:
 
 
 async def test_a_lost_hint_heals_by_itself(live_node: LiveNode, settings: Settings) -> None:
-    settings.SCALABLE_HINTS_ENABLED = False
+    settings.SCALABLE_PUBSUB_ENABLED = False
     async with listing(live_node, SPACE) as watcher:
         name = await ask(create, SPACE, "made")
         await watcher.until({name})

@@ -14,13 +14,13 @@ from scalable.domain.topics.operations import Outcome
 from scalable.services.messaging import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     ErrorFrame,
     Publish,
     Receipt,
-    Refused,
     SegmentFrame,
+    SendError,
     Welcome,
     count_parts,
 )
@@ -34,7 +34,7 @@ MIB = 1024 * 1024
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders` with two segments."""
     return make_topic("orders", segments=2)
 
@@ -54,7 +54,7 @@ class Sender:
         return number
 
 
-async def stored(topic: TopicView, segment_id: int) -> list[bytes]:
+async def stored(topic: TopicRecord, segment_id: int) -> list[bytes]:
     """The values of a segment's records, in order."""
     page = await ask(
         streams.read_by_name,
@@ -67,7 +67,7 @@ async def stored(topic: TopicView, segment_id: int) -> list[bytes]:
     return [record.value for one in page.batches for record in decode_batch(one.payload)]
 
 
-async def test_batches_keep_their_order_and_repeats_are_told(live_node: LiveNode, topic: TopicView) -> None:
+async def test_batches_keep_their_order_and_repeats_are_told(live_node: LiveNode, topic: TopicRecord) -> None:
     key = keys_in(LOW, 1)
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
@@ -84,7 +84,7 @@ async def test_batches_keep_their_order_and_repeats_are_told(live_node: LiveNode
     assert await stored(topic, 0) == [f"{key[0]}:{number}".encode() for number in range(50)]
 
 
-async def test_segments_go_side_by_side(live_node: LiveNode, topic: TopicView) -> None:
+async def test_segments_go_side_by_side(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
@@ -118,7 +118,7 @@ async def test_more_in_flight_than_the_permits_closes(processes: ProcessFactory)
             assert (await peer.expect(Receipt)).request_id == number
 
 
-def hold_up(topic: TopicView, held: threading.Event, done: threading.Event) -> None:
+def hold_up(topic: TopicRecord, held: threading.Event, done: threading.Event) -> None:
     """Keep the log of segment 0 locked until the test is done with it."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(
@@ -130,7 +130,7 @@ def hold_up(topic: TopicView, held: threading.Event, done: threading.Event) -> N
 
 
 async def test_a_refused_batch_breaks_its_stream_until_it_restarts(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
@@ -151,7 +151,7 @@ async def test_a_refused_batch_breaks_its_stream_until_it_restarts(
 
 
 async def test_one_bad_batch_of_a_group_is_found_and_those_before_it_are_stored(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     outside = batch(keys_in(HIGH, 1), first_sequence=20)
     async with socket(live_node, PATH, producer="p") as peer:
@@ -161,13 +161,13 @@ async def test_one_bad_batch_of_a_group_is_found_and_those_before_it_are_stored(
             await sender.send(data=outside if number == 20 else None)
         answers = [await answer(peer) for _ in range(30)]
     assert all(isinstance(frame, Receipt) for frame in answers[:20])
-    codes = [frame.code for frame in answers[20:] if isinstance(frame, Refused)]
+    codes = [frame.code for frame in answers[20:] if isinstance(frame, SendError)]
     assert codes == ["batch_invalid"] + ["stream_broken"] * 9
     assert len(await stored(topic, 0)) == 20
 
 
 async def test_a_sealed_segment_costs_one_refusal_with_the_epoch(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
@@ -177,7 +177,7 @@ async def test_a_sealed_segment_costs_one_refusal_with_the_epoch(
         await ask(split, topic, 0)
         for _ in range(40):
             await sender.send()
-        answers = [await peer.expect(Refused) for _ in range(40)]
+        answers = [await peer.expect(SendError) for _ in range(40)]
         assert answers[0].code == "segment_terminated"
         assert (answers[0].fields["segment_id"], answers[0].fields["epoch"]) == (0, 1)
         successors = convert(answers[0].fields["successors"], list[SegmentFrame])
@@ -192,7 +192,7 @@ async def test_a_sealed_segment_costs_one_refusal_with_the_epoch(
     assert len(await stored(topic, 0)) == 1
 
 
-async def test_what_cannot_be_stored_is_named(live_node: LiveNode, topic: TopicView) -> None:
+async def test_what_cannot_be_stored_is_named(live_node: LiveNode, topic: TopicRecord) -> None:
     keys = keys_in(LOW, 2)
     parts = count_parts(LOW, [0])
     cases = [
@@ -206,13 +206,13 @@ async def test_what_cannot_be_stored_is_named(live_node: LiveNode, topic: TopicV
         await peer.expect(Welcome)
         for publish, code in cases:
             await peer.send(publish)
-            refused = await peer.expect(Refused)
+            refused = await peer.expect(SendError)
             assert (refused.request_id, refused.code) == (publish.request_id, code)
         await peer.send(Publish(5, 0, True, batch(keys[:1], value=bytes(5 * MIB))))
         assert (await peer.expect(Receipt)).base_offset == 0
 
 
-async def test_a_partly_stored_batch_names_the_marks(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_partly_stored_batch_names_the_marks(live_node: LiveNode, topic: TopicRecord) -> None:
     """After a merge the parents' marks differ, and a repeat across them is neither new nor stored."""
     low, high = keys_in(LOW, 1)[0], keys_in(HIGH, 1)[0]
     async with socket(live_node, PATH, producer="p") as peer:
@@ -222,12 +222,12 @@ async def test_a_partly_stored_batch_names_the_marks(live_node: LiveNode, topic:
         await ask(merge, topic)
         both = encode_batch([Record(low, b"", 4, 0), Record(high, b"", 5, 0)], published_at_ms=1)
         await peer.send(Publish(1, 2, False, both))
-        refused = await peer.expect(Refused)
+        refused = await peer.expect(SendError)
         assert refused.code == "batch_partly_duplicate"
         assert refused.fields["marks"] == [[LOW.start, LOW.end, 5]]
 
 
-async def test_a_producer_that_vanishes_leaves_whole_batches(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_producer_that_vanishes_leaves_whole_batches(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
@@ -240,20 +240,20 @@ async def test_a_producer_that_vanishes_leaves_whole_batches(live_node: LiveNode
     assert values == [f"{key}:{number}".encode() for number in range(len(values))]
 
 
-async def answer(peer: Peer) -> Receipt | Refused:
+async def answer(peer: Peer) -> Receipt | SendError:
     """The next answer to a batch."""
     frame = await peer.receive()
-    assert isinstance(frame, Receipt | Refused), frame
+    assert isinstance(frame, Receipt | SendError), frame
     return frame
 
 
-def split(topic: TopicView, segment_id: int) -> None:
+def split(topic: TopicRecord, segment_id: int) -> None:
     """Split a segment in two."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
-def merge(topic: TopicView) -> None:
+def merge(topic: TopicRecord) -> None:
     """Merge the first two segments."""
     operation = operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED

@@ -5,10 +5,10 @@ from typing import NamedTuple
 import pytest
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.models import ConsumerRegistration
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Assignment,
@@ -34,7 +34,7 @@ class Door(NamedTuple):
     key_shared: bool = False
     at_checkpoint: bool = False
 
-    def register(self, topic: TopicView) -> Register:
+    def register(self, topic: TopicRecord) -> Register:
         """What joins such a subscription."""
         if self.kind is not CHECKPOINT:
             return Register(key_shared=self.key_shared)
@@ -54,19 +54,19 @@ DOORS = {
 """By the name of the subscription that each has for itself."""
 
 
-def create(topic: TopicView, name: str, kind: SubscriptionType) -> SubscriptionView:
+def create(topic: TopicRecord, name: str, kind: SubscriptionType) -> SubscriptionRecord:
     return subscriptions.create_subscription(
         name=topic.name, subscription=name, kind=kind, key_shared=DOORS[name].key_shared and kind is STREAM
     )
 
 
-def begin() -> tuple[TopicView, dict[str, SubscriptionView]]:
+def begin() -> tuple[TopicRecord, dict[str, SubscriptionRecord]]:
     """The topic `orders` of one segment, and a subscription for each door."""
     topic = make_topic("orders", segments=1)
     return topic, {name: create(topic, name, door.kind) for name, door in DOORS.items()}
 
 
-def begin_again(topic: TopicView, kind: SubscriptionType | None) -> set[SubscriptionView]:
+def begin_again(topic: TopicRecord, kind: SubscriptionType | None) -> set[SubscriptionRecord]:
     """Delete every subscription, and make each again as this kind, or not."""
     for name in DOORS:
         subscriptions.delete_subscription(name=topic.name, subscription=name)
@@ -75,7 +75,7 @@ def begin_again(topic: TopicView, kind: SubscriptionType | None) -> set[Subscrip
     return there(topic)
 
 
-def there(topic: TopicView) -> set[SubscriptionView]:
+def there(topic: TopicRecord) -> set[SubscriptionRecord]:
     return set(subscriptions.list_subscriptions(name=topic.name))
 
 
@@ -84,7 +84,7 @@ def registered() -> bool:
 
 
 async def told(
-    node: LiveNode, topic: TopicView, name: str, *, subscription_id: int | None, kind: type[Frame]
+    node: LiveNode, topic: TopicRecord, name: str, *, subscription_id: int | None, kind: type[Frame]
 ) -> Frame:
     """Come to a door and give the first frame of a kind."""
     door = DOORS[name]

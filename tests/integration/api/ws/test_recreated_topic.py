@@ -15,9 +15,9 @@ from scalable.models import Assignment as AssignmentRow
 from scalable.models import ConsumerRegistration
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     Ack,
@@ -28,18 +28,18 @@ from scalable.wire.frames.control import (
     Committed,
     ErrorFrame,
     Frame,
-    Gone,
     Hello,
     Leave,
     Publish,
     QueueAck,
     QueueAcked,
     Receipt,
-    Refused,
     Register,
     Released,
     Restore,
     SegmentEnded,
+    SendError,
+    TopicDeletedFrame,
     Welcome,
 )
 from tests.support.topology import ACTOR, make_topic, read_all
@@ -55,29 +55,29 @@ SUBSCRIPTIONS = {"s": SubscriptionType.STREAM, "q": SubscriptionType.QUEUE, "g":
 @pytest.fixture
 def node(processes: ProcessFactory, settings: Settings) -> LiveNode:
     """A node that hears of nothing by itself."""
-    settings.SCALABLE_HINTS_ENABLED = False
-    return processes.node(SCALABLE_HINTS_ENABLED="false", SCALABLE_WATCH_RESYNC_SECONDS="600")
+    settings.SCALABLE_PUBSUB_ENABLED = False
+    return processes.node(SCALABLE_PUBSUB_ENABLED="false", SCALABLE_WATCH_RESYNC_SECONDS="600")
 
 
-def begin() -> TopicView:
+def begin() -> TopicRecord:
     """The topic `orders` with a segment, three messages, and its subscriptions."""
     topic = make_topic("orders", segments=1)
     for name, kind in SUBSCRIPTIONS.items():
         subscriptions.create_subscription(name=topic.name, subscription=name, kind=kind)
-    segment_port().append(SegmentKey(topic.incarnation, 0), [batch(KEYS)], producer=None)
+    get_storage().append(SegmentKey(topic.incarnation, 0), [batch(KEYS)], producer=None)
     return topic
 
 
-def begin_again(former: TopicView) -> TopicView:
+def begin_again(former: TopicRecord) -> TopicRecord:
     """Delete the topic and make it again, alike to the last message."""
     topics.delete_topic(name=former.name, force=True, actor=ACTOR)
     return begin()
 
 
-def untouched(topic: TopicView) -> bool:
+def untouched(topic: TopicRecord) -> bool:
     """Nothing was appended, acknowledged or registered on the new topic."""
     key = SegmentKey(topic.incarnation, 0)
-    state = segment_port().cursors(key)
+    state = get_storage().cursors(key)
     rows = [
         model.objects.filter(subscription__topic_id=topic.incarnation).exists()
         for model in (AssignmentRow, ConsumerRegistration)
@@ -99,8 +99,8 @@ async def test_a_producer_of_the_former_topic_is_told_that_it_is_gone(node: Live
         await producer.send(
             Publish(request_id=2, segment_id=0, batch=batch(KEYS, first_sequence=9), restart=False)
         )
-        assert (await producer.expect(Refused)).code == "topic_deleted"
-        assert (await producer.expect(Gone)).incarnation == former.incarnation
+        assert (await producer.expect(SendError)).code == "topic_deleted"
+        assert (await producer.expect(TopicDeletedFrame)).incarnation == former.incarnation
         assert await producer.close_code() == 4410
     assert await ask(untouched, again)
 
@@ -127,12 +127,12 @@ async def test_an_acknowledgement_of_a_former_queue_is_refused(node: LiveNode, d
     assert await ask(untouched, again)
 
 
-def checkpoint_of(topic: TopicView) -> CheckpointBody:
+def checkpoint_of(topic: TopicRecord) -> CheckpointBody:
     """A checkpoint behind the first message of a topic."""
     return CheckpointBody(incarnation=topic.incarnation, positions={"0": 1})
 
 
-GROUP_FRAMES: tuple[Callable[[TopicView, int], Frame], ...] = (
+GROUP_FRAMES: tuple[Callable[[TopicRecord, int], Frame], ...] = (
     lambda topic, _: Commit(request_id=1, checkpoint=checkpoint_of(topic)),
     lambda topic, _: Restore(request_id=1, checkpoint=checkpoint_of(topic)),
     lambda _, generation: SegmentEnded(segment_id=0, generation=generation, position=3),
@@ -201,7 +201,7 @@ async def test_who_comes_back_knowing_the_former_topic_hears_that_it_is_gone(
     assert await ask(names_of_subscriptions, again) == names
 
 
-def names_of_subscriptions(topic: TopicView) -> set[str]:
+def names_of_subscriptions(topic: TopicRecord) -> set[str]:
     return {found.name for found in subscriptions.list_subscriptions(name=topic.name)}
 
 
@@ -209,7 +209,7 @@ async def is_refused(peer: Peer) -> None:
     """The peer hears that what it names is not there, or is closed."""
     try:
         frame = await peer.receive()
-        while not isinstance(frame, ErrorFrame | Gone):
+        while not isinstance(frame, ErrorFrame | TopicDeletedFrame):
             assert not isinstance(frame, Acked | QueueAcked | Assignment | Committed), frame
             frame = await peer.receive()
     except ConnectionClosed:

@@ -9,13 +9,20 @@ from django.db import transaction
 from pytest_django.fixtures import Settings
 
 from launch.sandbox import LiveNode, ProcessFactory
-from scalable.client import Producer
+from scalable.client import AsyncProducer
 from scalable.client.watch.topology import Topology
 from scalable.domain.names import TopicName
 from scalable.services.controller import sessions as controller
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.wire.frames.control import PROTOCOL_VERSION, Attach, ErrorFrame, Gone, Hello, Snapshot
+from scalable.wire.frames.control import (
+    PROTOCOL_VERSION,
+    Attach,
+    ErrorFrame,
+    Hello,
+    Snapshot,
+    TopicDeletedFrame,
+)
 from tests.support.ws.peers import ask, raw_socket
 from tests.support.ws.topic_watcher import (
     ACTOR,
@@ -123,7 +130,7 @@ async def test_a_deleted_topic_and_one_made_again(live_node: LiveNode) -> None:
         await ask(topics.delete_topic, name=NAME, actor=ACTOR)
         second = await ask(create, NAME)
         gone = await watcher.next()
-        assert gone == Gone(topic=str(NAME), incarnation=first.incarnation)
+        assert gone == TopicDeletedFrame(topic=str(NAME), incarnation=first.incarnation)
         assert await watcher.peer.close_code() == 4410
     async with watching(live_node, NAME) as watcher:
         assert watcher.topology.incarnation == second.incarnation
@@ -157,7 +164,7 @@ async def test_the_server_pings_and_notices_who_does_not_answer(processes: Proce
 
 async def test_a_lost_hint_heals_by_itself(live_node: LiveNode, settings: Settings) -> None:
     await ask(create, NAME)
-    settings.SCALABLE_HINTS_ENABLED = False
+    settings.SCALABLE_PUBSUB_ENABLED = False
     async with watching(live_node, NAME) as watcher:
         await ask(split, NAME, 0)
         await watcher.until_epoch(1, within_seconds=HEAL_SECONDS)
@@ -168,7 +175,7 @@ async def test_a_cut_feed_of_hints(processes: ProcessFactory, redis_url: str, se
     node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS=NEVER)
     await ask(create, NAME)
     async with watching(node, NAME) as watcher:
-        settings.SCALABLE_HINTS_ENABLED = False
+        settings.SCALABLE_PUBSUB_ENABLED = False
         await ask(split, NAME, 0)
         assert await watcher.stays_silent(0.5)
         with redis.Redis.from_url(redis_url) as server:
@@ -229,7 +236,7 @@ async def test_a_long_history_under_a_long_name(live_node: LiveNode) -> None:
         await ask(split, name, layout.active[7].segment_id)
         topology = await watcher.until_epoch(layout.epoch + 1)
         assert len(topology.active) == 65
-    async with Producer(live_node.url, name, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, name, live_node.admin_token) as producer:
         await producer.send("ü" * 255, b"x" * 1024 * 1024)
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, CheckpointConsumer
+from scalable.client import Admin, AsyncCheckpointConsumer
 from scalable.client.consumer.base import Start
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import FULL_RANGE
@@ -20,11 +20,11 @@ from tests.support.client.proxy import Relay
 from tests.support.processes import LiveNode, ProcessFactory
 
 
-def member(node: LiveNode, topic: str, name: str, start: Start = "earliest") -> CheckpointConsumer:
-    return CheckpointConsumer(node.url, topic, node.admin_token, group="group", name=name, start=start)
+def member(node: LiveNode, topic: str, name: str, start: Start = "earliest") -> AsyncCheckpointConsumer:
+    return AsyncCheckpointConsumer(node.url, topic, node.admin_token, group="group", name=name, start=start)
 
 
-async def values(consumer: CheckpointConsumer, count: int) -> list[int]:
+async def values(consumer: AsyncCheckpointConsumer, count: int) -> list[int]:
     return [int((await consumer.receive(timeout_seconds=60)).value) for _ in range(count)]
 
 
@@ -158,7 +158,9 @@ async def test_a_reported_end_outlives_the_leader(
     quick = {"SCALABLE_NODE_TIMEOUT_SECONDS": "2", "SCALABLE_NODE_HEARTBEAT_SECONDS": "0.5"}
     first, second = processes.node(**quick), processes.node(**quick)
     await fill(first, topic, 0, 10)
-    consumer = CheckpointConsumer([first.url, second.url], topic, first.admin_token, group="group", name="a")
+    consumer = AsyncCheckpointConsumer(
+        [first.url, second.url], topic, first.admin_token, group="group", name="a"
+    )
     async with consumer:
         await asyncio.to_thread(admin.split, topic, 0)
         await fill(second, topic, 10, 20)
@@ -182,13 +184,15 @@ async def test_a_member_that_was_given_up_for_lost_goes_on_where_it_was(processe
         with Admin(node.url, node.admin_token) as admin:
             await asyncio.to_thread(admin.create_topic, topic)
             await fill(node, topic, 0, 10)
-            async with CheckpointConsumer(relay.url, topic, node.admin_token, group="group", name="a") as one:
+            async with AsyncCheckpointConsumer(
+                relay.url, topic, node.admin_token, group="group", name="a"
+            ) as one:
                 assert await values(one, 7) == list(range(7))
                 relay.hold()
                 relay.cut()
                 async with asyncio.timeout(60):
                     # Nobody is told that a session ended.
-                    while (await asyncio.to_thread(admin.assignments, topic, "group"))["consumers"]:  # noqa: ASYNC110
+                    while (await asyncio.to_thread(admin.get_assignments, topic, "group"))["consumers"]:  # noqa: ASYNC110
                         await asyncio.sleep(0.05)
                 relay.let_go()
                 assert await values(one, 3) == [7, 8, 9]
@@ -202,7 +206,7 @@ async def test_an_end_that_a_lost_session_did_not_tell_is_told_in_the_next(
     await fill(live_node, topic, 0, 5)
     async with (
         Relay(live_node.url) as relay,
-        CheckpointConsumer(relay.url, topic, live_node.admin_token, group="group", name="a") as consumer,
+        AsyncCheckpointConsumer(relay.url, topic, live_node.admin_token, group="group", name="a") as consumer,
     ):
         assert await values(consumer, 5) == list(range(5))
         await asyncio.to_thread(admin.split, topic, 0)

@@ -8,15 +8,21 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from scalable.client import Admin, KeySharedConsumer, Producer, QueueConsumer, StreamConsumer
+from scalable.client import (
+    Admin,
+    AsyncKeySharedConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+)
 from scalable.domain.errors import BatchInvalid
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import ask
 
 WAIT_SECONDS = 60
-KINDS: dict[str, type[QueueConsumer] | type[StreamConsumer]] = {
-    "QUEUE": QueueConsumer,
-    "STREAM": StreamConsumer,
+KINDS: dict[str, type[AsyncQueueConsumer] | type[AsyncStreamConsumer]] = {
+    "QUEUE": AsyncQueueConsumer,
+    "STREAM": AsyncStreamConsumer,
 }
 
 
@@ -38,7 +44,7 @@ def break_batch(incarnation: int, base_offset: int, at: str) -> None:
 
 async def publish_with_a_broken_one(node: LiveNode, admin: Admin, topic: str, at: str) -> None:
     """Send four messages, each a batch of its own, and break the second."""
-    async with Producer(node.url, topic, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for number in range(4):
             await producer.send("k", str(number).encode())
     incarnation = (await asyncio.to_thread(admin.get_topic, topic))["incarnation"]
@@ -84,6 +90,6 @@ async def test_sharers_of_keys_end_by_it_and_a_look_passes_over_it(
     await publish_with_a_broken_one(live_node, admin, topic, at)
     for _ in range(2):
         with pytest.raises(BatchInvalid, match="segment 0 at offset 1"):
-            await acknowledge_all(KeySharedConsumer(live_node.url, topic, "s", live_node.admin_token))
+            await acknowledge_all(AsyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token))
     seen = await asyncio.to_thread(admin.peek, topic, "s")
     assert [each["offset"] for each in seen if each["offset"] > 0] == [2, 3]

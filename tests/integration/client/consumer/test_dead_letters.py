@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from scalable.client import Admin, Producer, QueueConsumer
+from scalable.client import Admin, AsyncProducer, AsyncQueueConsumer
 from scalable.client.consumer.queue.dead_letter import DeadLetters, default_topic
 from scalable.client.consumer.queue.receive_queue import QueueMessage
 from scalable.client.producer.batches import MessageId
@@ -21,7 +21,7 @@ from tests.support.processes import LiveNode
 async def test_a_message_that_nobody_can_process_becomes_a_dead_letter(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         poison = await producer.send("k", b"poison", properties={"colour": "red"}, event_time_ms=5)
         await producer.send("k", b"good")
     options = {"max_deliveries": 3, "negative_ack_backoff": (0.0, 0.1, 2.0)}
@@ -37,7 +37,7 @@ async def test_a_message_that_nobody_can_process_becomes_a_dead_letter(
                 consumer.negative_acknowledge(message)
             else:
                 consumer.acknowledge(message)
-        async with QueueConsumer(
+        async with AsyncQueueConsumer(
             live_node.url, await created(admin, dead_letter_topic), "undertaker", live_node.admin_token
         ) as undertaker:
             (letter,) = await take(undertaker, 1)
@@ -60,13 +60,13 @@ async def test_a_message_that_nobody_can_process_becomes_a_dead_letter(
 async def test_a_dead_letter_with_no_room_for_its_origin_goes_without_it(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         await producer.send("k", bytes(5 * 1024 * 1024 - 2), properties={"a": "b"})
     options = {"max_deliveries": 1, "prefetch_messages": 1}
     async with member(live_node, topic, "a", **options) as consumer:
         consumer.negative_acknowledge(*await take(consumer, 1))
         dead_letter_topic = await created(admin, str(consumer.dead_letter_topic))
-        async with QueueConsumer(
+        async with AsyncQueueConsumer(
             live_node.url, dead_letter_topic, "undertaker", live_node.admin_token
         ) as undertaker:
             (letter,) = await take(undertaker, 1)
@@ -80,7 +80,7 @@ async def test_a_message_that_kills_its_consumers_becomes_a_dead_letter(
     await fill(live_node, topic, 0, 1)
     async with Relay(live_node.url) as relay:
         for deliveries in (1, 2):
-            consumer = QueueConsumer(relay.url, topic, "tasks", live_node.admin_token, **PATIENT)
+            consumer = AsyncQueueConsumer(relay.url, topic, "tasks", live_node.admin_token, **PATIENT)
             await consumer.start()
             (message,) = await take(consumer, 1)
             assert message.deliveries == deliveries
@@ -88,7 +88,7 @@ async def test_a_message_that_kills_its_consumers_becomes_a_dead_letter(
             await consumer._stop()
     async with member(live_node, topic, "a", max_deliveries=2) as consumer:
         dead_letter_topic = await created(admin, str(consumer.dead_letter_topic))
-        async with QueueConsumer(
+        async with AsyncQueueConsumer(
             live_node.url, dead_letter_topic, "undertaker", live_node.admin_token
         ) as undertaker:
             assert numbers(await take(undertaker, 1)) == [0]
@@ -130,10 +130,12 @@ async def test_a_consumer_that_leaves_lets_its_dead_letters_arrive_so_that_none_
     dead_letter_topic = await created(admin, f"{topic}-tasks-DLQ")
     async with (
         member(live_node, topic, "c", **options),
-        QueueConsumer(live_node.url, dead_letter_topic, "undertaker", live_node.admin_token) as undertaker,
+        AsyncQueueConsumer(
+            live_node.url, dead_letter_topic, "undertaker", live_node.admin_token
+        ) as undertaker,
     ):
         assert numbers(await take(undertaker, 300)) == list(range(300))
-        await until(lambda: admin.subscription(topic, "tasks")["msgBacklog"] == 0)
+        await until(lambda: admin.get_subscription(topic, "tasks")["msgBacklog"] == 0)
         with pytest.raises(TimeoutError):
             await undertaker.receive(timeout_seconds=0.5)
 
@@ -163,7 +165,7 @@ class Refused(DeadLetters):
 
     opened = 0
 
-    async def _open(self) -> Producer:
+    async def _open(self) -> AsyncProducer:
         self.opened += 1
         self.end()
         await asyncio.sleep(0)  # the others come meanwhile

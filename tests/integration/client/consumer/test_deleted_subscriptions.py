@@ -16,12 +16,12 @@ import pytest
 
 from scalable.client import (
     Admin,
-    CheckpointConsumer,
-    KeySharedConsumer,
-    MultiTopicQueueConsumer,
-    MultiTopicStreamConsumer,
-    QueueConsumer,
-    StreamConsumer,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
 )
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName
@@ -42,7 +42,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "queue": {"kind": "QUEUE"},
 }
 """What each subscription is made with, by its name."""
-Consumer = StreamConsumer | KeySharedConsumer | CheckpointConsumer | QueueConsumer
+Consumer = AsyncStreamConsumer | AsyncKeySharedConsumer | AsyncCheckpointConsumer | AsyncQueueConsumer
 
 
 class Place:
@@ -54,10 +54,10 @@ class Place:
     def consumers(self) -> dict[str, Consumer]:
         url, token = self.relay.url, self.node.admin_token
         return {
-            "stream": StreamConsumer(url, TOPIC, "stream", token),
-            "shared": KeySharedConsumer(url, TOPIC, "shared", token),
-            "checkpoint": CheckpointConsumer(url, TOPIC, token, group="checkpoint"),
-            "queue": QueueConsumer(url, TOPIC, "queue", token),
+            "stream": AsyncStreamConsumer(url, TOPIC, "stream", token),
+            "shared": AsyncKeySharedConsumer(url, TOPIC, "shared", token),
+            "checkpoint": AsyncCheckpointConsumer(url, TOPIC, token, group="checkpoint"),
+            "queue": AsyncQueueConsumer(url, TOPIC, "queue", token),
         }
 
     async def delete(self, names: Iterable[str], *, again: bool) -> None:
@@ -69,8 +69,8 @@ class Place:
 
     async def subscriptions(self) -> dict[str, int]:
         """How many messages each subscription has to get, by its name."""
-        found = await asyncio.to_thread(self.admin.subscriptions, TOPIC)
-        told = [await asyncio.to_thread(self.admin.subscription, TOPIC, each["name"]) for each in found]
+        found = await asyncio.to_thread(self.admin.list_subscriptions, TOPIC)
+        told = [await asyncio.to_thread(self.admin.get_subscription, TOPIC, each["name"]) for each in found]
         return {one["name"]: each["msgBacklog"] for one, each in zip(found, told, strict=True)}
 
 
@@ -87,13 +87,13 @@ async def place(processes: ProcessFactory, **environment: str) -> AsyncIterator[
 
 
 async def read_all(
-    consumer: Consumer | MultiTopicStreamConsumer | MultiTopicQueueConsumer,
+    consumer: Consumer | AsyncMultiTopicStreamConsumer | AsyncMultiTopicQueueConsumer,
 ) -> None:
     for _ in range(MESSAGES):
         message = await consumer.receive(timeout_seconds=WAIT_SECONDS)
-        if not isinstance(consumer, CheckpointConsumer):
+        if not isinstance(consumer, AsyncCheckpointConsumer):
             consumer.acknowledge(message)  # type: ignore[arg-type]
-    if not isinstance(consumer, CheckpointConsumer):
+    if not isinstance(consumer, AsyncCheckpointConsumer):
         await consumer.flush()
 
 
@@ -138,7 +138,7 @@ async def test_to_leave_what_was_deleted_is_no_error_and_makes_nothing(
         taken = {name: await each.receive(WAIT_SECONDS) for name, each in consumers.items()}
         here.relay.shut("/ws/")
         for name, each in consumers.items():
-            if not isinstance(each, CheckpointConsumer):
+            if not isinstance(each, AsyncCheckpointConsumer):
                 each.acknowledge(taken[name])  # type: ignore[arg-type]
         await here.delete(KINDS, again=again)
         here.relay.shut()
@@ -213,9 +213,9 @@ async def test_among_many_topics_the_one_is_given_up_and_the_others_go_on(
     async with place(processes) as here, AsyncExitStack() as stack:
         await asyncio.to_thread(here.admin.create_topic, other)
         url, token = here.relay.url, here.node.admin_token
-        consumers: dict[str, MultiTopicStreamConsumer | MultiTopicQueueConsumer] = {
-            "stream": MultiTopicStreamConsumer(url, "public/default", "stream", token),
-            "queue": MultiTopicQueueConsumer(url, "public/default", "queue", token),
+        consumers: dict[str, AsyncMultiTopicStreamConsumer | AsyncMultiTopicQueueConsumer] = {
+            "stream": AsyncMultiTopicStreamConsumer(url, "public/default", "stream", token),
+            "queue": AsyncMultiTopicQueueConsumer(url, "public/default", "queue", token),
         }
         for each in consumers.values():
             await stack.enter_async_context(each)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from scalable.client import Admin, KeySharedConsumer, Producer, StreamConsumer
+from scalable.client import Admin, AsyncKeySharedConsumer, AsyncProducer, AsyncStreamConsumer
 from tests.support.client.proxy import Relay
 from tests.support.processes import LiveNode, ProcessFactory
 
@@ -17,7 +17,7 @@ PATIENCE_SECONDS = 60
 
 async def publish(node: LiveNode, topic: str, first: int, last: int) -> None:
     """Publish each message for itself, so that no two share a batch."""
-    async with Producer(node.url, topic, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for number in range(first, last):
             await producer.send("key", str(number).encode())
 
@@ -33,7 +33,7 @@ async def test_messages_that_come_twice_after_a_lost_connection_give_their_permi
         with Admin(node.url, node.admin_token) as admin:
             await asyncio.to_thread(admin.create_topic, topic)
         await publish(node, topic, 0, 4)
-        async with StreamConsumer(
+        async with AsyncStreamConsumer(
             relay.url, topic, "group", node.admin_token, prefetch_messages=1
         ) as consumer:
             for number in range(4):
@@ -48,8 +48,8 @@ async def test_messages_that_come_twice_after_a_lost_connection_give_their_permi
 async def test_messages_that_a_former_owner_acknowledged_singly_give_their_permits_back(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    def member() -> KeySharedConsumer:
-        return KeySharedConsumer(
+    def member() -> AsyncKeySharedConsumer:
+        return AsyncKeySharedConsumer(
             live_node.url, topic, "shared", live_node.admin_token, name="a", prefetch_messages=1
         )
 

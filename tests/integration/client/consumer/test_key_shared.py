@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, KeySharedConsumer, Message, Producer
+from scalable.client import Admin, AsyncKeySharedConsumer, AsyncProducer, Message
 from scalable.domain.subscriptions.assignment import BucketKey
 from tests.integration.client.consumer.test_stream import fill
 from tests.support.processes import LiveNode, ProcessFactory
@@ -23,8 +23,8 @@ def live_node(processes: ProcessFactory) -> LiveNode:
     return processes.node(SCALABLE_HANDOVER_SECONDS=str(PATIENCE_SECONDS))
 
 
-def sharer(node: LiveNode, topic: str, name: str) -> KeySharedConsumer:
-    return KeySharedConsumer(node.url, topic, "shared", node.admin_token, name=name)
+def sharer(node: LiveNode, topic: str, name: str) -> AsyncKeySharedConsumer:
+    return AsyncKeySharedConsumer(node.url, topic, "shared", node.admin_token, name=name)
 
 
 class Sharers:
@@ -35,7 +35,7 @@ class Sharers:
         self._grew = asyncio.Event()
 
     @asynccontextmanager
-    async def reading(self, consumer: KeySharedConsumer) -> AsyncIterator[KeySharedConsumer]:
+    async def reading(self, consumer: AsyncKeySharedConsumer) -> AsyncIterator[AsyncKeySharedConsumer]:
         await consumer.start(PATIENCE_SECONDS)
         task = asyncio.create_task(self._read(consumer))
         try:
@@ -44,7 +44,7 @@ class Sharers:
             await consumer.close(PATIENCE_SECONDS)
         await task
 
-    async def _read(self, consumer: KeySharedConsumer) -> None:
+    async def _read(self, consumer: AsyncKeySharedConsumer) -> None:
         async for message in consumer:
             self.got.append((consumer.name, message))
             consumer.acknowledge(message)
@@ -65,14 +65,14 @@ class Sharers:
         assert all(values == sorted(values) for values in by_key.values())
 
 
-async def until_some(consumer: KeySharedConsumer) -> None:
+async def until_some(consumer: AsyncKeySharedConsumer) -> None:
     """Wait until the consumer owns a bucket."""
     async with asyncio.timeout(PATIENCE_SECONDS):
         while not consumer.owned_buckets:  # noqa: ASYNC110 - as below
             await asyncio.sleep(0.02)
 
 
-async def until_shares(shares: list[int], *consumers: KeySharedConsumer) -> None:
+async def until_shares(shares: list[int], *consumers: AsyncKeySharedConsumer) -> None:
     """Wait until the consumers own so many buckets each, in whatever order."""
     async with asyncio.timeout(PATIENCE_SECONDS):
         # A consumer tells nobody of its assignments.
@@ -127,7 +127,7 @@ async def test_a_segment_of_one_bucket_has_one_reader(
 async def test_keyless_messages_are_shared_too(live_node: LiveNode, topic: str) -> None:
     sharers = Sharers()
     async with sharers.reading(sharer(live_node, topic, "a")), sharers.reading(sharer(live_node, topic, "b")):
-        async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+        async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
             for number in range(300):
                 await producer.send(None, str(number).encode())
         await sharers.until(300)
@@ -160,7 +160,7 @@ async def test_order_survives_a_split_a_merge_and_a_rebucket(
 ) -> None:
     sharers = Sharers()
     async with sharers.reading(sharer(live_node, topic, "a")), sharers.reading(sharer(live_node, topic, "b")):
-        async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+        async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
             for number in range(4_000):
                 await producer.submit(f"key-{number % 100}", str(number).encode())
                 if number == 1_000:

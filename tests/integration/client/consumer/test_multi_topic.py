@@ -13,15 +13,15 @@ import pytest
 
 from scalable.client import (
     Admin,
-    CheckpointConsumer,
-    KeySharedConsumer,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicQueueConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
     MultiTopicQueueConsumer,
     MultiTopicStreamConsumer,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
-    SyncMultiTopicQueueConsumer,
-    SyncMultiTopicStreamConsumer,
 )
 from scalable.domain.errors import (
     InvalidName,
@@ -54,17 +54,17 @@ def make(admin: Admin, space: str, name: str, **properties: str) -> TopicName:
 
 
 async def send(node: LiveNode, topic: TopicName, *values: str) -> None:
-    async with Producer(node.url, topic, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for value in values:
             await producer.send(value, value.encode())
 
 
-def stream(node: LiveNode, space: str, **options: Any) -> MultiTopicStreamConsumer:
-    return MultiTopicStreamConsumer(node.url, space, "sub", node.admin_token, **options)
+def stream(node: LiveNode, space: str, **options: Any) -> AsyncMultiTopicStreamConsumer:
+    return AsyncMultiTopicStreamConsumer(node.url, space, "sub", node.admin_token, **options)
 
 
-def queue(node: LiveNode, space: str, **options: Any) -> MultiTopicQueueConsumer:
-    return MultiTopicQueueConsumer(node.url, space, "tasks", node.admin_token, **options)
+def queue(node: LiveNode, space: str, **options: Any) -> AsyncMultiTopicQueueConsumer:
+    return AsyncMultiTopicQueueConsumer(node.url, space, "tasks", node.admin_token, **options)
 
 
 async def take(consumer: Any, number: int) -> list[Any]:
@@ -177,12 +177,12 @@ async def test_what_another_consumer_handed_out_is_not_acknowledged_here(
             assert not consumer.acknowledge(message)
         await consumer.flush()
     for topic in topics:
-        assert admin.subscription(topic, consumer.subscription)["msgBacklog"] == 2
+        assert admin.get_subscription(topic, consumer.subscription)["msgBacklog"] == 2
     assert told(held) == told(late)
 
 
 def acknowledge_with_all_before(consumer: Any, message: Any) -> bool:
-    several = isinstance(consumer, MultiTopicStreamConsumer)
+    several = isinstance(consumer, AsyncMultiTopicStreamConsumer)
     return bool((consumer.acknowledge_cumulative if several else consumer.negative_acknowledge)(message))
 
 
@@ -289,14 +289,14 @@ def test_synchronous_faces(live_node: LiveNode, admin: Admin, space: str) -> Non
     one, two = make(admin, space, "one"), make(admin, space, "two")
     asyncio.run(send(live_node, one, "a"))
     asyncio.run(send(live_node, two, "b"))
-    with SyncMultiTopicStreamConsumer(live_node.url, space, "sub", live_node.admin_token) as consumer:
+    with MultiTopicStreamConsumer(live_node.url, space, "sub", live_node.admin_token) as consumer:
         assert consumer.topics == {one, two}
         messages = [consumer.receive(timeout_seconds=WAIT_SECONDS) for _ in range(2)]
         assert told(messages) == {("one", "a"), ("two", "b")}
         assert consumer.acknowledge_cumulative(messages[1])
         consumer.flush()
         assert consumer.owned_segments == {one: (0,), two: (0,)}
-    with SyncMultiTopicQueueConsumer(live_node.url, space, "tasks", live_node.admin_token) as workers:
+    with MultiTopicQueueConsumer(live_node.url, space, "tasks", live_node.admin_token) as workers:
         assert workers.acknowledge(workers.receive(timeout_seconds=WAIT_SECONDS))
         assert not workers.troubles
 
@@ -304,28 +304,30 @@ def test_synchronous_faces(live_node: LiveNode, admin: Admin, space: str) -> Non
 def test_options_that_no_topic_takes_are_refused_at_once() -> None:
     url, token = "http://localhost", "token"
     with pytest.raises(InvalidName):
-        MultiTopicStreamConsumer(url, "no-namespace", "s", token)
+        AsyncMultiTopicStreamConsumer(url, "no-namespace", "s", token)
     with pytest.raises(InvalidParameter):
-        MultiTopicStreamConsumer(url, "a/b", "s", token, initial_position="middle")  # type: ignore[arg-type]
+        AsyncMultiTopicStreamConsumer(url, "a/b", "s", token, initial_position="middle")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="prefetch"):
-        MultiTopicStreamConsumer(url, "a/b", "s", token, prefetch_messages=0)
+        AsyncMultiTopicStreamConsumer(url, "a/b", "s", token, prefetch_messages=0)
     with pytest.raises(ValueError, match="ack_timeout"):
-        MultiTopicQueueConsumer(url, "a/b", "s", token, ack_timeout_seconds=0.0)
+        AsyncMultiTopicQueueConsumer(url, "a/b", "s", token, ack_timeout_seconds=0.0)
 
 
-def member_of_group(url: str, topic: str, group: str, token: str, *, name: str = "c") -> CheckpointConsumer:
-    return CheckpointConsumer(url, topic, token, group=group, name=name)
+def member_of_group(
+    url: str, topic: str, group: str, token: str, *, name: str = "c"
+) -> AsyncCheckpointConsumer:
+    return AsyncCheckpointConsumer(url, topic, token, group=group, name=name)
 
 
 @pytest.mark.parametrize("bad", ["a/b", "a\n", "..", "x" * 256])
 @pytest.mark.parametrize(
     ("kind", "of"),
     [
-        (MultiTopicStreamConsumer, "a/b"),
-        (MultiTopicQueueConsumer, "a/b"),
-        (StreamConsumer, "topic://a/b/c"),
-        (QueueConsumer, "topic://a/b/c"),
-        (KeySharedConsumer, "topic://a/b/c"),
+        (AsyncMultiTopicStreamConsumer, "a/b"),
+        (AsyncMultiTopicQueueConsumer, "a/b"),
+        (AsyncStreamConsumer, "topic://a/b/c"),
+        (AsyncQueueConsumer, "topic://a/b/c"),
+        (AsyncKeySharedConsumer, "topic://a/b/c"),
         (member_of_group, "topic://a/b/c"),
     ],
 )

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, MultiTopicQueueConsumer, MultiTopicStreamConsumer, Producer
+from scalable.client import Admin, AsyncMultiTopicQueueConsumer, AsyncMultiTopicStreamConsumer, AsyncProducer
 from scalable.domain.names import TopicName
 from tests.integration.client.consumer.test_multi_topic import make, space, until
 from tests.support.client.proxy import Relay
@@ -35,7 +35,7 @@ class Reader:
     async def read(self) -> None:
         async for message in self.consumer:
             self.got.append((message.topic.name, message.value))
-            if isinstance(self.consumer, MultiTopicQueueConsumer) or self.random.random() < 0.5:
+            if isinstance(self.consumer, AsyncMultiTopicQueueConsumer) or self.random.random() < 0.5:
                 self.consumer.acknowledge(message)
             else:
                 self.consumer.acknowledge_cumulative(message)
@@ -43,7 +43,7 @@ class Reader:
 
 async def produce(node: LiveNode, topic: TopicName, first: int) -> set[Place]:
     values = [str(first + number).encode() for number in range(MESSAGES)]
-    async with Producer(node.url, topic, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         await asyncio.gather(*(producer.send(f"k{value[-1]}", value) for value in values))
     return {(topic.name, value) for value in values}
 
@@ -74,7 +74,7 @@ async def test_nothing_is_lost_amid_topics_that_come_and_go(
     live_node: LiveNode, admin: Admin, space: str, reshaping: ManagedProcess, kind: str
 ) -> None:
     random = Random(kind)
-    make_consumer = MultiTopicStreamConsumer if kind == "stream" else MultiTopicQueueConsumer
+    make_consumer = AsyncMultiTopicStreamConsumer if kind == "stream" else AsyncMultiTopicQueueConsumer
     tasks = len(asyncio.all_tasks())
     async with Relay(live_node.url) as relay, AsyncExitStack() as stack:
         urls = (relay.url, live_node.url)

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, QueueConsumer, QueueMessage, SyncProducer, SyncQueueConsumer
+from scalable.client import Admin, AsyncQueueConsumer, Producer, QueueConsumer, QueueMessage
 from scalable.client.consumer.queue import receive_queue
 from scalable.domain.errors import (
     SubscriptionNotFound,
@@ -31,11 +31,11 @@ WAIT_SECONDS = 60
 PATIENT: dict[str, Any] = {"ack_timeout_seconds": 600.0}
 
 
-def member(node: LiveNode, topic: str, name: str, **options: Any) -> QueueConsumer:
-    return QueueConsumer(node.url, topic, "tasks", node.admin_token, name=name, **(PATIENT | options))
+def member(node: LiveNode, topic: str, name: str, **options: Any) -> AsyncQueueConsumer:
+    return AsyncQueueConsumer(node.url, topic, "tasks", node.admin_token, name=name, **(PATIENT | options))
 
 
-async def take(consumer: QueueConsumer, count: int) -> list[QueueMessage]:
+async def take(consumer: AsyncQueueConsumer, count: int) -> list[QueueMessage]:
     return [await consumer.receive(timeout_seconds=WAIT_SECONDS) for _ in range(count)]
 
 
@@ -51,13 +51,13 @@ class Group:
         self.grew = asyncio.Event()
 
     @asynccontextmanager
-    async def consuming(self, consumer: QueueConsumer) -> AsyncIterator[QueueConsumer]:
+    async def consuming(self, consumer: AsyncQueueConsumer) -> AsyncIterator[AsyncQueueConsumer]:
         async with consumer:
             task = asyncio.create_task(self._consume(consumer))
             yield consumer
         await task
 
-    async def _consume(self, consumer: QueueConsumer) -> None:
+    async def _consume(self, consumer: AsyncQueueConsumer) -> None:
         async for message in consumer:
             self.got.append((consumer.name, message))
             consumer.acknowledge(message)
@@ -119,7 +119,9 @@ async def test_nothing_is_lost_whatever_breaks_while_the_layout_changes(
     group = Group()
     async with Relay(live_node.url) as shaky, Relay(live_node.url) as steady:
         members = [
-            QueueConsumer(relay.url, topic, "tasks", live_node.admin_token, name=name, prefetch_messages=30)
+            AsyncQueueConsumer(
+                relay.url, topic, "tasks", live_node.admin_token, name=name, prefetch_messages=30
+            )
             for name, relay in (("a", shaky), ("b", shaky), ("c", steady))
         ]
         async with (
@@ -143,7 +145,7 @@ async def test_nothing_is_lost_whatever_breaks_while_the_layout_changes(
     async with member(live_node, topic, "late") as late:
         with pytest.raises(TimeoutError):
             await late.receive(timeout_seconds=0.5)
-    assert admin.subscription(topic, "tasks")["msgBacklog"] == 0
+    assert admin.get_subscription(topic, "tasks")["msgBacklog"] == 0
 
 
 async def test_a_new_subscription_gets_sealed_segments_too(
@@ -172,7 +174,7 @@ async def test_a_loss_of_the_connection_loses_no_message_and_no_acknowledgement(
 ) -> None:
     await fill(live_node, topic, 0, 100)
     async with Relay(live_node.url) as relay:
-        consumer = QueueConsumer(relay.url, topic, "tasks", live_node.admin_token, **PATIENT)
+        consumer = AsyncQueueConsumer(relay.url, topic, "tasks", live_node.admin_token, **PATIENT)
         async with consumer:
             first = await take(consumer, 50)
             for message in first:
@@ -199,7 +201,7 @@ async def test_another_node_takes_over_when_one_dies(processes: ProcessFactory) 
     await fill(first, topic, 0, 40)
     group = Group()
     urls = [first.url, second.url]
-    consumer = QueueConsumer(urls, topic, "tasks", first.admin_token, ack_timeout_seconds=2.0)
+    consumer = AsyncQueueConsumer(urls, topic, "tasks", first.admin_token, ack_timeout_seconds=2.0)
     async with group.consuming(consumer):
         await group.until(lambda: len(group.got) >= 40)
         psutil.Process(first.process.pid).kill()
@@ -229,10 +231,10 @@ async def test_a_process_that_was_stopped_hands_out_nothing_that_came_to_others_
     live_node: LiveNode, topic: str
 ) -> None:
     def others_take_all() -> None:
-        with SyncProducer(live_node.url, topic, live_node.admin_token) as producer:
+        with Producer(live_node.url, topic, live_node.admin_token) as producer:
             for number in range(10):
                 producer.send("k", b"%d" % number)
-        with SyncQueueConsumer(live_node.url, topic, "tasks", live_node.admin_token) as quick:
+        with QueueConsumer(live_node.url, topic, "tasks", live_node.admin_token) as quick:
             for _ in range(10):
                 quick.acknowledge(quick.receive(timeout_seconds=WAIT_SECONDS))
 
@@ -288,7 +290,7 @@ async def test_a_deleted_subscription_ends_its_consumers_and_is_not_brought_back
         await asyncio.to_thread(admin.delete_subscription, topic, "tasks")
         with pytest.raises(SubscriptionNotFound):
             await consumer.receive(timeout_seconds=WAIT_SECONDS)
-    assert admin.subscriptions(topic) == []
+    assert admin.list_subscriptions(topic) == []
 
 
 async def test_a_deleted_topic_ends_its_consumers(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -310,7 +312,7 @@ async def test_a_stream_subscription_has_no_queue(live_node: LiveNode, admin: Ad
 
 def test_a_program_without_a_loop_consumes_too(live_node: LiveNode, topic: str) -> None:
     asyncio.run(fill(live_node, topic, 0, 2))
-    with SyncQueueConsumer(
+    with QueueConsumer(
         live_node.url, topic, "tasks", live_node.admin_token, negative_ack_backoff=(0.0, 0.0, 1.0)
     ) as consumer:
         message = consumer.receive(timeout_seconds=WAIT_SECONDS)
@@ -339,4 +341,4 @@ def test_a_program_without_a_loop_consumes_too(live_node: LiveNode, topic: str) 
 )
 def test_options_out_of_bounds_are_refused_at_once(options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"is not|cannot"):
-        QueueConsumer("http://localhost", "topic://public/default/t", "s", "token", **options)
+        AsyncQueueConsumer("http://localhost", "topic://public/default/t", "s", "token", **options)

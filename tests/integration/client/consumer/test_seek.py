@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, KeySharedConsumer, QueueConsumer
+from scalable.client import Admin, AsyncKeySharedConsumer, AsyncQueueConsumer
 from scalable.domain.errors import SubscriptionNotFound
 from tests.integration.client.consumer.test_queue import member as queue_member
 from tests.integration.client.consumer.test_stream import fill, member, read
@@ -22,7 +22,7 @@ async def until_backlog(admin: Admin, topic: str, messages: int, *, subscription
     """Wait until so many messages are left."""
     async with asyncio.timeout(LIMIT_SECONDS):
         while True:
-            told = await asyncio.to_thread(admin.subscription, topic, subscription)
+            told = await asyncio.to_thread(admin.get_subscription, topic, subscription)
             if told["msgBacklog"] == messages:
                 return
             await asyncio.sleep(0.05)
@@ -37,7 +37,7 @@ async def test_a_seek_back_gives_everything_again_to_those_who_are_there(
     async with member(live_node, topic, "a") as consumer:
         first = await read(consumer, 80)
         await until_backlog(admin, topic, 0)
-        told = await asyncio.to_thread(admin.assignments, topic, "group")
+        told = await asyncio.to_thread(admin.get_assignments, topic, "group")
         (one,) = told["consumers"]
         assert (one["consumerName"], one["session"], one["standby"]) == ("a", "CONNECTED", False)
         await asyncio.to_thread(admin.seek, topic, "group", 0)
@@ -94,7 +94,7 @@ async def test_a_deleted_subscription_ends_its_consumers(
         await asyncio.to_thread(admin.delete_subscription, topic, "group")
         with pytest.raises(SubscriptionNotFound):
             await consumer.receive(timeout_seconds=LIMIT_SECONDS)
-    assert await asyncio.to_thread(admin.subscriptions, topic) == []
+    assert await asyncio.to_thread(admin.list_subscriptions, topic) == []
 
 
 async def test_consumers_of_a_queue_receive_again_what_a_seek_gives_back(
@@ -122,17 +122,17 @@ async def test_co_owners_of_entry_buckets_receive_again_in_the_order_of_keys(
     assert [int(each) for each in again if int(each) % 10 == 3] == [3, 13, 23, 33, 43, 53]
 
 
-def shared_member(node: LiveNode, topic: str, name: str) -> KeySharedConsumer:
-    return KeySharedConsumer(node.url, topic, "shared", node.admin_token, name=name)
+def shared_member(node: LiveNode, topic: str, name: str) -> AsyncKeySharedConsumer:
+    return AsyncKeySharedConsumer(node.url, topic, "shared", node.admin_token, name=name)
 
 
 async def drain(
-    admin: Admin, topic: str, subscription: str, *members: QueueConsumer | KeySharedConsumer
+    admin: Admin, topic: str, subscription: str, *members: AsyncQueueConsumer | AsyncKeySharedConsumer
 ) -> list[bytes]:
     """Receive and acknowledge until nothing is left; the values in the order in which they came."""
     got: list[bytes] = []
 
-    async def consume(each: QueueConsumer | KeySharedConsumer) -> None:
+    async def consume(each: AsyncQueueConsumer | AsyncKeySharedConsumer) -> None:
         while True:
             message = await each.receive()
             got.append(message.value)

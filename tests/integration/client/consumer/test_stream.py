@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, Message, Producer, StreamConsumer
+from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, Message
 from scalable.domain.errors import (
     SessionSuperseded,
     SubscriptionTypeMismatch,
@@ -22,16 +22,16 @@ from tests.support.processes import LiveNode, ProcessFactory
 
 
 async def fill(node: LiveNode, topic: str, first: int, last: int, *, keys: int = 10) -> None:
-    async with Producer(node.url, topic, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for number in range(first, last):
             await producer.submit(f"key-{number % keys}", str(number).encode())
 
 
-def member(node: LiveNode, topic: str, name: str) -> StreamConsumer:
-    return StreamConsumer(node.url, topic, "group", node.admin_token, name=name)
+def member(node: LiveNode, topic: str, name: str) -> AsyncStreamConsumer:
+    return AsyncStreamConsumer(node.url, topic, "group", node.admin_token, name=name)
 
 
-async def read(consumer: StreamConsumer, count: int, *, acknowledge: bool = True) -> list[Message]:
+async def read(consumer: AsyncStreamConsumer, count: int, *, acknowledge: bool = True) -> list[Message]:
     messages = []
     for _ in range(count):
         messages.append(await consumer.receive(timeout_seconds=60))
@@ -48,13 +48,13 @@ class Group:
         self.grew = asyncio.Event()
 
     @asynccontextmanager
-    async def reading(self, consumer: StreamConsumer) -> AsyncIterator[StreamConsumer]:
+    async def reading(self, consumer: AsyncStreamConsumer) -> AsyncIterator[AsyncStreamConsumer]:
         async with consumer:
             task = asyncio.create_task(self._read(consumer))
             yield consumer
         await task
 
-    async def _read(self, consumer: StreamConsumer) -> None:
+    async def _read(self, consumer: AsyncStreamConsumer) -> None:
         async for message in consumer:
             self.got.append((consumer.name, message))
             consumer.acknowledge(message)
@@ -168,7 +168,9 @@ async def test_cut_connections_neither_lose_nor_double_nor_reorder(processes: Pr
         relay.target_url = node.url
         with Admin(node.url, node.admin_token) as admin:
             await asyncio.to_thread(admin.create_topic, topic, initial_segments=4)
-        consumers = [StreamConsumer(relay.url, topic, "group", node.admin_token, name=name) for name in "ab"]
+        consumers = [
+            AsyncStreamConsumer(relay.url, topic, "group", node.admin_token, name=name) for name in "ab"
+        ]
         async with group.reading(consumers[0]), group.reading(consumers[1]):
             producing = asyncio.create_task(fill(node, topic, 0, total, keys=40))
             for at in range(200, total, 300):

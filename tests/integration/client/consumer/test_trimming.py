@@ -12,18 +12,18 @@ from bench.rows.rebalance import beside
 from launch.processes.process import ManagedProcess
 from scalable.client import (
     Admin,
-    CheckpointConsumer,
-    KeySharedConsumer,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import acknowledge, subscribe
 
@@ -43,13 +43,13 @@ def consumer_of(kind: str, node: LiveNode, topic: str) -> Any:
     rest: dict[str, Any] = {"name": "slow", "prefetch_messages": PREFETCH}
     match kind:
         case "stream":
-            return StreamConsumer(node.url, topic, "loose", node.admin_token, **rest)
+            return AsyncStreamConsumer(node.url, topic, "loose", node.admin_token, **rest)
         case "key-shared":
-            return KeySharedConsumer(node.url, topic, "loose", node.admin_token, **rest)
+            return AsyncKeySharedConsumer(node.url, topic, "loose", node.admin_token, **rest)
         case "queue":
-            return QueueConsumer(node.url, topic, "loose", node.admin_token, **rest)
+            return AsyncQueueConsumer(node.url, topic, "loose", node.admin_token, **rest)
         case _:
-            return CheckpointConsumer(node.url, topic, node.admin_token, group="loose", **rest)
+            return AsyncCheckpointConsumer(node.url, topic, node.admin_token, group="loose", **rest)
 
 
 async def read_up_to(consumer: Any, last: int) -> list[int]:
@@ -58,14 +58,14 @@ async def read_up_to(consumer: Any, last: int) -> list[int]:
     while last not in found:
         message = await consumer.receive(timeout_seconds=60)
         found.append(int(message.value))
-        if not isinstance(consumer, CheckpointConsumer):
+        if not isinstance(consumer, AsyncCheckpointConsumer):
             consumer.acknowledge(message)
     return found
 
 
 async def send(node: LiveNode, topic: str, numbers: range) -> None:
     """Produce them one batch each, all of one key."""
-    async with Producer(node.url, topic, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for number in numbers:
             await producer.send("key", str(number).encode())
 
@@ -82,7 +82,7 @@ def overtake(topic: str, position: int) -> int:
     view = topics.get_topic(name=TopicName.parse(topic))
     acknowledge(view, position, cursor="quick")
     retention.trim_topic(incarnation=view.incarnation)
-    return segment_port().stats(SegmentKey(view.incarnation, 0)).start_offset
+    return get_storage().stats(SegmentKey(view.incarnation, 0)).start_offset
 
 
 @pytest.mark.parametrize("more", [0, 1, 5])

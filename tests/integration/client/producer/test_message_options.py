@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from scalable.client import Admin, Producer
+from scalable.client import Admin, AsyncProducer
 from scalable.client.producer.validation import MessageOptions
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from tests.support.processes import LiveNode
@@ -57,12 +57,12 @@ async def test_what_cannot_be_written_is_refused_and_nothing_is_sent(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     cases = [(name, value) for table in (REFUSED, ARGUMENTS) for name in table for value in table[name]]
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         for name, value in cases:
             message = {"key": "k", "value": b"v", name: value}
             with pytest.raises((BatchInvalid, MessageTooLarge)):
                 await producer.send(message.pop("key"), message.pop("value"), **message)
         await producer.send("k", b"v", deliver_at=datetime.max.replace(tzinfo=UTC))
         await producer.send("k", b"v", deliver_after=timedelta(0), event_time_ms=-BIGINT)
-    ends = [each["endOffset"] for each in admin.positions(topic)["segments"].values()]
+    ends = [each["endOffset"] for each in admin.get_positions(topic)["segments"].values()]
     assert sum(ends) == 2

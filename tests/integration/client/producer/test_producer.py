@@ -15,7 +15,7 @@ from pytest_django import Settings
 
 from launch.processes.process import ManagedProcess
 from launch.sandbox import ProcessFactory
-from scalable.client import Admin, BatchLimits, MessageId, Producer
+from scalable.client import Admin, AsyncProducer, BatchLimits, MessageId
 from scalable.client.connection import ConnectionLost
 from scalable.domain.errors import (
     BatchInvalid,
@@ -27,7 +27,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.operations import requests as operation_requests
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.client.proxy import Relay
 from tests.support.client.topic_reader import stored_records, values_by_key
 from tests.support.processes import LiveNode
@@ -43,7 +43,7 @@ def active_ids(admin: Admin, topic: str) -> list[int]:
 
 
 async def test_a_message_is_durable_when_send_returns(live_node: LiveNode, admin: Admin, topic: str) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         first = await producer.send("a", b"one", properties={"unit": "kg"}, event_time_ms=5)
         second = await producer.send(None, b"two")
         records = await asyncio.to_thread(stored_records, admin, topic)
@@ -54,10 +54,10 @@ async def test_a_message_is_durable_when_send_returns(live_node: LiveNode, admin
 
 async def test_what_cannot_be_sent_is_refused_by_name(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with pytest.raises(TopicNotFound):
-        await Producer(live_node.url, "topic://public/default/none", live_node.admin_token).start()
+        await AsyncProducer(live_node.url, "topic://public/default/none", live_node.admin_token).start()
     with pytest.raises(Unauthenticated):
-        await Producer(live_node.url, topic, "no-token").start()
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+        await AsyncProducer(live_node.url, topic, "no-token").start()
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         with pytest.raises(MessageTooLarge):
             await producer.send("a", b"x" * (5 * MIB + 1))
         await producer.send("a", b"x" * (5 * MIB))
@@ -94,7 +94,7 @@ UNWRITABLE: dict[str, tuple[Any, Any, dict[str, Any]]] = {
 async def test_what_cannot_be_written_is_refused_alone_and_harms_no_other(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         for what, (key, value, options) in UNWRITABLE.items():
             neighbour = await producer.submit("k", what.encode())
             with pytest.raises(BatchInvalid) as refused:
@@ -122,7 +122,7 @@ async def test_texts_of_every_length_that_is_possible_arrive(
         ("", {"": ""}),
         ("\u00e9" * 32_767, many),
     ]
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         for key, properties in told:
             await producer.send(key, b"v", properties=properties)
     records = await asyncio.to_thread(stored_records, admin, topic)
@@ -133,7 +133,7 @@ async def test_what_an_application_does_with_its_properties_later_changes_no_mes
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     properties: dict[str, Any] = {"place": "0"}
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         sent = []
         for number in range(3):
             properties["place"] = str(number)
@@ -145,7 +145,7 @@ async def test_what_an_application_does_with_its_properties_later_changes_no_mes
 
 
 async def test_a_deleted_topic_ends_its_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
-    producer = Producer(live_node.url, topic, live_node.admin_token)
+    producer = AsyncProducer(live_node.url, topic, live_node.admin_token)
     await producer.start()
     await producer.send("a", b"while it is there")
     await asyncio.to_thread(admin.delete_topic, topic, force=True)
@@ -155,7 +155,7 @@ async def test_a_deleted_topic_ends_its_producer(live_node: LiveNode, admin: Adm
         await producer.close()
 
 
-async def _send_for(producer: Producer, *, seconds: float) -> None:
+async def _send_for(producer: AsyncProducer, *, seconds: float) -> None:
     async with asyncio.timeout(seconds):
         while True:
             await producer.send("a", b"into the void")
@@ -166,7 +166,7 @@ async def test_one_key_every_five_ms_through_ten_generations(
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
     async with Relay(live_node.url) as relay, asyncio.TaskGroup() as group:
-        async with Producer(relay.url, topic, live_node.admin_token) as producer:
+        async with AsyncProducer(relay.url, topic, live_node.admin_token) as producer:
             done = asyncio.Event()
             sending = group.create_task(_send_until(producer, done))
             for turn in range(10):
@@ -193,10 +193,10 @@ def _reshape(admin: Admin, topic: str, turn: int) -> None:
 async def test_a_split_that_the_watch_does_not_tell_is_told_by_the_refusal(
     processes: ProcessFactory, settings: Settings
 ) -> None:
-    settings.SCALABLE_HINTS_ENABLED = False
+    settings.SCALABLE_PUBSUB_ENABLED = False
     node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS="600")
     topic = await asyncio.to_thread(make_topic, segments=1)
-    async with Producer(node.url, topic.name, node.admin_token) as producer:
+    async with AsyncProducer(node.url, topic.name, node.admin_token) as producer:
         await producer.send("a", b"before")
         for kind, children in ((OperationKind.SPLIT, {1, 2}), (OperationKind.MERGE, {3})):
             await asyncio.to_thread(_reshape_unheard, topic, kind)
@@ -206,7 +206,7 @@ async def test_a_split_that_the_watch_does_not_tell_is_told_by_the_refusal(
         assert (producer.topology.epoch, [each.segmentId for each in producer.topology.active]) == (2, [3])
 
 
-def _reshape_unheard(topic: TopicView, kind: OperationKind) -> None:
+def _reshape_unheard(topic: TopicRecord, kind: OperationKind) -> None:
     try:
         if kind is OperationKind.SPLIT:
             drive(request(kind, topic))
@@ -216,7 +216,7 @@ def _reshape_unheard(topic: TopicView, kind: OperationKind) -> None:
         connections.close_all()
 
 
-async def _send_until(producer: Producer, done: asyncio.Event) -> dict[str | None, list[bytes]]:
+async def _send_until(producer: AsyncProducer, done: asyncio.Event) -> dict[str | None, list[bytes]]:
     """Send one key and, beside it, a few others; each `send` must succeed by itself."""
     sent: dict[str | None, list[bytes]] = {"the one key": []}
     others = cycle([f"other-{number}" for number in range(50)])
@@ -243,7 +243,9 @@ async def test_cut_connections_neither_lose_nor_double_nor_reorder(
     sent: dict[str | None, list[bytes]] = {}
     async with (
         Relay(live_node.url) as relay,
-        Producer(relay.url, topic, live_node.admin_token, limits=BatchLimits(max_records=20)) as producer,
+        AsyncProducer(
+            relay.url, topic, live_node.admin_token, limits=BatchLimits(max_records=20)
+        ) as producer,
     ):
         for number in range(6_000):
             key = f"key-{number % 40}" if number % 10 else None
@@ -266,7 +268,7 @@ async def test_memory_stays_bounded_when_the_node_takes_nothing(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     async with Relay(live_node.url) as relay:
-        producer = Producer(
+        producer = AsyncProducer(
             relay.url, topic, live_node.admin_token, max_pending_bytes=MIB, max_pending_messages=500
         )
         async with producer:
@@ -287,7 +289,7 @@ async def test_keyless_messages_reach_every_active_segment(
 ) -> None:
     await asyncio.to_thread(admin.split, topic, 0, boundaries=[0x4000, 0x8000, 0xC000])
     limits = BatchLimits(max_records=50)
-    async with Producer(live_node.url, topic, live_node.admin_token, limits=limits) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token, limits=limits) as producer:
         futures = [await producer.submit(None, b"x") for _ in range(2_000)]
         places = await asyncio.gather(*futures)
     per_segment = Counter(place.segment_id for place in places)
@@ -299,7 +301,7 @@ async def test_a_producer_that_comes_back_under_its_name_goes_on_above_its_last_
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     for value in (b"first life", b"second life"):
-        async with Producer(live_node.url, topic, live_node.admin_token, name="meter-7") as producer:
+        async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="meter-7") as producer:
             await producer.send("k", value)
     first, second = await asyncio.to_thread(stored_records, admin, topic)
     assert (first.value, second.value) == (b"first life", b"second life")
@@ -309,7 +311,9 @@ async def test_a_producer_that_comes_back_under_its_name_goes_on_above_its_last_
 async def test_two_living_producers_of_one_name_are_noticed_before_a_message_is_lost(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    first, second = (Producer(live_node.url, topic, live_node.admin_token, name="twin") for _ in range(2))
+    first, second = (
+        AsyncProducer(live_node.url, topic, live_node.admin_token, name="twin") for _ in range(2)
+    )
     await first.start()
     await second.start()
     await first.send("k", b"stored")
@@ -324,13 +328,13 @@ async def test_a_producer_that_was_replaced_meanwhile_does_not_take_its_successo
     live_node: LiveNode, topic: str
 ) -> None:
     async with Relay(live_node.url) as relay:
-        replaced = Producer(relay.url, topic, live_node.admin_token, name="twin")
+        replaced = AsyncProducer(relay.url, topic, live_node.admin_token, name="twin")
         await replaced.start()
         await replaced.send("k", b"stored")
         relay.lose()
         taken = await replaced.submit("k", b"on its way")
         await relay.lost.wait()
-        async with Producer(live_node.url, topic, live_node.admin_token, name="twin") as successor:
+        async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="twin") as successor:
             await successor.send("k", b"stored, too")
         relay.cut()
         with pytest.raises(StreamBroken):
@@ -341,7 +345,7 @@ async def test_a_producer_that_was_replaced_meanwhile_does_not_take_its_successo
 
 async def test_a_producer_may_be_closed_twice_and_from_two_tasks(live_node: LiveNode, topic: str) -> None:
     async with Relay(live_node.url) as relay:
-        async with Producer(relay.url, topic, live_node.admin_token) as producer:
+        async with AsyncProducer(relay.url, topic, live_node.admin_token) as producer:
             relay.hold()
             taken = await producer.submit("k", b"1")
             closing = [asyncio.create_task(producer.close()) for _ in range(2)]
@@ -350,7 +354,7 @@ async def test_a_producer_may_be_closed_twice_and_from_two_tasks(live_node: Live
             await asyncio.gather(*closing)
             assert (await taken).offset == 0
         await producer.close()
-    never_started = Producer(live_node.url, topic, live_node.admin_token)
+    never_started = AsyncProducer(live_node.url, topic, live_node.admin_token)
     await never_started.close()
     await never_started.close()
 
@@ -359,7 +363,7 @@ async def test_a_close_that_is_cancelled_ends_the_others_with_what_they_could_no
     live_node: LiveNode, topic: str
 ) -> None:
     async with Relay(live_node.url) as relay:
-        producer = Producer(relay.url, topic, live_node.admin_token)
+        producer = AsyncProducer(relay.url, topic, live_node.admin_token)
         await producer.start()
         relay.hold()
         taken = await producer.submit("k", b"1")

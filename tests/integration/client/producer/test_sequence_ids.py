@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, BatchLimits, Producer
+from scalable.client import Admin, AsyncProducer, BatchLimits
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from tests.support.client.proxy import Relay
 from tests.support.client.topic_reader import stored_records
@@ -23,13 +23,13 @@ MIB = 1024 * 1024
 async def test_what_is_sent_again_under_its_number_is_acknowledged_and_stored_once(
     live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
 ) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token, name="meter") as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="meter") as producer:
         assert producer.last_sequence == -1
         for number in range(0, 60, 3):
             key = f"key-{number}" if number % 2 else None
             assert not (await producer.send(key, b"%d" % number, sequence=number)).duplicate
     await asyncio.to_thread(admin.split, topic, 0)
-    async with Producer(live_node.url, topic, live_node.admin_token, name="meter") as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="meter") as producer:
         assert producer.last_sequence == 57
         for number in range(30, 90, 3):
             key = f"key-{number}" if number % 2 else None
@@ -43,13 +43,13 @@ async def test_what_is_sent_again_under_its_number_is_acknowledged_and_stored_on
 async def test_numbers_must_rise_and_belong_to_all_messages_or_none(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         await producer.send("k", b"", sequence=5)
         for wrong in (5, 4, -1, 2**63, None):
             with pytest.raises(BatchInvalid):
                 await producer.send("k", b"", sequence=wrong)
         await producer.send("k", b"", sequence=2**63 - 1)
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         await producer.send("k", b"")
         with pytest.raises(BatchInvalid):
             await producer.send("k", b"", sequence=1)
@@ -60,7 +60,7 @@ async def test_a_number_whose_message_found_no_room_in_time_is_free_again(
 ) -> None:
     async with (
         Relay(live_node.url) as relay,
-        Producer(relay.url, topic, live_node.admin_token, max_pending_messages=1) as producer,
+        AsyncProducer(relay.url, topic, live_node.admin_token, max_pending_messages=1) as producer,
     ):
         relay.hold()
         await producer.submit("k", b"first", sequence=1)
@@ -75,7 +75,7 @@ async def test_a_number_whose_message_found_no_room_in_time_is_free_again(
 async def test_what_cannot_be_written_is_refused_alone_and_before_it_is_sent(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    async with Producer(live_node.url, topic, live_node.admin_token) as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         naive = datetime(2100, 1, 1)
         both = {"deliver_at": datetime.now(UTC), "deliver_after": timedelta(1)}
         for options in (
@@ -100,7 +100,7 @@ async def test_messages_that_are_due_later_say_so_and_keep_apart(
 ) -> None:
     await asyncio.to_thread(admin.create_subscription, topic, "jobs", kind="QUEUE")
     due = datetime(2100, 1, 1, tzinfo=UTC)
-    async with Producer(live_node.url, topic, live_node.admin_token, compression="zstd") as producer:
+    async with AsyncProducer(live_node.url, topic, live_node.admin_token, compression="zstd") as producer:
         sent = [await producer.submit("k", b"later", deliver_at=due), await producer.submit("k", b"now")]
         sent.append(await producer.submit(None, b"soon", deliver_after=timedelta(hours=1)))
         await asyncio.gather(*sent)
@@ -121,7 +121,7 @@ async def test_a_split_under_five_hundred_messages_costs_few_look_ups_and_lines(
     caplog.set_level(logging.INFO, "scalable.client")
     async with (
         Relay(live_node.url) as relay,
-        Producer(relay.url, topic, live_node.admin_token, limits=BatchLimits(max_records=5)) as producer,
+        AsyncProducer(relay.url, topic, live_node.admin_token, limits=BatchLimits(max_records=5)) as producer,
     ):
         relay.hold()
         sends = [asyncio.create_task(producer.send(f"key-{n}", b"%d" % n)) for n in range(500)]
@@ -154,5 +154,5 @@ def test_options_out_of_bounds_are_refused_at_once(options: dict[str, Any]) -> N
         BatchLimits(**options) if options.keys() <= of_batches else _make(**options)
 
 
-def _make(**options: Any) -> Producer:
-    return Producer("http://localhost", "topic://public/default/t", "token", **options)
+def _make(**options: Any) -> AsyncProducer:
+    return AsyncProducer("http://localhost", "topic://public/default/t", "token", **options)

@@ -10,7 +10,7 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
 from scalable.node.executor import Call
-from scalable.node.notifier import hub
+from scalable.node.notifier import notifier
 from scalable.node.sampling import sampler as module
 from scalable.node.sampling.publisher import SampleFeed
 from scalable.node.sampling.sampler import Sampler
@@ -19,7 +19,7 @@ from scalable.services.messaging.load_samples import TopicSampling
 from scalable.services.policies import namespace as namespace_policies
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import Publish
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 from tests.support.ws.peers import ask, eventually
@@ -39,7 +39,7 @@ class Watcher:
         self._feed = SampleFeed(node_id="watcher")
         self._told: asyncio.Queue[TopicSampling | None] = asyncio.Queue()
 
-    def count(self, *counted: TopicView) -> None:
+    def count(self, *counted: TopicRecord) -> None:
         """Count a message of each of these topics."""
         for topic in counted:
             publish = Publish(request_id=1, segment_id=0, restart=False, batch=BATCH)
@@ -80,7 +80,7 @@ class Watcher:
         return found
 
 
-def make(namespace: str, count: int) -> list[TopicView]:
+def make(namespace: str, count: int) -> list[TopicRecord]:
     """Make a namespace whose topics are sampled once an hour."""
     namespaces.create_namespace(tenant="public", namespace=namespace, actor="test")
     set_policy(namespace, HOURLY)
@@ -98,7 +98,7 @@ def remove_policy(namespace: str) -> None:
     namespace_policies.remove_auto_scale_policy(tenant="public", namespace=namespace, actor="test")
 
 
-def intervals(found: Collection[TopicView], milliseconds: int) -> dict[int, int]:
+def intervals(found: Collection[TopicRecord], milliseconds: int) -> dict[int, int]:
     """Give the same interval for each topic."""
     return dict.fromkeys((topic.incarnation for topic in found), milliseconds)
 
@@ -132,11 +132,11 @@ async def test_what_changed_while_the_loop_was_down_is_taken_as_it_begins_again(
         await watcher.until(intervals(ours, 200))
         await ask(set_policy, "ours", HOURLY)
         await watcher.until(intervals(ours, HOUR_SECONDS * 1_000))
-    assert not hub.is_watched
+    assert not notifier.is_watched
 
 
 async def watched_no_more() -> bool:
-    return not hub.is_watched
+    return not notifier.is_watched
 
 
 async def test_a_namespace_without_topics_is_watched_no_longer(live_node: LiveNode) -> None:
@@ -155,7 +155,7 @@ class Hasty(Watcher):
     async def _call(self, function: Callable[..., Any], **given: Any) -> Any:
         found = await super()._call(function, **given)
         if isinstance(found, TopicSampling):
-            assert hub.is_watched
+            assert notifier.is_watched
             await ask(topics.delete_topic, name=found.name, actor="test")
         return found
 

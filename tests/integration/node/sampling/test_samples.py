@@ -27,7 +27,7 @@ def now_ms() -> int:
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> topics.TopicView:
+def topic(live_node: LiveNode) -> topics.TopicRecord:
     """A topic of two segments that is sampled every 200 ms."""
     made = topics.create_topic(name=NAME, initial_segments=2, actor="test")
     topics.set_auto_scale_policy(
@@ -64,7 +64,7 @@ async def samples_of(incarnation: int, *, until: int) -> list[dict[str, Any]]:
     return await eventually(look)
 
 
-async def test_counts_zeros_and_numbers(live_node: LiveNode, topic: topics.TopicView) -> None:
+async def test_counts_zeros_and_numbers(live_node: LiveNode, topic: topics.TopicRecord) -> None:
     await samples_of(topic.incarnation, until=2)  # one zero for each segment that is new to the node
     keys = keys_in(LOW, 40)
     hashes = [segment_hash(key_hash(key)) for key in keys]

@@ -13,7 +13,7 @@ from scalable.client.watch.namespace import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
 from scalable.domain.topics.topic_list import hash_of
-from scalable.node.notifier import hub
+from scalable.node.notifier import notifier
 from scalable.node.runtime import node
 from scalable.node.watch import namespaces as module
 from scalable.node.watch.namespaces import NamespaceFeed, NamespaceFeeds, Numbered, namespace_feeds
@@ -116,7 +116,7 @@ def _noted(seen: list[str], service: str, **arguments: Any) -> Any:
 async def nobody_waits() -> None:
     """Whoever was told to stop has stopped, within a few turns of the loop."""
     for _ in range(100):
-        if not hub.is_watched:
+        if not notifier.is_watched:
             return
         await asyncio.sleep(0)
     raise AssertionError("somebody waits still")

@@ -11,7 +11,7 @@ from pytest_django.fixtures import Settings
 from scalable.client.watch.topology import Topology, apply_delta, from_snapshot
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.node.notifier import hub
+from scalable.node.notifier import notifier
 from scalable.node.runtime import node
 from scalable.node.watch.topics import Feeds, feeds
 from scalable.services.topics import lifecycle as topics
@@ -90,7 +90,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 async def nobody_waits() -> None:
     """Whoever was told to stop has stopped, within a few turns of the loop."""
     for _ in range(100):
-        if not hub.is_watched:
+        if not notifier.is_watched:
             return
         await asyncio.sleep(0)
     raise AssertionError("somebody waits still")
@@ -147,7 +147,7 @@ async def test_a_burst_of_hints_is_one_read(hints_only: None, reads: list[int]) 
     feed = await registry.join(listener, name=NAME, detail=False, session_id="s")
     await listener.until_epoch(0)
     for _ in range(500):
-        hub.fire(f"topic:{topic.incarnation}")
+        notifier.fire(f"topic:{topic.incarnation}")
     await ask(split, NAME, 0)
     await listener.until_epoch(1)
     assert len(reads) <= 6

@@ -6,17 +6,17 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from pytest_django.fixtures import Settings
 
-from scalable.domain.access import GRANTABLE, Right, Scope, Subject, implied
+from scalable.domain.access import GRANTABLE, Permission, Scope, Subject, implied
 from scalable.domain.errors import (
-    AccessFull,
+    AccessQuotaExceeded,
     InvalidName,
     InvalidParameter,
     NamespaceNotFound,
     ScalableError,
     TenantExists,
-    TenantFixed,
     TenantNotEmpty,
     TenantNotFound,
+    TenantProtected,
     TokenNotFound,
 )
 from scalable.domain.names import TopicName
@@ -40,19 +40,19 @@ def give(scope: Scope, *actions: str, role: str = "worker") -> None:
     grants.grant(scope=scope, role=role, actions=actions, actor=ACTOR)
 
 
-def has(right: Right, scope: Scope, *, role: str = "worker") -> bool:
+def has(right: Permission, scope: Scope, *, role: str = "worker") -> bool:
     return authorization.may(subject=Subject(role), right=right, scope=scope)
 
 
 @pytest.mark.parametrize("scope", [TENANT, NAMESPACE, TOPIC])
 @pytest.mark.parametrize("action", sorted(GRANTABLE))
-def test_a_grant_holds_in_its_scope_and_below(scope: Scope, action: Right) -> None:
+def test_a_grant_holds_in_its_scope_and_below(scope: Scope, action: Permission) -> None:
     give(scope, action)
     for each in (TENANT, NAMESPACE, TOPIC):
         rights = {right for right in GRANTABLE if has(right, each)}
         assert rights == (implied(frozenset({action})) if scope in each.around else set())
     for each in (other for other in OTHERS if scope not in other.around):
-        assert not any(has(right, each) for right in Right if right is not Right.KNOWN)
+        assert not any(has(right, each) for right in Permission if right is not Permission.KNOWN)
     assert not any(has(right, TOPIC, role="other") for right in GRANTABLE)
 
 
@@ -63,7 +63,11 @@ def test_grants_of_several_scopes_add_up_and_go_one_by_one() -> None:
     assert grants.effective_grants(scope=TOPIC) == {"worker": {"lookup", "produce", "consume"}}
     assert grants.list_grants(scope=NAMESPACE) == {"worker": {"produce"}}
     grants.revoke(scope=NAMESPACE, role="worker", actor=ACTOR)
-    assert (has(Right.PRODUCE, TOPIC), has(Right.CONSUME, TOPIC), has(Right.LOOKUP, NAMESPACE)) == (
+    assert (
+        has(Permission.PRODUCE, TOPIC),
+        has(Permission.CONSUME, TOPIC),
+        has(Permission.LOOKUP, NAMESPACE),
+    ) == (
         *(False, True),
         True,
     )
@@ -73,19 +77,19 @@ def test_grants_of_several_scopes_add_up_and_go_one_by_one() -> None:
 def test_a_grant_replaces_the_one_before() -> None:
     give(TOPIC, "produce", "consume")
     give(TOPIC, "consume")
-    assert (has(Right.PRODUCE, TOPIC), has(Right.CONSUME, TOPIC)) == (False, True)
+    assert (has(Permission.PRODUCE, TOPIC), has(Permission.CONSUME, TOPIC)) == (False, True)
 
 
 def test_what_is_deleted_takes_its_grants_along() -> None:
     topics.create_topic(name=TopicName("public", "default", "orders"), actor=ACTOR)
     give(TOPIC, "produce")
     topics.delete_topic(name=TopicName("public", "default", "orders"), actor=ACTOR)
-    assert not has(Right.PRODUCE, TOPIC)
+    assert not has(Permission.PRODUCE, TOPIC)
     namespaces.create_namespace(tenant="public", namespace="brief", actor=ACTOR)
     give(Scope("public", "brief"), "admin")
     give(Scope("public", "brief", "t"), "admin")
     namespaces.delete_namespace(tenant="public", namespace="brief", actor=ACTOR)
-    assert not has(Right.ADMIN, Scope("public", "brief", "t"))
+    assert not has(Permission.ADMIN, Scope("public", "brief", "t"))
     assert not Grant.objects.exists()
 
 
@@ -93,7 +97,7 @@ REFUSED_GRANTS: list[tuple[Scope, str, list[str], type[ScalableError]]] = [
     (Scope("nowhere"), "worker", ["lookup"], TenantNotFound),
     (Scope("public", "nowhere"), "worker", ["lookup"], NamespaceNotFound),
     (Scope("public", "nowhere", "t"), "worker", ["lookup"], NamespaceNotFound),
-    (Scope("system", "load"), "worker", ["lookup"], TenantFixed),
+    (Scope("system", "load"), "worker", ["lookup"], TenantProtected),
     (NAMESPACE, "a/b", ["lookup"], InvalidName),
     (NAMESPACE, "", ["lookup"], InvalidName),
     (Scope("public", "default", "a\x00b"), "worker", ["lookup"], InvalidName),
@@ -142,15 +146,15 @@ def test_grants_and_tokens_are_bounded(settings: Settings, monkeypatch: pytest.M
     give(TOPIC, "lookup", role="one")
     give(TENANT, "lookup", role="two")
     give(TOPIC, "admin", role="one")
-    with pytest.raises(AccessFull):
+    with pytest.raises(AccessQuotaExceeded):
         give(TOPIC, "lookup", role="three")
     monkeypatch.setattr(grants, "ROLES_PER_SCOPE", 1)
     settings.SCALABLE_MAX_GRANTS = 10
-    with pytest.raises(AccessFull):
+    with pytest.raises(AccessQuotaExceeded):
         give(TOPIC, "lookup", role="three")
     for _ in range(2):
         tokens.issue_token(role="worker", actor=ACTOR)
-    with pytest.raises(AccessFull):
+    with pytest.raises(AccessQuotaExceeded):
         tokens.issue_token(role="worker", actor=ACTOR)
 
 
@@ -161,11 +165,14 @@ def test_the_admin_roles_of_a_tenant_administer_all_of_it() -> None:
     tenants.update_tenant(tenant="public", admin_roles=["boss", "boss"], actor=ACTOR)
     assert tenants.get_tenant(tenant="public").admin_roles == ("boss",)
     assert all(has(right, TOPIC, role="boss") for right in GRANTABLE)
-    assert not has(Right.ADMIN, Scope("elsewhere"), role="boss")
+    assert not has(Permission.ADMIN, Scope("elsewhere"), role="boss")
     give(TENANT, "lookup", role="boss")
-    assert has(Right.ADMIN, TOPIC, role="boss")
+    assert has(Permission.ADMIN, TOPIC, role="boss")
     tenants.update_tenant(tenant="public", admin_roles=[], actor=ACTOR)
-    assert (has(Right.ADMIN, TOPIC, role="boss"), has(Right.LOOKUP, TOPIC, role="boss")) == (False, True)
+    assert (has(Permission.ADMIN, TOPIC, role="boss"), has(Permission.LOOKUP, TOPIC, role="boss")) == (
+        False,
+        True,
+    )
 
 
 def test_a_tenant_comes_and_goes_with_its_grants() -> None:
@@ -178,7 +185,7 @@ def test_a_tenant_comes_and_goes_with_its_grants() -> None:
         tenants.delete_tenant(tenant="acme", actor=ACTOR)
     namespaces.delete_namespace(tenant="acme", namespace="shop", actor=ACTOR)
     tenants.delete_tenant(tenant="acme", actor=ACTOR)
-    assert not has(Right.ADMIN, Scope("acme"))
+    assert not has(Permission.ADMIN, Scope("acme"))
     for call in (tenants.delete_tenant, tenants.get_tenant):
         with pytest.raises(TenantNotFound):
             call(tenant="acme", **({} if call is tenants.get_tenant else {"actor": ACTOR}))
@@ -187,9 +194,9 @@ def test_a_tenant_comes_and_goes_with_its_grants() -> None:
 
 
 def test_the_tenant_of_the_system_stays_as_it_is() -> None:
-    with pytest.raises(TenantFixed):
+    with pytest.raises(TenantProtected):
         tenants.update_tenant(tenant="system", admin_roles=["boss"], actor=ACTOR)
-    with pytest.raises(TenantFixed):
+    with pytest.raises(TenantProtected):
         tenants.delete_tenant(tenant="system", actor=ACTOR)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections
 
-from scalable.domain.access import Right, Scope, Subject
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import InvalidName, Unauthenticated
 from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent
@@ -65,7 +65,7 @@ def kept(role: str, key: str) -> str | None:
     return None if isinstance(known, int) else known.body
 
 
-def has(role: str) -> dict[Scope, set[Right]]:
+def has(role: str) -> dict[Scope, set[Permission]]:
     """What a role may do by the rules as they are read by every node."""
     return {scope: set(rights) for scope, rights in rules.refresh().grants.get(role, {}).items()}
 
@@ -113,9 +113,9 @@ def test_nothing_of_a_role_waits_for_the_next_one_of_its_name(leave: Callable[[]
 def test_a_new_name_has_what_the_former_one_had_beside_its_own() -> None:
     had = has(LEAVER)
     rename()
-    assert has(HEIR) == {**had, TOPIC: {Right.PRODUCE, Right.CONSUME}}
+    assert has(HEIR) == {**had, TOPIC: {Permission.PRODUCE, Permission.CONSUME}}
     assert tenants.get_tenant(tenant="acme").admin_roles == tuple(sorted((HEIR, OTHER)))
-    assert authorization.may(subject=Subject(HEIR), right=Right.ADMIN, scope=Scope("bolt"))
+    assert authorization.may(subject=Subject(HEIR), right=Permission.ADMIN, scope=Scope("bolt"))
 
 
 @pytest.mark.parametrize("leave", [forget, rename])

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 from django.db.models import F
 
-from scalable.domain.autoscale.backoff import Setback
+from scalable.domain.autoscale.backoff import FailureBackoff
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.topics import operations as rows
 from scalable.models import Evaluation, Operation, Subscription
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.requests import OperationView
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.operations.requests import OperationRecord
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     HOT,
@@ -35,12 +35,12 @@ CONTINUOUS: dict[str, Any] = {"autoScaleIntervalSeconds": 0.001}
 FIRST_WAITS = {Outcome.FAILED: 60, Outcome.ABORTED: 600}
 
 
-def abort(operation: OperationView) -> None:
+def abort(operation: OperationRecord) -> None:
     """Let an operator end it."""
     operation_requests.abort_operation(name=operation.topic, operation_id=operation.operation_id, actor=ACTOR)
 
 
-def fail(operation: OperationView) -> None:
+def fail(operation: OperationRecord) -> None:
     """Let its driver find out that it is hopeless."""
     lease = rows.take_lease(operation.operation_id, runner="test", seconds=60)
     assert lease is not None
@@ -50,28 +50,28 @@ def fail(operation: OperationView) -> None:
 ENDS = {Outcome.FAILED: fail, Outcome.ABORTED: abort}
 
 
-def hot(name: str = "hot", *, segments: int = 1) -> TopicView:
+def hot(name: str = "hot", *, segments: int = 1) -> TopicRecord:
     """Make a topic whose first segment is to be split."""
     topic = ruled(name, segments=segments, minSegments=segments, **CONTINUOUS)
     report(topic, {key: HOT if key == 0 else COLD for key in range(segments)})
     return topic
 
 
-def crowded() -> TopicView:
+def crowded() -> TopicRecord:
     """Make a topic with more consumers than segments."""
     topic = ruled("crowded", **CONTINUOUS)
     subscribe(topic, "group", consumers=2)
     return topic
 
 
-def cold() -> TopicView:
+def cold() -> TopicRecord:
     """Make a topic that is to be merged."""
     topic = ruled("cold", segments=2, **CONTINUOUS)
     report(topic, {0: COLD, 1: COLD})
     return topic
 
 
-def short_of_buckets() -> TopicView:
+def short_of_buckets() -> TopicRecord:
     """Make a topic whose consumers need more entry buckets."""
     topic = ruled("short", maxSegments=1, profile="pulsar-5.0", **CONTINUOUS)
     subscribe(topic, "group", consumers=9)
@@ -79,7 +79,7 @@ def short_of_buckets() -> TopicView:
     return topic
 
 
-def unfinished(topic: TopicView) -> OperationView:
+def unfinished(topic: TopicRecord) -> OperationRecord:
     """Evaluate, and give the one operation that came of it."""
     let_time_come(topic)
     evaluate_due_topics()
@@ -87,14 +87,14 @@ def unfinished(topic: TopicView) -> OperationView:
     return operation
 
 
-def tick(topic: TopicView, times: int = 5) -> None:
+def tick(topic: TopicRecord, times: int = 5) -> None:
     """Let so many intervals pass."""
     for _ in range(times):
         let_time_come(topic)
         evaluate_due_topics()
 
 
-def let_pass(topic: TopicView, seconds: float) -> None:
+def let_pass(topic: TopicRecord, seconds: float) -> None:
     """Let everything that ended have ended so much earlier."""
     ended = Operation.objects.filter(topic_id=topic.incarnation).exclude(outcome=None)
     ended.update(finished_at=F("finished_at") - timedelta(seconds=seconds))
@@ -103,7 +103,7 @@ def let_pass(topic: TopicView, seconds: float) -> None:
 @pytest.mark.parametrize("outcome", ENDS, ids=str)
 @pytest.mark.parametrize("make", [hot, crowded, cold, short_of_buckets])
 def test_what_came_to_nothing_is_asked_for_again_only_later(
-    make: Callable[[], TopicView], outcome: Outcome
+    make: Callable[[], TopicRecord], outcome: Outcome
 ) -> None:
     topic, wait = make(), FIRST_WAITS[outcome]
     for tries in (1, 2, 3):
@@ -178,6 +178,6 @@ def test_what_somebody_else_asked_for_holds_nothing_back() -> None:
 
 
 def test_waits_grow_up_to_an_hour() -> None:
-    waits = [Setback(Outcome.FAILED, count, 0).wait_seconds for count in range(1, 2_000)]
+    waits = [FailureBackoff(Outcome.FAILED, count, 0).wait_seconds for count in range(1, 2_000)]
     assert waits[:7] == [60, 120, 240, 480, 960, 1_920, 3_600]
     assert set(waits[6:]) == {3_600}

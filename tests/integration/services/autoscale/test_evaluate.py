@@ -23,7 +23,7 @@ from scalable.services.controller.sessions import Leader
 from scalable.services.load import reports as load_reports
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.consumer_group import leader_of
 from tests.support.topology import ACTOR, drive, layout_of, make_topic
 
@@ -34,14 +34,14 @@ COLD = {"msgRateIn": 0.0, "bytesRateIn": 0.0, "msgRateOut": 0.0, "bytesRateOut":
 HOT = {**COLD, "msgRateIn": 10_001.0}
 
 
-def ruled(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicView:
+def ruled(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicRecord:
     """Make a topic with a policy of its own."""
     topic = make_topic(name, segments=segments)
     topics.set_auto_scale_policy(name=topic.name, override={**EAGER, **policy}, actor=ACTOR)
     return topics.get_topic(name=topic.name)
 
 
-def report(topic: TopicView, rates: Mapping[int, Mapping[str, float]]) -> None:
+def report(topic: TopicRecord, rates: Mapping[int, Mapping[str, float]]) -> None:
     """Let the load pipeline report rates by segment, as of now."""
     entries = [
         {
@@ -56,13 +56,13 @@ def report(topic: TopicView, rates: Mapping[int, Mapping[str, float]]) -> None:
     load_reports.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
 
 
-def new_group(topic: TopicView) -> tuple[Leader, int]:
+def new_group(topic: TopicRecord) -> tuple[Leader, int]:
     """Make a STREAM subscription and give the topic's leader with the subscription's id."""
     found = controller.find_or_create(name=topic.name, subscription="group")
     return leader_of(topic), found.subscription_id
 
 
-def subscribe(topic: TopicView, name: str, *, kind: str = "STREAM", consumers: int = 0) -> None:
+def subscribe(topic: TopicRecord, name: str, *, kind: str = "STREAM", consumers: int = 0) -> None:
     """Make a subscription with registered consumers."""
     now = timezone.now()
     row = Subscription.objects.create(topic_id=topic.incarnation, name=name, type=kind, created_at=now)
@@ -70,24 +70,24 @@ def subscribe(topic: TopicView, name: str, *, kind: str = "STREAM", consumers: i
         ConsumerRegistration.objects.create(subscription=row, name=f"consumer {number}", created_at=now)
 
 
-def let_time_come(*views: TopicView) -> None:
+def let_time_come(*views: TopicRecord) -> None:
     """Make the evaluations of these topics due."""
     keys = [topic.incarnation for topic in views]
     Evaluation.objects.filter(pk__in=keys).update(due_at="2000-01-01T00:00:00Z")
 
 
-def due_in_seconds(topic: TopicView) -> float:
+def due_in_seconds(topic: TopicRecord) -> float:
     """Give in how many seconds a topic is evaluated next; less than none: it is due."""
     due_at = Evaluation.objects.get(pk=topic.incarnation).due_at
     return (due_at - timezone.now()).total_seconds()
 
 
-def rules(topic: TopicView) -> list[str]:
+def rules(topic: TopicRecord) -> list[str]:
     """Give the rules of the journal, newest first."""
     return [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=99)]
 
 
-def operations(topic: TopicView) -> list[tuple[str, str, tuple[int, ...]]]:
+def operations(topic: TopicRecord) -> list[tuple[str, str, tuple[int, ...]]]:
     """Give (actor, reason, parents) of a topic's operations, newest first."""
     found = operation_requests.list_operations(name=topic.name, limit=99)
     return [(operation.actor, operation.reason, operation.plan.parent_ids) for operation in found]

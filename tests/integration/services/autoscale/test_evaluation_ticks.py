@@ -14,7 +14,7 @@ from scalable.models import Evaluation, LoadWatermark, Topic
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.policies import namespace as namespace_policies
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     due_in_seconds,
@@ -29,7 +29,7 @@ from tests.support.topology import ACTOR, make_topic
 UNREADABLE = {"maxSegments": "many"}
 
 
-def evaluated_elsewhere(topic: TopicView) -> None:
+def evaluated_elsewhere(topic: TopicRecord) -> None:
     try:
         autoscaler.evaluate_topic(incarnation=topic.incarnation)
     finally:

@@ -13,7 +13,7 @@ from scalable.models import PrunedSegment, Segment, Topic
 from scalable.services import retention
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.operations import requests as operation_requests
-from scalable.services.topics.lifecycle import TopicView, get_topic
+from scalable.services.topics.lifecycle import TopicRecord, get_topic
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     due_in_seconds,
@@ -31,12 +31,12 @@ pytestmark = pytest.mark.django_db(transaction=True)
 REPEAT: dict[str, Any] = {"mergeRepeatSeconds": 3_600, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}
 
 
-def merge(topic: TopicView, segment_ids: Sequence[int]) -> None:
+def merge(topic: TopicRecord, segment_ids: Sequence[int]) -> None:
     """Merge by hand."""
     drive(operation_requests.request_merge(name=topic.name, segment_ids=segment_ids, actor=ACTOR))
 
 
-def parted(name: str = "parted", **policy: Any) -> TopicView:
+def parted(name: str = "parted", **policy: Any) -> TopicRecord:
     """A topic whose segments 0 and 1 were merged into 2, which was split into 3 and 4 at once."""
     topic = ruled(name, segments=2, **{**REPEAT, **policy})
     merge(topic, [0, 1])
@@ -45,7 +45,7 @@ def parted(name: str = "parted", **policy: Any) -> TopicView:
     return topic
 
 
-def let_pass(topic: TopicView, seconds: float) -> None:
+def let_pass(topic: TopicRecord, seconds: float) -> None:
     """Let all that happened to a topic have happened so much earlier."""
     by = timedelta(seconds=seconds)
     for model in (Segment, PrunedSegment):
@@ -65,11 +65,11 @@ def test_what_was_merged_in_vain_waits_also_when_its_ancestors_were_pruned(goes:
     assert read(topic).merged_for_ms.keys() == {3, 4}
     decision, guards = told(topic)
     assert decision.action is None
-    guard = guards["MERGED_IN_VAIN"]
+    guard = guards["RECENT_MERGE_REVERTED"]
     assert (guard.segment_ids, guard.threshold) == ((3, 4), 3_600)
     let_time_come(topic)
     evaluate_due_topics()
-    assert rules(topic) == ["MERGED_IN_VAIN"]
+    assert rules(topic) == ["RECENT_MERGE_REVERTED"]
     assert 3_500 < due_in_seconds(topic) <= 3_600
     let_pass(topic, 3_601)
     assert read(topic).merged_for_ms == {}
@@ -78,7 +78,7 @@ def test_what_was_merged_in_vain_waits_also_when_its_ancestors_were_pruned(goes:
     assert decision.action.segment_ids == (3, 4)
 
 
-def _prune(topic: TopicView, goes: tuple[int, ...]) -> None:
+def _prune(topic: TopicRecord, goes: tuple[int, ...]) -> None:
     """Prune these and no others: what else could go is held by a retention meanwhile."""
     Segment.objects.filter(topic_id=topic.incarnation, segment_id__in=goes).update(
         sealed_at=F("sealed_at") - timedelta(seconds=100)

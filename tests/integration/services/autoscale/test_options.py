@@ -8,7 +8,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, SegmentsFixed, TopicNotFound
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid, SegmentsProtected, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.clock import milliseconds
@@ -22,7 +22,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.policies import namespace as namespace_policies
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     EAGER,
@@ -40,7 +40,7 @@ from tests.support.topology import ACTOR, drive, layout_of, make_topic, topic_na
 pytestmark = pytest.mark.django_db
 
 
-def report_minutes(topic: TopicView, parts: dict[int, list[float]], *, minutes: int = 1) -> None:
+def report_minutes(topic: TopicRecord, parts: dict[int, list[float]], *, minutes: int = 1) -> None:
     """Let the load pipeline report the last minutes of segments, all alike."""
     this_minute_ms = milliseconds(timezone.now()) // 60_000 * 60_000
     tiles = [
@@ -55,10 +55,10 @@ def report_minutes(topic: TopicView, parts: dict[int, list[float]], *, minutes: 
         for segment_id, rates in parts.items()
         for back in range(minutes)
     ]
-    load_reports.report_tiles(tiles=tiles)
+    load_reports.report_load_history(tiles=tiles)
 
 
-def finish(topic: TopicView) -> None:
+def finish(topic: TopicRecord) -> None:
     """Drive what the autoscaler asked for to its end."""
     for operation in operation_requests.list_operations(name=topic.name, limit=99, unfinished_only=True):
         assert drive(operation).outcome is Outcome.SUCCEEDED
@@ -121,14 +121,14 @@ def test_an_action_that_is_refused_stops_no_other_and_is_told(monkeypatch: pytes
 
     def refuse_the_first(**request: Any) -> Any:
         if request["segment_id"] == 0:
-            raise SegmentsFixed(topic="test")
+            raise SegmentsProtected(topic="test")
         return asked(**request)
 
     monkeypatch.setattr(autoscaler, "request_split", refuse_the_first)
     evaluate_topic(incarnation=topic.incarnation)
     assert [parents for _, _, parents in operations(topic)] == [(1,)]
     (entry,) = autoscaler.list_decisions(name=topic.name, limit=9)
-    assert [error["code"] for error in entry.explanation["refused"]] == ["segments_fixed"]
+    assert [error["code"] for error in entry.explanation["refused"]] == ["segments_protected"]
 
 
 def test_runs_of_cold_neighbours_merge_in_one_operation() -> None:
@@ -229,9 +229,9 @@ def test_the_dry_run_refuses_what_a_policy_refuses() -> None:
     topic = make_topic("asked")
     with pytest.raises(PolicyInvalid, match="minSegments"):
         preview_decision(name=topic.name, override={"minSegments": 9, "maxSegments": 8})
-    with pytest.raises(PolicyUnreadable):
+    with pytest.raises(MalformedPolicy):
         preview_decision(name=topic.name, override={"maxSegments": float("nan")})
-    with pytest.raises(SegmentsFixed):
+    with pytest.raises(SegmentsProtected):
         preview_decision(name=TopicName("system", "load", "samples"))
     with pytest.raises(TopicNotFound):
         preview_decision(name=topic_name("nobody"))

@@ -11,7 +11,7 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics, preview_decision
 from scalable.services.messaging import load_samples
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     due_in_seconds,
@@ -29,7 +29,7 @@ EXTREMES = (0, 5e-324, 1e12, 2**53, 1e308)
 AN_HOUR = 3_600
 
 
-def rising(name: str) -> TopicView:
+def rising(name: str) -> TopicRecord:
     """Make a topic whose policy looks at all there is, and whose load rises."""
     topic = ruled(name, segments=2, splitCooldownSeconds=60, lookAheadSeconds=20, mergePeakSeconds=60)
     report(topic, {0: {**COLD, "msgRateIn": 9_000.0}, 1: COLD})
@@ -37,7 +37,7 @@ def rising(name: str) -> TopicView:
     return topic
 
 
-def store(topic: TopicView, policy: Any) -> None:
+def store(topic: TopicRecord, policy: Any) -> None:
     """Write a policy past all checks, as an older version or a namespace may have left it."""
     Topic.objects.filter(pk=topic.incarnation).update(auto_scale_policy=policy)
     let_time_come(topic)

@@ -13,12 +13,12 @@ from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Topic
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
-from scalable.services.controller.assignment import AssignmentView, Release
+from scalable.services.controller.assignment import AssignmentRecord, Release
 from scalable.services.controller.membership import membership
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import reconcile
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, make_topic, request
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.django_db
 FOUR_BUCKETS = [(0x0000, 0x3FFF), (0x4000, 0x7FFF), (0x8000, 0xBFFF), (0xC000, 0xFFFF)]
 
 
-def split(topic: TopicView) -> None:
+def split(topic: TopicRecord) -> None:
     """Split segment 0 into 1 and 2, or into the next two."""
     drive(request(OperationKind.SPLIT, topic))
 
@@ -93,7 +93,7 @@ def test_who_is_told_waits_for_nobody_who_changes() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
 
-    def view() -> AssignmentView:
+    def view() -> AssignmentRecord:
         try:
             return group.view("a")
         finally:
@@ -336,7 +336,7 @@ def test_consumers_go_on_acknowledging_and_segments_open_while_nobody_leads() ->
     Topic.objects.get(pk=topic.incarnation).lease.delete()
     append_everywhere(topic, "more")
     group.drain(1)
-    assert segment_port().cursor(group.key(1), subscription="s").position == 1  # type: ignore[union-attr]
+    assert get_storage().cursor(group.key(1), subscription="s").position == 1  # type: ignore[union-attr]
 
 
 def test_a_failover_leaves_the_generations_of_segments_as_they_are() -> None:
@@ -348,5 +348,5 @@ def test_a_failover_leaves_the_generations_of_segments_as_they_are() -> None:
     after = Group(topic)
     after.join("a")
     assert (after.leader.term, after.owned("a")) == (group.leader.term + 1, before)
-    reconcile.settle_subscription(subscription_id=after.subscription_id)
+    reconcile.reconcile_subscription(subscription_id=after.subscription_id)
     assert after.owned("a") == before

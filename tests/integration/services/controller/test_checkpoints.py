@@ -18,14 +18,14 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions import checkpoints as checkpoint_rows
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services import retention
 from scalable.services.controller import checkpoints, membership
 from scalable.services.controller import sessions as controller
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.topics.lifecycle import TopicView, delete_topic
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord, delete_topic
+from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group, leader_of
 from tests.support.topology import append, drive, make_topic, request
 
@@ -36,7 +36,7 @@ class CheckpointGroup(Group):
     """The CHECKPOINT group `s` of a topic of one segment, which was split after three messages."""
 
     @property
-    def subscription(self) -> SubscriptionView:
+    def subscription(self) -> SubscriptionRecord:
         return controller.find_or_create(
             name=self.topic.name, subscription="s", kind=SubscriptionType.CHECKPOINT
         )
@@ -65,12 +65,12 @@ class CheckpointGroup(Group):
         return Checkpoint(self.topic.incarnation, {int(key[1:]): value for key, value in positions.items()})
 
     def floor(self, segment_id: int) -> int:
-        state = segment_port().cursor(self.key(segment_id), subscription="s")
+        state = get_storage().cursor(self.key(segment_id), subscription="s")
         return -1 if state is None else state.position
 
 
 def split_group() -> CheckpointGroup:
-    topic: TopicView = make_topic(segments=1)
+    topic: TopicRecord = make_topic(segments=1)
     group = CheckpointGroup(topic)
     group.join("a")
     for number in range(3):

@@ -15,7 +15,7 @@ from scalable.node.leader import SessionState
 from scalable.services.operations import requests as operation_requests
 from scalable.services.stats.subscriptions import assignments, subscription_stats
 from scalable.services.subscriptions import reconcile
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, drive, layout_of, make_topic
 
@@ -44,7 +44,7 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> Parts:
     return counted
 
 
-def with_buckets(count: int, *, segments: int, name: str = "many") -> TopicView:
+def with_buckets(count: int, *, segments: int, name: str = "many") -> TopicRecord:
     """Create a topic whose active segments have so many entry buckets each."""
     topic = make_topic(name, segments=segments)
     for segment_id in range(segments):
@@ -52,14 +52,14 @@ def with_buckets(count: int, *, segments: int, name: str = "many") -> TopicView:
     return topic
 
 
-def ask(topic: TopicView, segment_id: int, count: int) -> operation_requests.OperationView:
+def ask(topic: TopicRecord, segment_id: int, count: int) -> operation_requests.OperationRecord:
     """Ask for a rebucket."""
     return operation_requests.request_rebucket(
         name=topic.name, segment_id=segment_id, bucket_count=count, actor=ACTOR, reason="manual"
     )
 
 
-def everything(topic: TopicView) -> list[Any]:
+def everything(topic: TopicRecord) -> list[Any]:
     """Let consumers join, give up, be told, be shown and leave."""
     group = Group(topic, key_shared=True)
     group.join("a")
@@ -138,13 +138,13 @@ def test_the_last_entry_bucket_that_is_read_settles_and_no_other(
     append(group.topic, parent.segment_id, "one")
     drive(ask(group.topic, parent.segment_id, 1))
     settled: list[int] = []
-    settle = reconcile.settle_subscription
+    settle = reconcile.reconcile_subscription
 
     def counting(*, subscription_id: int) -> bool:
         settled.append(bucket)
         return settle(subscription_id=subscription_id)
 
-    monkeypatch.setattr(reconcile, "settle_subscription", counting)
+    monkeypatch.setattr(reconcile, "reconcile_subscription", counting)
     for number in range(count):
         bucket = (number * order) % count
         group.drain(parent.segment_id, bucket=bucket)

@@ -16,15 +16,15 @@ from scalable.models import ConsumerRegistration
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import reconcile
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
 
 pytestmark = pytest.mark.django_db
 
 
-def split(topic: TopicView, segment_id: int) -> None:
+def split(topic: TopicRecord, segment_id: int) -> None:
     """Split a segment."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
@@ -99,7 +99,7 @@ def test_the_seal_sees_an_acknowledgement_that_was_in_flight() -> None:
     group = Group(topic)
     group.join("a")
     append(topic, 0, "only")
-    port, generation = segment_port(), group.generation(0)
+    port, generation = get_storage(), group.generation(0)
     port.acknowledge(group.key(0), subscription="s", generation=generation, position=1)
     split(topic, 0)
     assert set(group.owners()) == {1, 2}
@@ -122,7 +122,7 @@ def test_the_sweep_heals_a_lost_evaluation() -> None:
     group.join("a")
     append(topic, 0, "only")
     split(topic, 0)
-    segment_port().acknowledge(group.key(0), subscription="s", generation=group.generation(0), position=1)
+    get_storage().acknowledge(group.key(0), subscription="s", generation=group.generation(0), position=1)
     assert set(group.owners()) == {0}
     assert reconcile.sweep() == 0
     assert set(group.owners()) == {1, 2}
@@ -299,7 +299,7 @@ def test_a_subscription_keeps_its_type() -> None:
 
 def test_a_subscription_whose_cursor_fails_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
     topic = make_topic(segments=3)
-    port = segment_port()
+    port = get_storage()
     create_cursor = port.create_cursor
 
     def fail_at_the_last(key, *, subscription, position):  # type: ignore[no-untyped-def]
@@ -330,5 +330,5 @@ def test_a_deleted_subscription_is_gone_with_its_cursors() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
     subscriptions.delete_subscription(name=group.topic.name, subscription="s")
-    assert segment_port().cursors(group.key(0)) == []
+    assert get_storage().cursors(group.key(0)) == []
     assert subscriptions.list_subscriptions(name=group.topic.name) == []

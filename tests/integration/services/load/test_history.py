@@ -18,7 +18,7 @@ from scalable.services.autoscale.evaluate import preview_decision
 from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.load import reports as load_reports
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.integration.services.autoscale.test_evaluate import COLD, report, ruled
 from tests.support.services.aged_topics import split
 from tests.support.topology import layout_of
@@ -45,7 +45,7 @@ def newest_ms() -> int:
 
 
 def report_minute(
-    topic: TopicView, rates: Mapping[int, float], minute_ms: int, *, observed_ms: int = MINUTE_MS
+    topic: TopicRecord, rates: Mapping[int, float], minute_ms: int, *, observed_ms: int = MINUTE_MS
 ) -> int:
     """Let the pipeline tell of a minute, and give of how many segments it was taken."""
     tiles = [
@@ -60,31 +60,31 @@ def report_minute(
         }
         for segment_id, rate in rates.items()
     ]
-    return load_reports.report_tiles(tiles=tiles).written
+    return load_reports.report_load_history(tiles=tiles).written
 
 
-def report_rates(topic: TopicView, rates: Mapping[int, float]) -> None:
+def report_rates(topic: TopicRecord, rates: Mapping[int, float]) -> None:
     """Let the pipeline report rates of messages in."""
     report(topic, {key: {**COLD, "msgRateIn": rate} for key, rate in rates.items()})
 
 
-def read(topic: TopicView) -> Snapshot:
+def read(topic: TopicRecord) -> Snapshot:
     """Read what a decision about a topic is made from."""
     return read_many([topic])[0]
 
 
-def read_many(given: Iterable[TopicView], *, now_ms: int | None = None) -> list[Snapshot]:
+def read_many(given: Iterable[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
     """Read it for many topics at once."""
     return read_views([topics.get_topic(name=each.name) for each in given], now_ms=now_ms)
 
 
-def read_views(views: Sequence[TopicView], *, now_ms: int | None = None) -> list[Snapshot]:
+def read_views(views: Sequence[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
     moment_ms = milliseconds(timezone.now()) if now_ms is None else now_ms
     found = read_inputs(views, now_ms=moment_ms, complain=_fail)
     return [each.snapshot for each in found]
 
 
-def _fail(topic: TopicView, error: Exception) -> None:
+def _fail(topic: TopicRecord, error: Exception) -> None:
     raise error
 
 
@@ -96,7 +96,7 @@ def highest(snapshot: Snapshot) -> dict[int, float]:
     }
 
 
-def told(topic: TopicView) -> tuple[Decision, dict[str, Guard]]:
+def told(topic: TopicRecord) -> tuple[Decision, dict[str, Guard]]:
     """Give what would be decided now, and the guards by their code."""
     decision, _ = preview_decision(name=topic.name)
     return decision, {guard.code.value: guard for guard in decision.held_by}
@@ -192,7 +192,7 @@ def test_what_is_known_of_a_topic_does_not_depend_on_those_that_are_read_with_it
     assert highest(together[3]) == pytest.approx({0: 5_000, 1: 9_000})
 
 
-def fill(topic: TopicView, newest_ms: int, *, segments: tuple[int, int], minutes: int, rate: float) -> None:
+def fill(topic: TopicRecord, newest_ms: int, *, segments: tuple[int, int], minutes: int, rate: float) -> None:
     """Write the last minutes of many segments, also of such as are long forgotten."""
     with connection.cursor() as cursor:
         cursor.execute(

@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from scalable import events
 from scalable.domain.autoscale.decision import GuardCode
-from scalable.domain.errors import InvalidParameter, LoadReportUnreadable, TopicNotFound
+from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicNotFound
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
@@ -19,8 +19,8 @@ from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_t
 from scalable.services.load import reports as load_reports
 from scalable.services.load.reports import ReportOutcome
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
-from scalable.wire.loads import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_TILES
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.wire.loads import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_ROLLUPS
 from tests.support.topology import ACTOR, drive, make_topic, request
 
 pytestmark = pytest.mark.django_db
@@ -36,7 +36,7 @@ def this_minute_ms() -> int:
     return now_ms() // MINUTE_MS * MINUTE_MS
 
 
-def load(of: TopicView, segment_id: int = 0, rate: float = 100.0, **fields: Any) -> dict[str, Any]:
+def load(of: TopicRecord, segment_id: int = 0, rate: float = 100.0, **fields: Any) -> dict[str, Any]:
     """One segment's load; keywords replace or add fields."""
     return {
         "topic": str(of.name),
@@ -50,7 +50,7 @@ def load(of: TopicView, segment_id: int = 0, rate: float = 100.0, **fields: Any)
     }
 
 
-def tile(of: TopicView, minute_ms: int, rate: float = 1.0, **fields: Any) -> dict[str, Any]:
+def tile(of: TopicRecord, minute_ms: int, rate: float = 1.0, **fields: Any) -> dict[str, Any]:
     """One segment's minute; keywords replace or add fields."""
     return {
         "topic": str(of.name),
@@ -69,15 +69,15 @@ def report(*entries: dict[str, Any], watermark_ms: int | None = None, reporter: 
     )
 
 
-def rate_of(topic: TopicView, segment_id: int = 0) -> float | None:
+def rate_of(topic: TopicRecord, segment_id: int = 0) -> float | None:
     record = load_reports.topic_loads(name=topic.name).loads.get(segment_id)
     return None if record is None else record.rates.msg_rate_in
 
 
 @pytest.fixture
-def heard() -> Iterator[list[events.Notice]]:
+def heard() -> Iterator[list[events.Event]]:
     """The notices that left during the test."""
-    notices: list[events.Notice] = []
+    notices: list[events.Event] = []
     events.listen(notices.append)
     yield notices
     events.silence(notices.append)
@@ -102,7 +102,7 @@ class TestMaterialChange:
         assert load_reports.topic_loads(name=topic.name).loads[0].modified_at_ms > first
 
     def test_watchers_hear_of_written_loads_only(
-        self, heard: list[events.Notice], django_capture_on_commit_callbacks: Any
+        self, heard: list[events.Event], django_capture_on_commit_callbacks: Any
     ) -> None:
         topic = make_topic()
         with django_capture_on_commit_callbacks(execute=True):
@@ -246,27 +246,27 @@ class TestRefused:
     )
     def test_a_load_that_breaks_a_rule_refuses_the_whole_report(self, fields: dict[str, Any]) -> None:
         topic = make_topic()
-        with pytest.raises(LoadReportUnreadable):
+        with pytest.raises(MalformedLoadReport):
             report(load(topic, 1), load(topic, 0, **fields))
         answer = load_reports.topic_loads(name=topic.name)
         assert (answer.loads, answer.watermark_ms) == ({}, None)
 
     @pytest.mark.parametrize("watermark_ms", [-1, 10**18, 1.5, "1", True])
     def test_a_watermark_that_is_no_time(self, watermark_ms: Any) -> None:
-        with pytest.raises(LoadReportUnreadable):
+        with pytest.raises(MalformedLoadReport):
             load_reports.report_loads(reporter="r", watermark_ms=watermark_ms, loads=[])
 
     @pytest.mark.parametrize("reporter", ["", "x" * 256, "nul\0", 7])
     def test_a_reporter_that_is_no_name(self, reporter: Any) -> None:
-        with pytest.raises(LoadReportUnreadable):
+        with pytest.raises(MalformedLoadReport):
             load_reports.report_loads(reporter=reporter, watermark_ms=1, loads=[])
 
     @pytest.mark.parametrize("body", [None, {}, "text", 3, ["text"], [None]])
     def test_what_is_no_list_of_objects(self, body: Any) -> None:
-        with pytest.raises(LoadReportUnreadable):
+        with pytest.raises(MalformedLoadReport):
             load_reports.report_loads(reporter="r", watermark_ms=1, loads=body)
-        with pytest.raises(LoadReportUnreadable):
-            load_reports.report_tiles(tiles=body)
+        with pytest.raises(MalformedLoadReport):
+            load_reports.report_load_history(tiles=body)
 
     def test_the_highest_rates_are_added_up_and_judged(self) -> None:
         topic = make_topic(segments=4)
@@ -276,7 +276,7 @@ class TestRefused:
         assert report(*[load(topic, key, **most) for key in range(4)]).written == 4
         minutes = [this_minute_ms() - number * MINUTE_MS for number in range(6)]
         parts: dict[str, Any] = dict.fromkeys(("mean", "max"), [MAX_RATE] * 32)
-        load_reports.report_tiles(
+        load_reports.report_load_history(
             tiles=[tile(topic, at_ms, segmentId=key, **parts) for at_ms in minutes for key in range(4)]
         )
         decision = evaluate_topic(incarnation=topic.incarnation)
@@ -285,10 +285,10 @@ class TestRefused:
 
     def test_too_many(self) -> None:
         topic = make_topic()
-        with pytest.raises(LoadReportUnreadable):
+        with pytest.raises(MalformedLoadReport):
             report(*[load(topic)] * (MAX_REPORTED_LOADS + 1))
-        with pytest.raises(LoadReportUnreadable):
-            load_reports.report_tiles(tiles=[tile(topic, 0)] * (MAX_REPORTED_TILES + 1))
+        with pytest.raises(MalformedLoadReport):
+            load_reports.report_load_history(tiles=[tile(topic, 0)] * (MAX_REPORTED_ROLLUPS + 1))
 
     @pytest.mark.parametrize(
         "fields",
@@ -304,16 +304,16 @@ class TestRefused:
         ids=str,
     )
     def test_a_tile_that_breaks_a_rule(self, fields: dict[str, Any]) -> None:
-        with pytest.raises(LoadReportUnreadable):
-            load_reports.report_tiles(tiles=[tile(make_topic(), 0, **fields)])
+        with pytest.raises(MalformedLoadReport):
+            load_reports.report_load_history(tiles=[tile(make_topic(), 0, **fields)])
 
 
 class TestTiles:
     def test_a_repeat_replaces_and_a_span_includes_both_ends(self) -> None:
         topic = make_topic()
         minutes = [this_minute_ms() - number * MINUTE_MS for number in (3, 2, 1)]
-        load_reports.report_tiles(tiles=[tile(topic, minute, rate=1) for minute in minutes])
-        again = load_reports.report_tiles(
+        load_reports.report_load_history(tiles=[tile(topic, minute, rate=1) for minute in minutes])
+        again = load_reports.report_load_history(
             tiles=[tile(topic, minutes[1], rate=5), tile(topic, minutes[1], rate=7)]
         )
         found = load_reports.tiles(name=topic.name, from_ms=minutes[0], to_ms=minutes[1])
@@ -327,7 +327,9 @@ class TestTiles:
         topic = make_topic()
         drive(request(OperationKind.SPLIT, topic))
         entries = [tile(topic, this_minute_ms()), tile(topic, this_minute_ms(), segmentId=99)]
-        assert load_reports.report_tiles(tiles=entries) == ReportOutcome(written=1, unchanged=0, unknown=1)
+        assert load_reports.report_load_history(tiles=entries) == ReportOutcome(
+            written=1, unchanged=0, unknown=1
+        )
 
     def test_old_ones_go(self) -> None:
         topic = make_topic()
@@ -337,7 +339,9 @@ class TestTiles:
         for span, age_hours in ((1, 4), (10, 50), (60, 31 * 24)):
             minute = moment((recent_ms - age_hours * 60 * MINUTE_MS) // 3_600_000 * 3_600_000)
             LoadTile.objects.create(**mine, span_minutes=span, observed_ms=60_000, minute=minute)
-        refused = load_reports.report_tiles(tiles=[tile(topic, old_ms), tile(topic, recent_ms, observedMs=1)])
+        refused = load_reports.report_load_history(
+            tiles=[tile(topic, old_ms), tile(topic, recent_ms, observedMs=1)]
+        )
         assert refused == ReportOutcome(written=1, unchanged=1, unknown=0)
         assert LoadTile.objects.filter(topic_id=topic.incarnation).count() == 1
         found = load_reports.tiles(name=topic.name, from_ms=0, to_ms=recent_ms)

@@ -7,20 +7,20 @@ import numpy as np
 import pytest
 from django.db import connection
 
-from scalable.domain.load.rollups import HOURS, MINUTES, RINGS, TENS, layers, lived_ms
+from scalable.domain.load.rollups import HOURS, MINUTES, TENS, TIERS, layers, lived_ms
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.clock import database_now, milliseconds, moment
 from scalable.models import LoadTile, Segment
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.aged_topics import keep
 from tests.support.topology import drive, make_topic, request
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 
 
-def reported(topic: TopicView, minute_ms: int, rate: float, observed_ms: int = 60_000) -> dict[str, Any]:
+def reported(topic: TopicRecord, minute_ms: int, rate: float, observed_ms: int = 60_000) -> dict[str, Any]:
     """Make the body of a tile whose parts differ."""
     mean = [rate * (part + 1) for part in range(32)]
     return {
@@ -34,7 +34,7 @@ def reported(topic: TopicView, minute_ms: int, rate: float, observed_ms: int = 6
     }
 
 
-def row(topic: TopicView, minutes: int, start_ms: int) -> LoadTile:
+def row(topic: TopicRecord, minutes: int, start_ms: int) -> LoadTile:
     return LoadTile.objects.get(topic_id=topic.incarnation, span_minutes=minutes, minute=moment(start_ms))
 
 
@@ -50,7 +50,7 @@ def test_the_layers_cover_the_past_once(offset_ms: int) -> None:
 
 
 def test_a_ring_holds_a_bounded_number_of_tiles() -> None:
-    assert sum((ring.kept_ms + HOUR_MS) // ring.width_ms for ring in RINGS) == 180 + 294 + 721
+    assert sum((ring.kept_ms + HOUR_MS) // ring.width_ms for ring in TIERS) == 180 + 294 + 721
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_what_was_hot_until_it_was_sealed_does_not_look_cold(
     sealed.created_at = moment(minute_ms - HOUR_MS)
     sealed.save(update_fields=["created_at"])
     body = reported(topic, minute_ms, 1.0) | {"max": [burst * (part + 1) for part in range(32)]}
-    load_reports.report_tiles(tiles=[body])
+    load_reports.report_load_history(tiles=[body])
     if is_pruned:
         keep(topic, 0)
         assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
@@ -128,7 +128,7 @@ def test_of_a_minute_what_was_observed_for_longest_stays_and_then_the_newest(
     topic = make_topic("replaced", segments=1)
     minute_ms = (milliseconds(database_now()) // HOUR_MS - 1) * HOUR_MS
     for rate, observed_ms in enumerate(told, start=1):
-        load_reports.report_tiles(tiles=[reported(topic, minute_ms, rate, observed_ms)])
+        load_reports.report_load_history(tiles=[reported(topic, minute_ms, rate, observed_ms)])
     newest = max(rate for rate, observed_ms in enumerate(told, start=1) if observed_ms == kept)
     for span in (1, 10, 60):
         found = row(topic, span, minute_ms)
@@ -149,7 +149,7 @@ class TestRollUp:
         ]
         wrong = reported(topic, hour_ms, 99.0, observed[0])
         for part in (bodies[40:], bodies[:10], bodies[5:45], [wrong], bodies[:1]):
-            load_reports.report_tiles(tiles=part)
+            load_reports.report_load_history(tiles=part)
         known = [number for number in range(60) if number not in (25, 26)]
         for minutes in (10, 60):
             for start in range(0, 60, minutes):
@@ -164,7 +164,7 @@ class TestRollUp:
     def test_the_running_minute_waits_until_it_is_over(self) -> None:
         topic = make_topic("running", segments=1)
         running_ms = milliseconds(database_now()) // MINUTE_MS * MINUTE_MS
-        load_reports.report_tiles(tiles=[reported(topic, running_ms + MINUTE_MS, 1.0, 59_999)])
+        load_reports.report_load_history(tiles=[reported(topic, running_ms + MINUTE_MS, 1.0, 59_999)])
         assert set(LoadTile.objects.values_list("span_minutes", flat=True)) == {1}
 
     @pytest.mark.parametrize("ahead_minutes", [1, 2, 10])
@@ -173,7 +173,7 @@ class TestRollUp:
         start_ms = (milliseconds(database_now()) // MINUTE_MS + ahead_minutes) * MINUTE_MS
         minutes = range(start_ms, start_ms + 3 * MINUTE_MS, MINUTE_MS)
         for minute_ms in minutes:
-            load_reports.report_tiles(tiles=[reported(topic, minute_ms, 1.0)])
+            load_reports.report_load_history(tiles=[reported(topic, minute_ms, 1.0)])
         for span in (10, 60):
             found = LoadTile.objects.filter(topic_id=topic.incarnation, span_minutes=span)
             assert sum(tile.observed_ms for tile in found) == 3 * MINUTE_MS
@@ -186,7 +186,7 @@ class TestRollUp:
         first_ms = last_ms - MINUTE_MS  # of another hour
         mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
         LoadTile.objects.create(**mine, span_minutes=1, minute=moment(first_ms), observed_ms=20_000)
-        load_reports.report_tiles(tiles=[reported(topic, last_ms, 1.0)])
+        load_reports.report_load_history(tiles=[reported(topic, last_ms, 1.0)])
         assert row(topic, 60, last_ms - HOUR_MS).observed_ms == 20_000
 
     def test_a_minute_after_the_end_of_its_ring_takes_nothing_from_what_is_older(self) -> None:
@@ -196,7 +196,7 @@ class TestRollUp:
         for span, start_ms in ((1, first_ms - MINUTE_MS), (10, first_ms - 10 * MINUTE_MS)):
             LoadTile.objects.create(**mine, span_minutes=span, minute=moment(start_ms), observed_ms=60_000)
         LoadTile.objects.filter(span_minutes=10).update(observed_ms=600_000)
-        load_reports.report_tiles(tiles=[reported(topic, first_ms, 1.0)])
+        load_reports.report_load_history(tiles=[reported(topic, first_ms, 1.0)])
         assert row(topic, 10, first_ms - 10 * MINUTE_MS).observed_ms == 600_000
 
     def test_each_moment_is_told_by_the_finest_ring_that_has_it(self) -> None:
@@ -209,7 +209,7 @@ class TestRollUp:
             for span in (1, 10, 60):
                 LoadTile.objects.create(**mine, span_minutes=span, minute=moment(start_ms))
         hour_ms = (now_ms // HOUR_MS - 1) * HOUR_MS
-        load_reports.report_tiles(tiles=[reported(topic, hour_ms, 1.0)])
+        load_reports.report_load_history(tiles=[reported(topic, hour_ms, 1.0)])
         found = load_reports.tiles(name=topic.name, from_ms=0, to_ms=now_ms)
         assert [(tile.minute_ms, tile.span_minutes) for tile in found] == [
             *((week_ms, 60), (day_ms, 10), (hour_ms, 1)),

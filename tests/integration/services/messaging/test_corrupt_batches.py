@@ -9,8 +9,8 @@ from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.subscriptions import peek, seek
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.support.topology import append, drive, layout_of, make_topic, request
@@ -33,7 +33,7 @@ def unreadable() -> bytes:
     return batch
 
 
-def topic_with_one(port: SegmentPort, segment_id: int, topic: TopicView) -> SegmentKey:
+def topic_with_one(port: SegmentStorage, segment_id: int, topic: TopicRecord) -> SegmentKey:
     """Append it between two messages that can be read."""
     key = SegmentKey(topic.incarnation, segment_id)
     append(topic, segment_id, "before", port)
@@ -42,13 +42,13 @@ def topic_with_one(port: SegmentPort, segment_id: int, topic: TopicView) -> Segm
     return key
 
 
-def peeked(topic: TopicView) -> list[str]:
+def peeked(topic: TopicRecord) -> list[str]:
     found = peek.peek(name=topic.name, subscription="s", count=100)
     assert not found.complete
     return [each.value.decode() for each in found.messages]
 
 
-def test_a_look_passes_over_it_and_a_skip_counts_it(port: SegmentPort) -> None:
+def test_a_look_passes_over_it_and_a_skip_counts_it(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
     topic_with_one(port, 0, topic)
@@ -59,7 +59,7 @@ def test_a_look_passes_over_it_and_a_skip_counts_it(port: SegmentPort) -> None:
     assert peeked(topic) == ["behind"]
 
 
-def test_entry_buckets_count_it_until_the_last_of_them_has_acknowledged_it(port: SegmentPort) -> None:
+def test_entry_buckets_count_it_until_the_last_of_them_has_acknowledged_it(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     drive(request(OperationKind.REBUCKET, topic))
     (segment,) = layout_of(topic).active

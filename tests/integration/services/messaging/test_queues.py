@@ -8,7 +8,7 @@ import pytest
 
 from scalable import events
 from scalable.domain.errors import (
-    CursorSought,
+    CursorReset,
     PositionInvalid,
     SegmentNotFound,
     SegmentStoreMissing,
@@ -17,7 +17,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services import retention
 from scalable.services.messaging import queues
 from scalable.services.operations import requests as operation_requests
@@ -25,9 +25,9 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.positions import AtTime
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey, SegmentPort
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey, SegmentStorage
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.integration.storage.samples import incarnation_of
 from tests.support.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
@@ -38,7 +38,7 @@ HOUR_SECONDS = 3_600.0
 MIB = 1024 * 1024
 
 
-def queue_of(topic: TopicView, name: str = "q") -> SubscriptionView:
+def queue_of(topic: TopicRecord, name: str = "q") -> SubscriptionRecord:
     """Make a QUEUE subscription at earliest."""
     return subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.QUEUE)
 
@@ -46,7 +46,7 @@ def queue_of(topic: TopicView, name: str = "q") -> SubscriptionView:
 class Worker:
     """One consumer of a topic's segments."""
 
-    def __init__(self, topic: TopicView, subscription: SubscriptionView, name: str = "a") -> None:
+    def __init__(self, topic: TopicRecord, subscription: SubscriptionRecord, name: str = "a") -> None:
         self.topic, self.subscription, self.name = topic, subscription, name
 
     def claim(
@@ -77,7 +77,7 @@ class Worker:
         """Give the incarnation of a segment's cursor; 0 when there is none."""
         with suppress(SegmentStoreMissing):
             key = SegmentKey(self.topic.incarnation, segment_id)
-            return incarnation_of(segment_port(), key, self.subscription.name)
+            return incarnation_of(get_storage(), key, self.subscription.name)
         return 0
 
     def give_back(self, *offsets: int, **options: float | bool) -> None:
@@ -115,9 +115,9 @@ def values(result: ClaimResult) -> set[str]:
 
 
 @contextmanager
-def noticing() -> Iterator[list[events.Notice]]:
+def noticing() -> Iterator[list[events.Event]]:
     """Hear what is announced."""
-    heard: list[events.Notice] = []
+    heard: list[events.Event] = []
     events.listen(heard.append)
     try:
         yield heard
@@ -125,7 +125,7 @@ def noticing() -> Iterator[list[events.Notice]]:
         events.silence(heard.append)
 
 
-def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentPort) -> None:
+def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     subscriptions.create_subscription(name=topic.name, subscription="keeps", kind=SubscriptionType.STREAM)
     expected = {"before"}
@@ -143,7 +143,7 @@ def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentPo
 
 @pytest.mark.django_db(transaction=True)
 def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_when_it_never_was(
-    port: SegmentPort,
+    port: SegmentStorage,
 ) -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
@@ -162,12 +162,12 @@ def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_w
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned(port: SegmentPort) -> None:
+def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     due_ms = time.time_ns() // 1_000_000 + 1_500
     late = encode_batch([Record(None, b"late")], published_at_ms=0, deliver_at_ms=due_ms)
-    segment_port().append(SegmentKey(topic.incarnation, 0), [late], producer=None)
+    get_storage().append(SegmentKey(topic.incarnation, 0), [late], producer=None)
     append(topic, 0, "prompt")
     drive(request(OperationKind.SPLIT, topic))
     first = worker.claim()
@@ -191,7 +191,7 @@ def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned(port: Segm
         worker.claim()
 
 
-def test_delivered_is_not_acknowledged(port: SegmentPort) -> None:
+def test_delivered_is_not_acknowledged(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     for number in range(100):
@@ -201,47 +201,47 @@ def test_delivered_is_not_acknowledged(port: SegmentPort) -> None:
     assert offsets(dies.claim()) == list(range(100))
     dies.acknowledge(*range(0, 100, 2))
     key = SegmentKey(topic.incarnation, 0)
-    assert segment_port().backlog(key, subscription="q") == 50
+    assert get_storage().backlog(key, subscription="q") == 50
     assert not heir.claim().batches
     dies.give_back()
     assert sorted(offsets(heir.claim())) == list(range(1, 100, 2))
     dies.acknowledge(1)
-    assert segment_port().backlog(key, subscription="q") == 49
+    assert get_storage().backlog(key, subscription="q") == 49
 
 
-def test_one_unacknowledged_message_stops_nothing_behind_it(port: SegmentPort) -> None:
+def test_one_unacknowledged_message_stops_nothing_behind_it(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
     key = SegmentKey(topic.incarnation, 0)
     for _ in range(3):
-        segment_port().append(key, batches, producer=None)
+        get_storage().append(key, batches, producer=None)
     seen = 0
     while seen < 3_000:
         claimed = offsets(worker.claim(count=500))
         assert claimed
         seen += len(claimed)
         worker.acknowledge(*(offset for offset in claimed if offset % 3))
-    state = segment_port().cursor(key, subscription="q")
+    state = get_storage().cursor(key, subscription="q")
     assert state is not None
-    assert (state.position, segment_port().backlog(key, subscription="q")) == (0, 1_000)
+    assert (state.position, get_storage().backlog(key, subscription="q")) == (0, 1_000)
     worker.acknowledge(*range(0, 3_000, 3))
-    assert segment_port().backlog(key, subscription="q") == 0
+    assert get_storage().backlog(key, subscription="q") == 0
 
 
-def test_nothing_is_acknowledged_far_above_what_was_delivered(port: SegmentPort) -> None:
+def test_nothing_is_acknowledged_far_above_what_was_delivered(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
     for _ in range(2):
-        segment_port().append(SegmentKey(topic.incarnation, 0), batches, producer=None)
+        get_storage().append(SegmentKey(topic.incarnation, 0), batches, producer=None)
     for offset in (1_999, 2_000, 9_000):
         with pytest.raises(PositionInvalid):
             worker.acknowledge(offset)
-    assert segment_port().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 2_000
+    assert get_storage().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 2_000
 
 
-def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: SegmentPort) -> None:
+def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker = Worker(topic, subscription)
@@ -256,7 +256,7 @@ def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: Seg
     assert queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0, 1]) == [0]
     again = worker.claim()
     assert offsets(again) == [0, 1, 2]
-    with pytest.raises(CursorSought):
+    with pytest.raises(CursorReset):
         worker.acknowledge(0, incarnation=before.incarnation)
     worker.acknowledge(0, 1, 2, incarnation=again.incarnation)
     assert worker.claim().drained
@@ -264,7 +264,7 @@ def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: Seg
 
 @pytest.mark.parametrize("what", ["topic", "subscription"])
 def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(
-    port: SegmentPort, what: str
+    port: SegmentStorage, what: str
 ) -> None:
     topic = make_topic(segments=2)
     append_everywhere(topic, "former")
@@ -279,13 +279,13 @@ def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(
     worker = Worker(topic, queue_of(topic))
     for segment_id in (0, 1):
         for incarnation in claimed:
-            with pytest.raises(CursorSought):
+            with pytest.raises(CursorReset):
                 worker.acknowledge(0, segment_id=segment_id, incarnation=incarnation)
         assert offsets(worker.claim(segment_id)) == [0]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_is_given_back_wakes_the_others(port: SegmentPort) -> None:
+def test_what_is_given_back_wakes_the_others(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker = Worker(topic, subscription)
@@ -298,7 +298,7 @@ def test_what_is_given_back_wakes_the_others(port: SegmentPort) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_nobody_is_woken_when_nothing_comes_back(port: SegmentPort) -> None:
+def test_nobody_is_woken_when_nothing_comes_back(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker, idle = Worker(topic, subscription), Worker(topic, subscription, "idle")
@@ -312,7 +312,7 @@ def test_nobody_is_woken_when_nothing_comes_back(port: SegmentPort) -> None:
     assert heard == []
 
 
-def test_what_is_gone_is_named(port: SegmentPort) -> None:
+def test_what_is_gone_is_named(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker = Worker(topic, subscription)
@@ -332,14 +332,14 @@ def test_what_is_gone_is_named(port: SegmentPort) -> None:
     worker.give_back()
 
 
-def test_a_message_that_is_never_due_waits_for_ever_and_in_nobodys_way(port: SegmentPort) -> None:
+def test_a_message_that_is_never_due_waits_for_ever_and_in_nobodys_way(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     never = encode_batch([Record(None, b"never")], published_at_ms=0, deliver_at_ms=2**63 - 1)
-    segment_port().append(SegmentKey(topic.incarnation, 0), [never], producer=None)
+    get_storage().append(SegmentKey(topic.incarnation, 0), [never], producer=None)
     append(topic, 0, "prompt")
     assert values(worker.claim()) == {"prompt"}
     worker.acknowledge(1)
     waiting = worker.claim()
     assert (waiting.batches, waiting.next_due_seconds is not None) == ((), True)
-    assert segment_port().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 1
+    assert get_storage().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 1

@@ -16,14 +16,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.topics.operations import OperationKind
-from scalable.events import Notice, SegmentAppended
+from scalable.events import Event, SegmentAppended
 from scalable.services.messaging import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendResult
 from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import use_port
+from scalable.storage.registry import override_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, drive, make_topic, request, topic_name
@@ -37,7 +37,7 @@ def batch(first_sequence: int = 0, count: int = 1) -> bytes:
     return encode_batch(records, published_at_ms=0)
 
 
-def append(topic: TopicView, segment_id: int, *batches: bytes, producer: str = "p") -> list[AppendResult]:
+def append(topic: TopicRecord, segment_id: int, *batches: bytes, producer: str = "p") -> list[AppendResult]:
     """Append as a producer."""
     return streams.append(
         name=topic.name,
@@ -49,16 +49,16 @@ def append(topic: TopicView, segment_id: int, *batches: bytes, producer: str = "
 
 
 @pytest.fixture
-def notices() -> Iterator[list[Notice]]:
+def notices() -> Iterator[list[Event]]:
     """What is announced during the test."""
-    heard: list[Notice] = []
+    heard: list[Event] = []
     events.listen(heard.append)
     yield heard
     events.silence(heard.append)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_append_is_announced_once_and_a_repeat_not_at_all(notices: list[Notice]) -> None:
+def test_an_append_is_announced_once_and_a_repeat_not_at_all(notices: list[Event]) -> None:
     topic = make_topic(segments=1)
     notices.clear()
     assert append(topic, 0, batch(0, 2), batch(2)) == [AppendResult(0, False), AppendResult(2, False)]
@@ -75,7 +75,7 @@ def test_a_sealed_segment_names_the_epoch_of_its_children() -> None:
     assert refused.value.epoch == topics.get_topic(name=topic.name).epoch == 1
 
 
-def refusal(topic: TopicView, segment_id: int) -> SegmentTerminated:
+def refusal(topic: TopicRecord, segment_id: int) -> SegmentTerminated:
     """Why a segment takes no batch."""
     with pytest.raises(SegmentTerminated) as refused:
         append(topic, segment_id, batch())
@@ -108,7 +108,7 @@ def test_a_refusal_names_successors_up_to_its_bound_and_no_crowd(more: int, told
 
 
 def test_a_segment_that_is_terminated_before_its_layout_names_the_next_epoch() -> None:
-    with use_port(MemorySegments()) as port:
+    with override_storage(MemorySegments()) as port:
         topic = make_topic(segments=1)
         port.terminate(Group(topic).key(0), fence=None)
         with pytest.raises(SegmentTerminated) as refused:

@@ -15,10 +15,10 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import Moment, drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import use_port
+from scalable.storage.registry import override_storage
 from tests.support.services.interruptions import assert_sound, crash, expire_lease, interrupted
 from tests.support.services.mortal import Crash
 from tests.support.services.ports import PORTS
@@ -53,7 +53,7 @@ POINTS_OUTSIDE_TRANSACTIONS = [point for point in POINTS if point[3] is not Mome
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_an_operation_walks_its_phases(port: SegmentPort, kind: OperationKind) -> None:
+def test_an_operation_walks_its_phases(port: SegmentStorage, kind: OperationKind) -> None:
     topic = make_topic()
     messages = append_everywhere(topic, "before")
     walked: list[tuple[Phase, Moment]] = []
@@ -77,7 +77,7 @@ def test_an_operation_walks_its_phases(port: SegmentPort, kind: OperationKind) -
 def test_a_runner_that_dies_anywhere_is_succeeded_by_another(
     name: str, kind: OperationKind, phase: Phase, moment: Moment
 ) -> None:
-    with use_port(PORTS[name]()):
+    with override_storage(PORTS[name]()):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(kind, topic)
@@ -95,11 +95,11 @@ def test_a_runner_that_dies_anywhere_is_succeeded_by_another(
 def test_a_runner_that_was_overtaken_changes_nothing(
     name: str, kind: OperationKind, phase: Phase, moment: Moment
 ) -> None:
-    with use_port(PORTS[name]()):
+    with override_storage(PORTS[name]()):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(kind, topic)
-        seen: list[TopicView] = []
+        seen: list[TopicRecord] = []
 
         def overtake() -> None:
             expire_lease(operation)
@@ -118,7 +118,7 @@ def test_a_runner_that_was_overtaken_changes_nothing(
 def test_an_abort_succeeds_until_the_point_of_no_return_and_not_behind_it(
     name: str, kind: OperationKind, phase: Phase, moment: Moment
 ) -> None:
-    with use_port(PORTS[name]()):
+    with override_storage(PORTS[name]()):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(kind, topic)
@@ -167,7 +167,7 @@ def test_a_subscription_made_on_the_way_has_a_cursor_in_each_child(
 
 @pytest.mark.parametrize("kind", OperationKind)
 def test_a_key_shared_subscription_has_a_cursor_for_each_entry_bucket(
-    port: SegmentPort, kind: OperationKind
+    port: SegmentStorage, kind: OperationKind
 ) -> None:
     topic = make_topic()
     _subscribe(topic, "plain")
@@ -211,14 +211,14 @@ def test_a_subscription_made_at_the_last_moment_makes_the_commit_repeat(external
         assert len(external.cursors(SegmentKey(topic.incarnation, child_id))) == 3
 
 
-def _subscribe(topic: TopicView, name: str, *, key_shared: bool = False) -> None:
+def _subscribe(topic: TopicRecord, name: str, *, key_shared: bool = False) -> None:
     subscriptions.create_subscription(
         name=topic.name, subscription=name, kind=SubscriptionType.STREAM, key_shared=key_shared
     )
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_cooldowns_start_when_the_operation_was_asked_for(port: SegmentPort, kind: OperationKind) -> None:
+def test_cooldowns_start_when_the_operation_was_asked_for(port: SegmentStorage, kind: OperationKind) -> None:
     topic = make_topic()
     operation = drive(request(kind, topic))
     after = topics.get_topic(name=topic.name)

@@ -11,12 +11,12 @@ from scalable.models import Operation, Segment
 from scalable.services.operations import executor, recovery
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import Moment
-from scalable.services.operations.requests import OperationView
+from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import Fence, SegmentKey
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import override_storage
 from tests.support.services.interruptions import assert_sound, crash, expire_lease, interrupted
 from tests.support.services.mortal import Crash
 from tests.support.topology import (
@@ -55,7 +55,7 @@ class UnreachableSegments(MemorySegments):
         return super().terminate(key, fence=fence)
 
 
-def _exhaust(operation: OperationView) -> OperationView:
+def _exhaust(operation: OperationRecord) -> OperationRecord:
     for _ in range(executor.MAX_ATTEMPTS):
         expire_lease(operation)
         drive(operation)
@@ -64,7 +64,7 @@ def _exhaust(operation: OperationView) -> OperationView:
 
 def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings: Settings) -> None:
     port = UnreachableSegments("create")
-    with use_port(port):
+    with override_storage(port):
         topic = make_topic()
         operation = request(OperationKind.SPLIT, topic)
         port.broken = True
@@ -83,7 +83,7 @@ def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings:
 
 def test_before_the_point_of_no_return_attempts_are_bounded_and_leave_nothing() -> None:
     port = UnreachableSegments("create")
-    with use_port(port):
+    with override_storage(port):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(OperationKind.SPLIT, topic)
@@ -96,7 +96,7 @@ def test_before_the_point_of_no_return_attempts_are_bounded_and_leave_nothing() 
         assert_sound(topic, messages)
 
 
-class UnsealableSegments(EmbeddedSegments):
+class UnsealableSegments(PostgresStorage):
     """The data plane in the metadata database, which seals nothing as long as it is `broken`."""
 
     broken = True
@@ -109,7 +109,7 @@ class UnsealableSegments(EmbeddedSegments):
 
 def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
     port = UnsealableSegments()
-    with use_port(port):
+    with override_storage(port):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(OperationKind.SPLIT, topic)
@@ -125,7 +125,7 @@ def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
 
 def test_behind_the_point_of_no_return_it_goes_on_for_ever() -> None:
     port = UnreachableSegments("terminate")
-    with use_port(port):
+    with override_storage(port):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(OperationKind.MERGE, topic)

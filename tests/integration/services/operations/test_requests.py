@@ -9,7 +9,7 @@ from pytest_django import DjangoCaptureOnCommitCallbacks
 
 from scalable import events
 from scalable.domain.errors import (
-    EpochMoved,
+    EpochMismatch,
     InvalidBoundaries,
     OperationNotAbortable,
     OperationNotFound,
@@ -17,18 +17,18 @@ from scalable.domain.errors import (
     SegmentClaimed,
     SegmentNotActive,
     SegmentNotFound,
-    SegmentsFixed,
     SegmentsNotAdjacent,
+    SegmentsProtected,
     SegmentTooNarrow,
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
-from scalable.events import Notice, OperationRequested
+from scalable.events import Event, OperationRequested
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.topology import ACTOR, drive, layout_of, make_topic, request, store_ids, topic_name
 
 pytestmark = pytest.mark.django_db
@@ -91,7 +91,7 @@ def test_disjoint_operations_run_side_by_side_and_in_any_order() -> None:
     assert {segment.segment_id for segment in layout_of(topic).active} == {1, *first.plan.child_ids, 6}
 
 
-REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicView], object]]] = {
+REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicRecord], object]]] = {
     "unknown segment": (
         SegmentNotFound,
         lambda t: operation_requests.request_split(name=t.name, segment_id=9, actor=ACTOR),
@@ -135,11 +135,11 @@ REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicView], object]]] =
         lambda t: operation_requests.request_merge(name=t.name, segment_ids=[0, 1], actor=ACTOR),
     ),
     "an epoch that moved on": (
-        EpochMoved,
+        EpochMismatch,
         lambda t: operation_requests.request_split(name=t.name, segment_id=1, expected_epoch=0, actor=ACTOR),
     ),
     "a topic of the system": (
-        SegmentsFixed,
+        SegmentsProtected,
         lambda t: operation_requests.request_split(
             name=TopicName("system", "load", "samples"), segment_id=0, actor=ACTOR
         ),
@@ -153,7 +153,7 @@ REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicView], object]]] =
 
 @pytest.mark.parametrize(("error", "attempt"), REFUSALS.values(), ids=REFUSALS.keys())
 def test_a_refused_request_changes_nothing(
-    error: type[ScalableError], attempt: Callable[[TopicView], object]
+    error: type[ScalableError], attempt: Callable[[TopicRecord], object]
 ) -> None:
     topic = make_topic(segments=2)
     drive(operation_requests.request_split(name=topic.name, segment_id=0, boundaries=[1], actor=ACTOR))
@@ -230,7 +230,7 @@ def test_lists_of_an_unknown_topic_are_refused_and_of_a_quiet_one_empty() -> Non
 def test_a_request_is_announced_once_it_is_committed(
     django_capture_on_commit_callbacks: DjangoCaptureOnCommitCallbacks,
 ) -> None:
-    heard: list[Notice] = []
+    heard: list[Event] = []
     topic = make_topic()
     events.listen(heard.append)
     try:

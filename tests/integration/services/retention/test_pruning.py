@@ -21,9 +21,9 @@ from scalable.services.operations.executor import Moment
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
-from scalable.storage.base import CursorBacklog, SegmentKey, SegmentPort
+from scalable.storage.base import CursorBacklog, SegmentKey, SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import use_port
+from scalable.storage.registry import override_storage
 from tests.support.services.aged_topics import (
     FOR_EVER,
     acknowledge,
@@ -43,14 +43,14 @@ from tests.support.topology import ACTOR, append, drive, make_topic, read_all, r
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def prune(topic: topics.TopicView) -> tuple[int, ...]:
+def prune(topic: topics.TopicRecord) -> tuple[int, ...]:
     return pruning.prune_topic(incarnation=topic.incarnation)
 
 
 # Age
 
 
-def test_vector_81_a_retention_of_a_minute_counts_from_sealing(port: SegmentPort) -> None:
+def test_vector_81_a_retention_of_a_minute_counts_from_sealing(port: SegmentStorage) -> None:
     topic = split_topic()
     keep(topic, 60)
     load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
@@ -71,7 +71,7 @@ def test_vector_81_a_retention_of_a_minute_counts_from_sealing(port: SegmentPort
     assert remembered(topic) == [(0, [], [1, 2])]
 
 
-def test_vector_81_a_retention_of_minus_one_is_for_ever(port: SegmentPort) -> None:
+def test_vector_81_a_retention_of_minus_one_is_for_ever(port: SegmentStorage) -> None:
     topic = split_topic()
     keep(topic, FOR_EVER)
     age(topic, seconds=10**8)
@@ -96,7 +96,7 @@ def test_the_namespace_rules_where_the_topic_says_nothing(own: int | None, prune
 # Who needs it
 
 
-def test_three_unread_messages_of_one_subscription_hold_a_segment(port: SegmentPort) -> None:
+def test_three_unread_messages_of_one_subscription_hold_a_segment(port: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, "done")
     acknowledge(topic, 3, cursor="done")
@@ -108,7 +108,7 @@ def test_three_unread_messages_of_one_subscription_hold_a_segment(port: SegmentP
     assert prune(topic) == (0,)
 
 
-def test_a_deleted_subscription_holds_nothing(port: SegmentPort) -> None:
+def test_a_deleted_subscription_holds_nothing(port: SegmentStorage) -> None:
     topic = split_topic()
     subscribe(topic)
     assert prune(topic) == ()
@@ -116,7 +116,7 @@ def test_a_deleted_subscription_holds_nothing(port: SegmentPort) -> None:
     assert prune(topic) == (0,)
 
 
-def test_every_entry_bucket_holds_its_segment(port: SegmentPort) -> None:
+def test_every_entry_bucket_holds_its_segment(port: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, key_shared=True)
     key = SegmentKey(topic.incarnation, 0)
@@ -128,7 +128,7 @@ def test_every_entry_bucket_holds_its_segment(port: SegmentPort) -> None:
     assert prune(topic) == (0,)
 
 
-def test_a_hole_of_a_queue_holds_its_segment(port: SegmentPort) -> None:
+def test_a_hole_of_a_queue_holds_its_segment(port: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, kind=SubscriptionType.QUEUE)
     key = SegmentKey(topic.incarnation, 0)
@@ -140,7 +140,7 @@ def test_a_hole_of_a_queue_holds_its_segment(port: SegmentPort) -> None:
 
 @pytest.mark.parametrize(("holds", "before"), [(True, ()), (False, (0,))])
 def test_a_checkpoint_group_holds_by_its_floor_unless_it_was_made_not_to(
-    port: SegmentPort, holds: bool, before: tuple[int, ...]
+    port: SegmentStorage, holds: bool, before: tuple[int, ...]
 ) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, kind=SubscriptionType.CHECKPOINT, holds_pruning=holds)
@@ -153,7 +153,7 @@ def test_a_checkpoint_group_holds_by_its_floor_unless_it_was_made_not_to(
 # Which, and in which order
 
 
-def test_a_chain_goes_at_once_and_leaves_its_history(port: SegmentPort) -> None:
+def test_a_chain_goes_at_once_and_leaves_its_history(port: SegmentStorage) -> None:
     topic = split_topic()
     split(topic, 1)
     split(topic, 3)
@@ -172,7 +172,7 @@ def test_the_parents_of_what_is_pruned_later_are_remembered() -> None:
     assert remembered(topic) == [(0, [], [1, 2]), (1, [0], [3, 4])]
 
 
-def test_a_kept_ancestor_keeps_its_descendants(port: SegmentPort) -> None:
+def test_a_kept_ancestor_keeps_its_descendants(port: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     split(topic, 1)
     subscribe(topic)
@@ -214,7 +214,7 @@ def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> 
             return super().backlogs(incarnation=incarnation, subscription=subscription)
 
     port = Failing()
-    with use_port(port):
+    with override_storage(port):
         broken, fine = split_topic("broken"), split_topic("fine")
         port.broken = broken.incarnation
         swept = pruning.sweep_due_topics()
@@ -226,13 +226,13 @@ def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> 
 # At the same time
 
 
-def test_a_subscription_made_between_check_and_prune_is_not_robbed(port: SegmentPort) -> None:
+def test_a_subscription_made_between_check_and_prune_is_not_robbed(port: SegmentStorage) -> None:
     topic = split_topic()
     pruned = pruning.prune_topic(incarnation=topic.incarnation, probe=lambda: subscribe(topic))
     assert (pruned, kept(topic), len(read_all(topic))) == ((), {0, 1, 2}, 3)
 
 
-def test_a_seek_back_between_check_and_prune_stops_it(port: SegmentPort) -> None:
+def test_a_seek_back_between_check_and_prune_stops_it(port: SegmentStorage) -> None:
     topic = split_topic()
     subscribe(topic)
     group = Group(topic)
@@ -241,7 +241,7 @@ def test_a_seek_back_between_check_and_prune_stops_it(port: SegmentPort) -> None
     assert (pruned, kept(topic)) == ((), {0, 1, 2})
 
 
-def test_of_two_sweepers_one_prunes_and_none_fails(port: SegmentPort) -> None:
+def test_of_two_sweepers_one_prunes_and_none_fails(port: SegmentStorage) -> None:
     topic = split_topic()
     barrier = Barrier(2, timeout=60)
 
@@ -263,7 +263,7 @@ def test_a_store_that_outlives_its_segment_is_swept(external: MemorySegments) ->
             raise OSError("died before the store was deleted")
 
     stubborn = Stubborn()
-    with use_port(stubborn):
+    with override_storage(stubborn):
         topic = split_topic()
         with pytest.raises(OSError, match="died"):
             prune(topic)
@@ -271,7 +271,7 @@ def test_a_store_that_outlives_its_segment_is_swept(external: MemorySegments) ->
         assert store_ids(topic) == {0, 1, 2}
     swept = MemorySegments()
     swept._stores = stubborn._stores
-    with use_port(swept):
+    with override_storage(swept):
         orphans, _ = recovery.sweep_stores()
         assert SegmentKey(topic.incarnation, 0) in orphans
         assert store_ids(topic) == {1, 2}
@@ -280,7 +280,7 @@ def test_a_store_that_outlives_its_segment_is_swept(external: MemorySegments) ->
 # What is left
 
 
-def test_watchers_are_told_what_was_removed(port: SegmentPort) -> None:
+def test_watchers_are_told_what_was_removed(port: SegmentStorage) -> None:
     topic = split_topic()
     before = watch.topology(incarnation=topic.incarnation)
     assert before is not None
@@ -294,7 +294,7 @@ def test_watchers_are_told_what_was_removed(port: SegmentPort) -> None:
     assert after.epoch == before.epoch + 1
 
 
-def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on(port: SegmentPort) -> None:
+def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on(port: SegmentStorage) -> None:
     topic = make_topic("owned", segments=1)
     group = Group(topic)
     group.join("consumer")
@@ -310,7 +310,7 @@ def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on(port: Segme
     assert set(assigned.values_list("segment_id", flat=True)) == {1, 2}
 
 
-def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens(port: SegmentPort) -> None:
+def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens(port: SegmentStorage) -> None:
     topic = split_topic()
     subscribe(topic, kind=SubscriptionType.STREAM, holds_pruning=False)
     group = Group(topic)
@@ -322,11 +322,13 @@ def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens(port: Segment
     assert group.subscription.generation > generation
 
 
-def test_tiles_are_the_past_and_stay(port: SegmentPort) -> None:
+def test_tiles_are_the_past_and_stay(port: SegmentStorage) -> None:
     topic = split_topic()
     minute = topic.created_at_ms // 60_000 * 60_000
     tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
-    load_reports.report_tiles(tiles=[{**tile, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}])
+    load_reports.report_load_history(
+        tiles=[{**tile, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}]
+    )
     before = set(LoadTile.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True))
     assert before
     assert prune(topic) == (0,)
@@ -335,7 +337,7 @@ def test_tiles_are_the_past_and_stay(port: SegmentPort) -> None:
     assert not LoadTile.objects.filter(topic_id=topic.incarnation).exists()
 
 
-def test_a_new_subscription_begins_at_the_oldest_that_is_kept(port: SegmentPort) -> None:
+def test_a_new_subscription_begins_at_the_oldest_that_is_kept(port: SegmentStorage) -> None:
     topic = split_topic()
     append(topic, 1, "kept")
     prune(topic)
@@ -355,7 +357,7 @@ def test_a_new_subscription_begins_at_the_oldest_that_is_kept(port: SegmentPort)
     assert read_all(topic) == ["kept"]
 
 
-def test_a_late_acknowledgement_of_a_pruned_segment_is_refused(port: SegmentPort) -> None:
+def test_a_late_acknowledgement_of_a_pruned_segment_is_refused(port: SegmentStorage) -> None:
     topic = split_topic()
     subscribe(topic)
     group = Group(topic)

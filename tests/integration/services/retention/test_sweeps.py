@@ -10,15 +10,15 @@ from scalable.metadata.topics import retention
 from scalable.models import Topic
 from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey, SegmentPort
-from scalable.storage.registry import segment_port
+from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import get_storage
 from tests.support.services.aged_topics import acknowledge, keep, split, subscribe
 from tests.support.topology import append, append_everywhere, make_topic
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def pauses(topic: topics.TopicView, times: int) -> list[int]:
+def pauses(topic: topics.TopicRecord, times: int) -> list[int]:
     """Sweep a topic so many times, each when it is due, and give the pauses after them in whole seconds."""
     found = []
     for _ in range(times):
@@ -38,7 +38,7 @@ def doubling(pauses_seconds: list[int], first: int) -> bool:
 
 
 def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(
-    settings: Settings, port: SegmentPort
+    settings: Settings, port: SegmentStorage
 ) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("quiet", segments=1)
@@ -52,7 +52,7 @@ def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(
 
 
 def test_a_topic_with_sealed_segments_is_never_quiet_and_swept_at_once_when_one_is_sealed(
-    settings: Settings, port: SegmentPort
+    settings: Settings, port: SegmentStorage
 ) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("sealed", segments=1)
@@ -65,7 +65,9 @@ def test_a_topic_with_sealed_segments_is_never_quiet_and_swept_at_once_when_one_
     assert all(pause in range(30, 36) for pause in pauses(topic, 3))
 
 
-def test_messages_that_go_by_age_wait_little_longer_than_that(settings: Settings, port: SegmentPort) -> None:
+def test_messages_that_go_by_age_wait_little_longer_than_that(
+    settings: Settings, port: SegmentStorage
+) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("aged", segments=1)
     subscribe(topic)
@@ -73,14 +75,14 @@ def test_messages_that_go_by_age_wait_little_longer_than_that(settings: Settings
     assert max(pauses(topic, 5)) in range(90, 96)
 
 
-def test_an_idle_topic_costs_a_sweep_the_same_few_statements(port: SegmentPort) -> None:
+def test_an_idle_topic_costs_a_sweep_the_same_few_statements(port: SegmentStorage) -> None:
     topic = make_topic("idle", segments=8)
     subscribe(topic)
     append_everywhere(topic, "first")
     for segment_id in range(8):
         acknowledge(topic, 1, segment_id=segment_id)
     pruning.sweep_topic(incarnation=topic.incarnation)
-    assert all(segment_port().stats(SegmentKey(topic.incarnation, key)).start_offset for key in range(8))
+    assert all(get_storage().stats(SegmentKey(topic.incarnation, key)).start_offset for key in range(8))
     with CaptureQueriesContext(connection) as asked:
         pruning.sweep_topic(incarnation=topic.incarnation)
     assert len(asked) <= 8, [query["sql"][:80] for query in asked.captured_queries]

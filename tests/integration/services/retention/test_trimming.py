@@ -13,10 +13,10 @@ from scalable.services.messaging import streams
 from scalable.services.messaging.load_samples import SAMPLES_TOPIC
 from scalable.services.policies import retention as retention_policies
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import segment_port, use_port
+from scalable.storage.registry import get_storage, override_storage
 from tests.support.services.aged_topics import FOR_EVER, acknowledge, keep, kept, split_topic, subscribe
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, make_topic
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 HOUR = 3_600
 
 
-def filled(*, batches: int = 10) -> TopicView:
+def filled(*, batches: int = 10) -> TopicRecord:
     """A topic of one active segment with as many batches of one message."""
     topic = make_topic("trimmed", segments=1)
     for number in range(batches):
@@ -34,13 +34,13 @@ def filled(*, batches: int = 10) -> TopicView:
     return topic
 
 
-def start_of(topic: TopicView, segment_id: int = 0) -> int:
+def start_of(topic: TopicRecord, segment_id: int = 0) -> int:
     """Sweep, and give the first offset that is left."""
     retention.trim_topic(incarnation=topic.incarnation)
-    return segment_port().stats(SegmentKey(topic.incarnation, segment_id)).start_offset
+    return get_storage().stats(SegmentKey(topic.incarnation, segment_id)).start_offset
 
 
-def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(port: SegmentPort) -> None:
+def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(port: SegmentStorage) -> None:
     topic = filled()
     subscribe(topic, "fast")
     subscribe(topic, "slow")
@@ -55,7 +55,7 @@ def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(port: SegmentPort
     assert port.stats(SegmentKey(topic.incarnation, 0)).end_offset == 11
 
 
-def test_every_entry_bucket_and_every_floor_counts(port: SegmentPort) -> None:
+def test_every_entry_bucket_and_every_floor_counts(port: SegmentStorage) -> None:
     topic = filled()
     subscribe(topic, "shared", key_shared=True)
     subscribe(topic, "group", kind=SubscriptionType.CHECKPOINT)
@@ -74,7 +74,7 @@ def test_every_entry_bucket_and_every_floor_counts(port: SegmentPort) -> None:
     assert start_of(topic) == 5
 
 
-def test_what_nobody_has_subscribed_to_yet_is_kept_for_the_first_who_does(port: SegmentPort) -> None:
+def test_what_nobody_has_subscribed_to_yet_is_kept_for_the_first_who_does(port: SegmentStorage) -> None:
     topic = filled()
     assert start_of(topic) == 0
     subscribe(topic, "loose", holds_pruning=False)
@@ -97,7 +97,7 @@ def test_a_time_lets_go_without_any_subscription() -> None:
 def test_a_time_and_a_cursor_both_hold() -> None:
     now_ms = time.time_ns() // 1_000_000
     clock_ms = [now_ms - 2 * HOUR * 1_000]
-    with use_port(MemorySegments(now_ms=lambda: clock_ms[0])):
+    with override_storage(MemorySegments(now_ms=lambda: clock_ms[0])):
         topic = filled(batches=4)
         clock_ms[0] = now_ms
         for number in range(3):
@@ -110,7 +110,7 @@ def test_a_time_and_a_cursor_both_hold() -> None:
         assert start_of(topic) == 4
 
 
-def test_a_sealed_segment_is_trimmed_before_it_goes(port: SegmentPort) -> None:
+def test_a_sealed_segment_is_trimmed_before_it_goes(port: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic)
     acknowledge(topic, 2)
@@ -120,7 +120,7 @@ def test_a_sealed_segment_is_trimmed_before_it_goes(port: SegmentPort) -> None:
     assert kept(topic) == {1, 2}
 
 
-def test_readers_of_what_was_trimmed_go_on_at_the_start(port: SegmentPort) -> None:
+def test_readers_of_what_was_trimmed_go_on_at_the_start(port: SegmentStorage) -> None:
     topic = filled()
     subscribe(topic, "fast")
     acknowledge(topic, 6, cursor="fast")
@@ -147,10 +147,10 @@ def test_samples_of_the_load_are_kept_for_an_hour() -> None:
             "UPDATE segment_batch SET appended_at = appended_at - interval '61 minutes' WHERE base_offset < 3"
         )
     assert samples.incarnation in retention.sweep_due_topics()
-    assert segment_port().stats(SegmentKey(samples.incarnation, 0)).start_offset == 3
+    assert get_storage().stats(SegmentKey(samples.incarnation, 0)).start_offset == 3
 
 
-def test_minus_one_keeps_all(port: SegmentPort) -> None:
+def test_minus_one_keeps_all(port: SegmentStorage) -> None:
     topic = filled()
     keep(topic, FOR_EVER)
     subscribe(topic)
@@ -158,7 +158,7 @@ def test_minus_one_keeps_all(port: SegmentPort) -> None:
     assert start_of(topic) == 0
 
 
-def test_a_time_holds_what_is_acknowledged(port: SegmentPort) -> None:
+def test_a_time_holds_what_is_acknowledged(port: SegmentStorage) -> None:
     topic = filled()
     keep(topic, HOUR)
     subscribe(topic)
@@ -166,7 +166,9 @@ def test_a_time_holds_what_is_acknowledged(port: SegmentPort) -> None:
     assert start_of(topic) == 0
 
 
-def test_a_large_backlog_goes_in_bounded_rounds(monkeypatch: pytest.MonkeyPatch, port: SegmentPort) -> None:
+def test_a_large_backlog_goes_in_bounded_rounds(
+    monkeypatch: pytest.MonkeyPatch, port: SegmentStorage
+) -> None:
     monkeypatch.setattr(retention, "BATCHES_PER_ROUND", 2)
     monkeypatch.setattr(retention, "ROUNDS_PER_SWEEP", 3)
     topic = filled()

@@ -9,13 +9,13 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.operations import Outcome
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import backlog_of
 from scalable.services.subscriptions.positions import AtPositions
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.bucket_batch import cut_batch, decode_cut
 from tests.integration.services.subscriptions.test_lifecycle import create
@@ -29,9 +29,9 @@ STEPS = 40
 class History:
     """A topic with one subscription of each kind, and random things that happen to it."""
 
-    def __init__(self, port: SegmentPort, seed: int) -> None:
+    def __init__(self, port: SegmentStorage, seed: int) -> None:
         self.port, self.chance = port, random.Random(seed)
-        self.topic: TopicView = make_topic(segments=2)
+        self.topic: TopicRecord = make_topic(segments=2)
         self.stream = create(self.topic, "stream")
         self.shared = create(self.topic, "shared", key_shared=True)
         self.queue = create(self.topic, "queue", kind=SubscriptionType.QUEUE)
@@ -50,7 +50,7 @@ class History:
         return layout_of(self.topic)
 
     @property
-    def subscriptions(self) -> tuple[SubscriptionView, ...]:
+    def subscriptions(self) -> tuple[SubscriptionRecord, ...]:
         return self.stream, self.shared, self.queue
 
     def key(self, segment: Segment) -> SegmentKey:
@@ -106,7 +106,7 @@ class History:
                 operation_requests.request_merge(name=self.topic.name, segment_ids=pair, actor=ACTOR)
             )
 
-    def reshape(self, operation: operation_requests.OperationView) -> None:
+    def reshape(self, operation: operation_requests.OperationRecord) -> None:
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
     def seek(self) -> None:
@@ -133,14 +133,14 @@ class History:
 
     # What a fresh reader gets.
 
-    def received(self, subscription: SubscriptionView) -> dict[int, int]:
+    def received(self, subscription: SubscriptionRecord) -> dict[int, int]:
         """Count what each segment would give to readers that begin at the cursors."""
         return {
             key: sum(1 for _ in self.messages(subscription, segment))
             for key, segment in sorted(self.layout.segments.items())
         }
 
-    def messages(self, subscription: SubscriptionView, segment: Segment) -> Iterator[int]:
+    def messages(self, subscription: SubscriptionRecord, segment: Segment) -> Iterator[int]:
         if not subscription.key_shared:
             state = self.port.cursor(self.key(segment), subscription=subscription.name)
             assert state is not None
@@ -173,7 +173,7 @@ class History:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_the_backlog_is_what_a_fresh_reader_receives(port: SegmentPort, seed: int) -> None:
+def test_the_backlog_is_what_a_fresh_reader_receives(port: SegmentStorage, seed: int) -> None:
     history = History(port, seed)
     for _ in range(STEPS):
         history.chance.choice(history.steps)()

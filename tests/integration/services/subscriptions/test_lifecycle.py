@@ -13,18 +13,18 @@ from scalable.domain.errors import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.models import Subscription
 from scalable.services.controller.membership import membership
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek
 from scalable.services.subscriptions.positions import AtPositions, Start
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import segment_port, use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import get_storage, override_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, layout_of, make_topic, request
 
@@ -35,38 +35,38 @@ KINDS = [(STREAM, False), (STREAM, True), (QUEUE, False), (CHECKPOINT, False)]
 
 
 def create(
-    topic: TopicView,
+    topic: TopicRecord,
     name: str = "s",
     *,
     kind: SubscriptionType = STREAM,
     start: Start = "earliest",
     key_shared: bool = False,
-) -> SubscriptionView:
+) -> SubscriptionRecord:
     """Make a subscription."""
     return subscriptions.create_subscription(
         name=topic.name, subscription=name, kind=kind, start=start, key_shared=key_shared
     )
 
 
-def backlog(topic: TopicView, name: str = "s") -> dict[int, int]:
+def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:
     """Give what is left of each segment."""
     return subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.pending
 
 
-def waits(topic: TopicView, name: str = "s") -> dict[int, list[tuple[int, int]]]:
+def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]]]:
     """Give what each shut segment waits for, with the number of messages."""
     found = subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.waits
     return {key: [(each.segment_id, each.unacknowledged) for each in waited] for key, waited in found.items()}
 
 
-def cursor_names(topic: TopicView) -> dict[int, list[str]]:
+def cursor_names(topic: TopicRecord) -> dict[int, list[str]]:
     """Name the cursors of each store of the topic."""
-    port = segment_port()
+    port = get_storage()
     keys = port.keys(incarnation=topic.incarnation)
     return {key.segment_id: [each.subscription for each in port.cursors(key)] for key in keys}
 
 
-def grow(topic: TopicView) -> None:
+def grow(topic: TopicRecord) -> None:
     """Split 0 into 1 and 2, then 1 into 3 and 4, with ten messages before, between and after."""
     for number in range(10):
         append(topic, 0, f"first {number}")
@@ -80,7 +80,7 @@ def grow(topic: TopicView) -> None:
 
 @pytest.mark.parametrize(("kind", "key_shared"), KINDS)
 def test_one_made_after_a_split_receives_everything(
-    port: SegmentPort, kind: SubscriptionType, key_shared: bool
+    port: SegmentStorage, kind: SubscriptionType, key_shared: bool
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
@@ -91,7 +91,7 @@ def test_one_made_after_a_split_receives_everything(
     assert len(set(seen)) == 20
 
 
-def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket(port: SegmentPort) -> None:
+def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=True)
     assert cursor_names(topic) == {0: ["s/0000-3fff", "s/4000-7fff", "s/8000-bfff", "s/c000-ffff"]}
@@ -99,14 +99,14 @@ def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket(port: SegmentPort) 
     assert cursor_names(topic) == {0: []}
 
 
-def test_only_a_stream_shares_keys(port: SegmentPort) -> None:
+def test_only_a_stream_shares_keys(port: SegmentStorage) -> None:
     topic = make_topic()
     with pytest.raises(InvalidParameter):
         create(topic, kind=QUEUE, key_shared=True)
     assert cursor_names(topic) == {0: [], 1: []}
 
 
-def test_one_that_exists_stays_as_it_is(port: SegmentPort) -> None:
+def test_one_that_exists_stays_as_it_is(port: SegmentStorage) -> None:
     topic = make_topic()
     append_everywhere(topic, "before")
     made = create(topic, start="latest")
@@ -118,7 +118,7 @@ def test_one_that_exists_stays_as_it_is(port: SegmentPort) -> None:
     assert cursor_names(topic) == {0: ["s"], 1: ["s"]}
 
 
-class _Embedded(EmbeddedSegments):
+class _Embedded(PostgresStorage):
     """Loses its connection at the cursor of one segment."""
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
@@ -140,8 +140,8 @@ class _Memory(MemorySegments):
 
 
 @pytest.mark.parametrize("adapter", [_Embedded, _Memory])
-def test_when_one_cursor_fails_nothing_half_made_remains(adapter: type[SegmentPort]) -> None:
-    with use_port(adapter()):
+def test_when_one_cursor_fails_nothing_half_made_remains(adapter: type[SegmentStorage]) -> None:
+    with override_storage(adapter()):
         topic = make_topic(segments=4)
         with pytest.raises(SegmentStoreMissing):
             create(topic)
@@ -157,7 +157,7 @@ def test_after_a_failure_it_is_made_whole(external: MemorySegments) -> None:
     assert backlog(topic) == {0: 1, 1: 1, 2: 1, 3: 1}
 
 
-def test_an_idle_one_receives_what_comes_during_and_after_a_split(port: SegmentPort) -> None:
+def test_an_idle_one_receives_what_comes_during_and_after_a_split(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -167,7 +167,7 @@ def test_an_idle_one_receives_what_comes_during_and_after_a_split(port: SegmentP
 # Where it begins.
 
 
-def test_it_begins_at_the_end(port: SegmentPort) -> None:
+def test_it_begins_at_the_end(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start="latest")
@@ -175,7 +175,7 @@ def test_it_begins_at_the_end(port: SegmentPort) -> None:
     assert backlog(topic) == {0: 0, 1: 1, 2: 1}
 
 
-def test_it_begins_at_positions_and_what_they_do_not_name_is_unread(port: SegmentPort) -> None:
+def test_it_begins_at_positions_and_what_they_do_not_name_is_unread(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start=AtPositions({0: 10, 1: 3}, topic.incarnation))
@@ -191,7 +191,7 @@ def test_it_begins_at_positions_and_what_they_do_not_name_is_unread(port: Segmen
     ],
 )
 def test_positions_that_do_not_fit_are_refused_and_nothing_is_made(
-    port: SegmentPort, start: Start, error: type[Exception]
+    port: SegmentStorage, start: Start, error: type[Exception]
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
@@ -204,7 +204,7 @@ def test_positions_that_do_not_fit_are_refused_and_nothing_is_made(
 # Backlog, and what waits for what.
 
 
-def test_delivered_is_not_acknowledged(port: SegmentPort) -> None:
+def test_delivered_is_not_acknowledged(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -224,7 +224,7 @@ def test_delivered_is_not_acknowledged(port: SegmentPort) -> None:
     assert backlog(topic) == {0: 0, 1: 1, 2: 1}
 
 
-def test_stats_say_what_keeps_a_child_shut(port: SegmentPort) -> None:
+def test_stats_say_what_keeps_a_child_shut(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "standby")
@@ -241,7 +241,7 @@ def test_stats_say_what_keeps_a_child_shut(port: SegmentPort) -> None:
     assert waits(topic) == {}
 
 
-def test_a_child_without_messages_is_shut_and_says_so_too(port: SegmentPort) -> None:
+def test_a_child_without_messages_is_shut_and_says_so_too(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "standby")
@@ -256,14 +256,14 @@ def test_a_child_without_messages_is_shut_and_says_so_too(port: SegmentPort) -> 
     assert waits(topic) == {}
 
 
-def test_sizes_are_those_of_what_is_left(port: SegmentPort) -> None:
+def test_sizes_are_those_of_what_is_left(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
     create(topic, "q", kind=QUEUE)
     create(topic, "shared", key_shared=True)
     grow(topic)
     key = SegmentKey(topic.incarnation, 0)
-    stored = segment_port().sizes(incarnation=topic.incarnation)
+    stored = get_storage().sizes(incarnation=topic.incarnation)
     whole = dict.fromkeys(("s", "q", "shared"), stored)
 
     def sizes() -> dict[str, dict[int, int]]:
@@ -275,38 +275,38 @@ def test_sizes_are_those_of_what_is_left(port: SegmentPort) -> None:
         }
 
     assert sizes() == whole
-    segment_port().acknowledge(key, subscription="s", generation=0, position=10)
-    segment_port().acknowledge_ranges(key, subscription="q", generation=None, ranges=[(2, 7)])
+    get_storage().acknowledge(key, subscription="s", generation=0, position=10)
+    get_storage().acknowledge_ranges(key, subscription="q", generation=None, ranges=[(2, 7)])
     left = sizes()
     assert left["s"] == {**stored, 0: 0}
     assert left["q"] == {**stored, 0: pytest.approx(stored[0] / 2, rel=0.01)}
     assert left["shared"] == stored
 
 
-def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one(port: SegmentPort) -> None:
+def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic, kind=QUEUE)
     grow(topic)
     key = SegmentKey(topic.incarnation, 0)
-    segment_port().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(2, 4), (9, 10)])
+    get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(2, 4), (9, 10)])
     assert waits(topic) == {}
     assert backlog(topic) == {0: 7, 1: 5, 2: 5}
     peeked = peek.peek(name=topic.name, subscription="s", count=100).messages
     assert [each.offset for each in peeked if each.segment_id == 0] == [0, 1, 4, 5, 6, 7, 8]
 
 
-def test_a_trimmed_beginning_is_no_backlog(port: SegmentPort) -> None:
+def test_a_trimmed_beginning_is_no_backlog(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
-    segment_port().trim(SegmentKey(topic.incarnation, 0), before_offset=4, max_batches=100)
+    get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=4, max_batches=100)
     assert backlog(topic) == {0: 6, 1: 5, 2: 5}
 
 
 # Peek.
 
 
-def test_a_look_moves_nothing_and_cuts_large_values(port: SegmentPort) -> None:
+def test_a_look_moves_nothing_and_cuts_large_values(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
     append(topic, 0, "x" * 100_000)
@@ -325,7 +325,7 @@ def test_a_look_moves_nothing_and_cuts_large_values(port: SegmentPort) -> None:
 
 @pytest.mark.parametrize(("kind", "key_shared"), KINDS)
 def test_a_deleted_one_leaves_nothing_and_its_name_begins_afresh(
-    port: SegmentPort, kind: SubscriptionType, key_shared: bool
+    port: SegmentStorage, kind: SubscriptionType, key_shared: bool
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
@@ -338,7 +338,7 @@ def test_a_deleted_one_leaves_nothing_and_its_name_begins_afresh(
     assert sum(backlog(topic).values()) == 20
 
 
-def test_acknowledgements_of_a_former_life_are_refused(port: SegmentPort) -> None:
+def test_acknowledgements_of_a_former_life_are_refused(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     append(topic, 0, "one")
     group = Group(topic)

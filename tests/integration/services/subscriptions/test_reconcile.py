@@ -69,6 +69,6 @@ def test_a_crowd_of_subscriptions_costs_what_one_does(acknowledged: bool) -> Non
             append(topic, 0, "unread")
         drive(request(OperationKind.SPLIT, topic))
         with CaptureQueriesContext(connection) as queries:
-            reconcile.settle_topic(topic_id=topic.incarnation)
+            reconcile.reconcile_subscriptions(topic_id=topic.incarnation)
         costs.append(len(queries))
     assert costs[0] == costs[1]

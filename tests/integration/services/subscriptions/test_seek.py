@@ -25,11 +25,11 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import Moved
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import CursorState, SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import CursorState, SegmentKey, SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import segment_port, use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import get_storage, override_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create, grow, waits
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, layout_of, make_topic, request
@@ -37,16 +37,16 @@ from tests.support.topology import append, append_everywhere, drive, layout_of, 
 pytestmark = pytest.mark.django_db
 
 
-def seek(topic: TopicView, start: Start, *, preview: bool = False) -> Moved:
+def seek(topic: TopicRecord, start: Start, *, preview: bool = False) -> Moved:
     """Seek the subscription `s`."""
     return seeking.seek(name=topic.name, subscription="s", start=start, preview=preview)
 
 
-def positions(topic: TopicView) -> dict[int, list[int]]:
+def positions(topic: TopicRecord) -> dict[int, list[int]]:
     """Give where all cursors of the topic stand."""
     return {
-        key.segment_id: [each.position for each in segment_port().cursors(key)]
-        for key in segment_port().keys(incarnation=topic.incarnation)
+        key.segment_id: [each.position for each in get_storage().cursors(key)]
+        for key in get_storage().keys(incarnation=topic.incarnation)
     }
 
 
@@ -62,7 +62,7 @@ def moment() -> int:
 
 
 def test_vector_80_a_time_is_told_apart_three_ways(db: None) -> None:
-    with use_port(EmbeddedSegments()):
+    with override_storage(PostgresStorage()):
         topic = make_topic(segments=2)
         create(topic)
         append_everywhere(topic, "early")
@@ -79,7 +79,7 @@ def test_vector_80_a_time_is_told_apart_three_ways(db: None) -> None:
         assert backlog(topic) == {0: 0, 1: 0, 2: 0, 3: 0}
 
 
-def test_what_came_until_the_log_was_sealed_is_not_passed_by(port: SegmentPort) -> None:
+def test_what_came_until_the_log_was_sealed_is_not_passed_by(port: SegmentStorage) -> None:
     """The layout is written a moment before the parents are sealed, so that their producers wait less."""
     topic = make_topic(segments=1)
     create(topic)
@@ -95,7 +95,7 @@ def test_what_came_until_the_log_was_sealed_is_not_passed_by(port: SegmentPort) 
 # To positions.
 
 
-def test_positions_are_taken_as_a_checkpoint(port: SegmentPort) -> None:
+def test_positions_are_taken_as_a_checkpoint(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     grow(topic)
@@ -115,12 +115,12 @@ def test_positions_are_taken_as_a_checkpoint(port: SegmentPort) -> None:
 )
 @pytest.mark.parametrize("preview", [True, False])
 def test_positions_that_are_not_there_are_refused_and_nothing_moves(
-    port: SegmentPort, start: Start, error: type[Exception], preview: bool
+    port: SegmentStorage, start: Start, error: type[Exception], preview: bool
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start="latest")
-    segment_port().trim(SegmentKey(topic.incarnation, 0), before_offset=4, max_batches=100)
+    get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=4, max_batches=100)
     before = positions(topic)
     with pytest.raises(error):
         seek(topic, start, preview=preview)
@@ -128,7 +128,7 @@ def test_positions_that_are_not_there_are_refused_and_nothing_moves(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_pruned_position_is_refused(port: SegmentPort) -> None:
+def test_a_pruned_position_is_refused(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     drive(request(OperationKind.SPLIT, topic))
@@ -142,7 +142,7 @@ def test_a_pruned_position_is_refused(port: SegmentPort) -> None:
 
 
 @pytest.mark.parametrize("key_shared", [False, True])
-def test_a_preview_changes_nothing_and_comes_true(port: SegmentPort, key_shared: bool) -> None:
+def test_a_preview_changes_nothing_and_comes_true(port: SegmentStorage, key_shared: bool) -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=key_shared)
     grow(topic)
@@ -168,7 +168,7 @@ def test_a_preview_changes_nothing_and_comes_true(port: SegmentPort, key_shared:
 # Owners.
 
 
-def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements(port: SegmentPort) -> None:
+def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "b")
@@ -190,7 +190,7 @@ def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements(
     assert set(group.owners()) == {1, 2}
 
 
-def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation(port: SegmentPort) -> None:
+def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation(port: SegmentStorage) -> None:
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a", "b")
@@ -206,7 +206,7 @@ def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation(port: Se
     assert backlog(topic) == {0: 0, 1: 1}
 
 
-def test_clearing_the_backlog_opens_the_children(port: SegmentPort) -> None:
+def test_clearing_the_backlog_opens_the_children(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -222,7 +222,7 @@ def test_clearing_the_backlog_opens_the_children(port: SegmentPort) -> None:
 # Skip.
 
 
-def test_ancestors_are_skipped_first_and_no_more_than_there_is(port: SegmentPort) -> None:
+def test_ancestors_are_skipped_first_and_no_more_than_there_is(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -236,14 +236,14 @@ def test_ancestors_are_skipped_first_and_no_more_than_there_is(port: SegmentPort
     assert (done.backlog_before, done.backlog_after) == (0, 0)
 
 
-def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again(port: SegmentPort) -> None:
+def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again(port: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic, kind=SubscriptionType.QUEUE)
     for number in range(10):
         append(topic, 0, str(number))
     key = SegmentKey(topic.incarnation, 0)
     ranges = [(1, 3), (6, 8)]
-    segment_port().acknowledge_ranges(key, subscription="s", generation=None, ranges=ranges)
+    get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=ranges)
     done = seeking.skip(name=topic.name, subscription="s", count=3)
     assert [each.to_position for each in done.segments] == [5]
     assert backlog(topic) == {0: 3}
@@ -274,7 +274,7 @@ class _Interrupted(MemorySegments):
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("at", [0, 1, 2])
 def test_a_seek_that_fails_in_one_segment_moves_none(at: int, start: Literal["earliest", "latest"]) -> None:
-    with use_port(_Interrupted()) as port:
+    with override_storage(_Interrupted()) as port:
         assert isinstance(port, _Interrupted)
         topic = make_topic(segments=1)
         create(topic)
@@ -292,7 +292,7 @@ def test_a_seek_that_fails_in_one_segment_moves_none(at: int, start: Literal["ea
 # Refusals.
 
 
-def test_a_checkpoint_group_is_not_moved_from_outside(port: SegmentPort) -> None:
+def test_a_checkpoint_group_is_not_moved_from_outside(port: SegmentStorage) -> None:
     topic = make_topic()
     create(topic, kind=SubscriptionType.CHECKPOINT)
     with pytest.raises(SubscriptionTypeMismatch):
@@ -303,7 +303,7 @@ def test_a_checkpoint_group_is_not_moved_from_outside(port: SegmentPort) -> None
         seeking.skip(name=topic.name, subscription="s", count=1, preview=True)
 
 
-def test_an_unknown_subscription_is_refused(port: SegmentPort) -> None:
+def test_an_unknown_subscription_is_refused(port: SegmentStorage) -> None:
     topic = make_topic()
     with pytest.raises(SubscriptionNotFound):
         seek(topic, "latest")

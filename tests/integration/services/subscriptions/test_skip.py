@@ -10,9 +10,9 @@ from scalable.services import segment_admin
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import Backlog, backlog_of
 from scalable.services.subscriptions.positions import AtTime
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.registry import get_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.integration.services.subscriptions.test_seek import positions
 from tests.support.topology import append, layout_of, make_topic
@@ -23,13 +23,13 @@ TO_COME = AtTime(9_999_999_999_999)
 STREAM, QUEUE = SubscriptionType.STREAM, SubscriptionType.QUEUE
 
 
-def skip_segment(topic: TopicView) -> None:
+def skip_segment(topic: TopicRecord) -> None:
     segment = layout_of(topic).segments[0]
     name = SegmentName(topic.name, segment.hash_range, segment.segment_id)
     segment_admin.skip_segment(name=name, subscription="s")
 
 
-SKIPS: dict[str, Callable[[TopicView], object]] = {
+SKIPS: dict[str, Callable[[TopicRecord], object]] = {
     "all": lambda topic: seek.clear_backlog(name=topic.name, subscription="s"),
     "more than there are": lambda topic: seek.skip(name=topic.name, subscription="s", count=100),
     "as many as there are": lambda topic: seek.skip(name=topic.name, subscription="s", count=10),
@@ -41,9 +41,9 @@ SKIPS: dict[str, Callable[[TopicView], object]] = {
 KINDS = {"stream": (STREAM, False), "shared by key": (STREAM, True), "queue": (QUEUE, False)}
 
 
-def acknowledge_all(topic: TopicView) -> None:
+def acknowledge_all(topic: TopicRecord) -> None:
     """Acknowledge what there is, as consumers do."""
-    port, key = segment_port(), SegmentKey(topic.incarnation, 0)
+    port, key = get_storage(), SegmentKey(topic.incarnation, 0)
     end_offset = port.stats(key).end_offset
     for cursor in port.cursors(key):
         port.acknowledge(
@@ -54,9 +54,9 @@ def acknowledge_all(topic: TopicView) -> None:
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("skip", SKIPS.values(), ids=SKIPS)
 def test_no_acknowledgement_is_taken_back(
-    port: SegmentPort,
+    port: SegmentStorage,
     monkeypatch: pytest.MonkeyPatch,
-    skip: Callable[[TopicView], object],
+    skip: Callable[[TopicRecord], object],
     kind: tuple[SubscriptionType, bool],
 ) -> None:
     topic = make_topic(segments=1)
@@ -82,9 +82,9 @@ def test_no_acknowledgement_is_taken_back(
     "skip", [SKIPS[each] for each in ("all", "to the latest", "to a time to come", "one segment")]
 )
 def test_what_comes_meanwhile_is_not_skipped(
-    port: SegmentPort,
+    port: SegmentStorage,
     monkeypatch: pytest.MonkeyPatch,
-    skip: Callable[[TopicView], object],
+    skip: Callable[[TopicRecord], object],
     kind: tuple[SubscriptionType, bool],
 ) -> None:
     topic = make_topic(segments=1)

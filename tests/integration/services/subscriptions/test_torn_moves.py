@@ -14,16 +14,16 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata import moves as notes
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.models import CursorMove
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import moves, reconcile
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.positions import AtPositions, Start
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import segment_port, use_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import get_storage, override_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.support.services.consumer_group import Group
 from tests.support.services.mortal import Crash, MortalSegments
@@ -31,7 +31,7 @@ from tests.support.topology import append_everywhere, drive, layout_of, make_top
 
 pytestmark = pytest.mark.django_db
 
-MOVES: dict[str, Callable[[TopicView], object]] = {
+MOVES: dict[str, Callable[[TopicRecord], object]] = {
     "earliest": lambda topic: seek(topic, "earliest"),
     "positions": lambda topic: seek(topic, AtPositions({0: 1, 1: 0, 2: 1})),
     "clear": lambda topic: seeking.clear_backlog(name=topic.name, subscription="s"),
@@ -39,7 +39,7 @@ MOVES: dict[str, Callable[[TopicView], object]] = {
 }
 
 
-def seek(topic: TopicView, start: Start) -> object:
+def seek(topic: TopicRecord, start: Start) -> object:
     return seeking.seek(name=topic.name, subscription="s", start=start)
 
 
@@ -281,7 +281,7 @@ def test_who_has_lost_the_locks_moves_no_further_and_puts_nothing_back(
 
 
 def cursor_places(group: Group) -> list[tuple[int, int]]:
-    port = segment_port()
+    port = get_storage()
     return [(key, each.position) for key in (0, 1, 2) for each in port.cursors(group.key(key))]
 
 
@@ -302,7 +302,7 @@ def test_one_subscription_that_cannot_be_settled_holds_up_no_other(
     let_it_age()
     settle = reconcile.sought
 
-    def sought(locked: SubscriptionView, **how: Any) -> None:
+    def sought(locked: SubscriptionRecord, **how: Any) -> None:
         if locked.subscription_id == group.subscription_id:
             raise ConnectionError
         settle(locked, **how)
@@ -315,7 +315,7 @@ def test_one_subscription_that_cannot_be_settled_holds_up_no_other(
 def test_a_data_plane_in_the_database_needs_no_note(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(notes, "note")
     monkeypatch.delattr(notes, "is_noted")
-    with use_port(EmbeddedSegments()):
+    with override_storage(PostgresStorage()):
         group = read_group("torn", key_shared=False)
         for move in MOVES.values():
             move(group.topic)

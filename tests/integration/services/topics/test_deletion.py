@@ -12,9 +12,9 @@ from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.errors import (
     NamespaceDeleting,
-    NamespaceFixed,
     NamespaceNotEmpty,
     NamespaceNotFound,
+    NamespaceProtected,
     ScalableError,
     TopicNotFound,
 )
@@ -33,11 +33,11 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.base import SegmentKey, SegmentPort
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import segment_port, use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import get_storage, override_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, leader_of, new_node
@@ -51,14 +51,14 @@ KEPT = {"scalable_auditevent", "scalable_topicchange", "scalable_retiredcount"}
 
 
 @pytest.fixture(params=["embedded", "second database", "memory"])
-def plane(request: pytest.FixtureRequest) -> Iterator[SegmentPort]:
+def plane(request: pytest.FixtureRequest) -> Iterator[SegmentStorage]:
     """Each data plane there is."""
-    chosen: dict[str, Callable[[], SegmentPort]] = {
-        "embedded": EmbeddedSegments,
+    chosen: dict[str, Callable[[], SegmentStorage]] = {
+        "embedded": PostgresStorage,
         "second database": lambda: request.getfixturevalue("external_port"),
         "memory": MemorySegments,
     }
-    with use_port(chosen[request.param]()) as port:
+    with override_storage(chosen[request.param]()) as port:
         yield port
 
 
@@ -73,17 +73,17 @@ def counts() -> dict[tuple[str, str], int]:
                     continue
                 cursor.execute(f"SELECT count(*) FROM {table}")
                 found[alias, table] = cursor.fetchone()[0]
-    found["port", "stores"] = len(segment_port().keys(incarnation=None))
+    found["port", "stores"] = len(get_storage().keys(incarnation=None))
     return found
 
 
-def make(name: str, namespace: str = "default") -> TopicView:
+def make(name: str, namespace: str = "default") -> TopicRecord:
     return topics.create_topic(
         name=TopicName("public", namespace, name), initial_segments=2, properties={"owner": "me"}, actor=ACTOR
     )
 
 
-def live_a_life(topic: TopicView, node_id: Any) -> None:
+def live_a_life(topic: TopicRecord, node_id: Any) -> None:
     """Let a topic have rows in every table that can have rows of a topic."""
     leader = leader_of(topic, node_id)
     name = topic.name
@@ -111,7 +111,7 @@ def live_a_life(topic: TopicView, node_id: Any) -> None:
     )
 
 
-def produce(topic: TopicView, *, segment_id: int, producer: str = "producer") -> None:
+def produce(topic: TopicRecord, *, segment_id: int, producer: str = "producer") -> None:
     """Store a batch with marks of its producer."""
     batch = encode_batch([Record(None, b"value", n, 0) for n in range(3)], published_at_ms=0)
     streams.append(
@@ -123,10 +123,10 @@ def produce(topic: TopicView, *, segment_id: int, producer: str = "producer") ->
     )
 
 
-def consume_as_queue(topic: TopicView, *, segment_id: int) -> None:
+def consume_as_queue(topic: TopicRecord, *, segment_id: int) -> None:
     """Leave claims and holes of a queue."""
     key, queue = SegmentKey(topic.incarnation, segment_id), SubscriptionType.QUEUE.value
-    segment_port().claim(
+    get_storage().claim(
         key,
         subscription=queue,
         consumer="c",
@@ -135,20 +135,20 @@ def consume_as_queue(topic: TopicView, *, segment_id: int) -> None:
         max_bytes=10**6,
         lease_seconds=60,
     )
-    segment_port().acknowledge_ranges(key, subscription=queue, generation=None, ranges=[(2, 3)])
+    get_storage().acknowledge_ranges(key, subscription=queue, generation=None, ranges=[(2, 3)])
 
 
-def reshape(topic: TopicView) -> None:
+def reshape(topic: TopicRecord) -> None:
     """Split, merge, rebucket, and prune what nobody needs."""
     drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     drive(operation_requests.request_merge(name=topic.name, segment_ids=[2, 3], actor=ACTOR))
     drive(operation_requests.request_rebucket(name=topic.name, segment_id=1, bucket_count=8, actor=ACTOR))
-    for state in segment_port().cursors(SegmentKey(topic.incarnation, 0)):
+    for state in get_storage().cursors(SegmentKey(topic.incarnation, 0)):
         acknowledge(topic, 1, cursor=state.subscription)
     assert 0 in pruning.prune_topic(incarnation=topic.incarnation)
 
 
-def report(topic: TopicView) -> None:
+def report(topic: TopicRecord) -> None:
     """Report loads and tiles of the topic."""
     (first, *_) = layout_of(topic).active
     about = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": first.segment_id}
@@ -156,10 +156,10 @@ def report(topic: TopicView) -> None:
     now_ms = topic.created_at_ms
     assert load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**about, **rates}]).written
     minute = {"minuteMs": now_ms // 60_000 * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-    assert load_reports.report_tiles(tiles=[{**about, **minute}]).written
+    assert load_reports.report_load_history(tiles=[{**about, **minute}]).written
 
 
-def test_a_topic_leaves_no_row_in_no_table(plane: SegmentPort) -> None:
+def test_a_topic_leaves_no_row_in_no_table(plane: SegmentStorage) -> None:
     node_id = new_node()
     load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
     before = counts()
@@ -193,7 +193,7 @@ def test_every_table_of_a_topic_is_filled_by_the_life_that_is_deleted() -> None:
     assert of_others <= filled | before
 
 
-def live_on(topic: TopicView, group: Group, *, generations: int) -> None:
+def live_on(topic: TopicRecord, group: Group, *, generations: int) -> None:
     """Write, split, read, merge and prune, again and again."""
     for number in range(generations):
         (only,) = layout_of(topic).active
@@ -236,7 +236,7 @@ def delete(namespace: str = "doomed", *, force: bool = False) -> bool:
     return namespaces.delete_namespace(tenant="public", namespace=namespace, force=force, actor=ACTOR)
 
 
-def test_a_namespace_with_topics_goes_by_force_only(plane: SegmentPort) -> None:
+def test_a_namespace_with_topics_goes_by_force_only(plane: SegmentStorage) -> None:
     before = counts()
     create(count=3)
     with pytest.raises(NamespaceNotEmpty) as refusal:
@@ -257,12 +257,12 @@ def test_an_empty_namespace_goes_and_can_be_made_again() -> None:
 
 
 def test_the_namespaces_of_the_system_stay() -> None:
-    with pytest.raises(NamespaceFixed):
+    with pytest.raises(NamespaceProtected):
         namespaces.delete_namespace(tenant="system", namespace="load", force=True, actor=ACTOR)
 
 
 def test_a_deletion_that_a_process_died_over_is_finished_by_another(
-    monkeypatch: pytest.MonkeyPatch, plane: SegmentPort
+    monkeypatch: pytest.MonkeyPatch, plane: SegmentStorage
 ) -> None:
     before = counts()
     create(count=6)
@@ -281,7 +281,7 @@ def test_a_deletion_that_a_process_died_over_is_finished_by_another(
 
 
 def test_a_deletion_takes_no_longer_than_whoever_asked_waits(
-    monkeypatch: pytest.MonkeyPatch, plane: SegmentPort
+    monkeypatch: pytest.MonkeyPatch, plane: SegmentStorage
 ) -> None:
     before = counts()
     create(count=3)
@@ -373,7 +373,7 @@ def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
 
 
 def test_a_deletion_is_announced() -> None:
-    heard: list[events.Notice] = []
+    heard: list[events.Event] = []
     events.listen(heard.append)
     try:
         create(count=1)

@@ -11,9 +11,9 @@ from pytest_django import DjangoAssertNumQueries, Settings
 from scalable.domain.autoscale.policy import PolicySource
 from scalable.domain.errors import (
     InvalidInitialSegments,
+    MalformedPolicy,
     NamespaceNotFound,
     PolicyInvalid,
-    PolicyUnreadable,
     ScalableError,
     SegmentClaimed,
     TopicExists,
@@ -29,8 +29,8 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
 from scalable.storage.base import Fence, NewStore, SegmentKey
 from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import EmbeddedSegments
-from scalable.storage.registry import segment_port, use_port
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.registry import get_storage, override_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import (
     ACTOR,
@@ -67,7 +67,7 @@ class FailingSegments(MemorySegments):
         super().create(key, hash_range=hash_range, subscriptions=subscriptions, fence=fence)  # type: ignore[arg-type]
 
 
-class FailingEmbedded(EmbeddedSegments):
+class FailingEmbedded(PostgresStorage):
     """The embedded data plane, failing behind the first stores of a topic."""
 
     def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
@@ -79,7 +79,7 @@ class FailingEmbedded(EmbeddedSegments):
 def memory() -> Iterator[MemorySegments]:
     """A data plane outside the metadata database."""
     port = MemorySegments()
-    with use_port(port):
+    with override_storage(port):
         yield port
 
 
@@ -114,7 +114,7 @@ def test_a_topic_needs_its_namespace() -> None:
 
 
 def test_a_store_that_fails_leaves_nothing_behind() -> None:
-    with use_port(FailingEmbedded()), pytest.raises(BrokenDisk):
+    with override_storage(FailingEmbedded()), pytest.raises(BrokenDisk):
         make_topic("half")
     with pytest.raises(TopicNotFound):
         topics.get_topic(name=topic_name("half"))
@@ -123,7 +123,7 @@ def test_a_store_that_fails_leaves_nothing_behind() -> None:
 
 def test_a_half_created_topic_is_healed_by_the_sweep() -> None:
     port = FailingSegments(allowed=1)
-    with use_port(port):
+    with override_storage(port):
         with pytest.raises(BrokenDisk):
             make_topic("half", segments=3)
         topic = topics.get_topic(name=topic_name("half"))
@@ -194,7 +194,7 @@ def row_counts() -> dict[str, int]:
 
 
 def test_deleting_topics_returns_every_table_to_where_it_was() -> None:
-    before, stores_before = row_counts(), set(segment_port().keys(incarnation=None))
+    before, stores_before = row_counts(), set(get_storage().keys(incarnation=None))
     for number in range(3):
         topic = make_topic(f"deleted-{number}")
         append_everywhere(topic, "message")
@@ -204,7 +204,7 @@ def test_deleting_topics_returns_every_table_to_where_it_was() -> None:
         with pytest.raises(TopicNotFound):
             topics.delete_topic(name=topic.name, actor=ACTOR)
     assert row_counts() == before
-    assert set(segment_port().keys(incarnation=None)) == stores_before
+    assert set(get_storage().keys(incarnation=None)) == stores_before
 
 
 def test_a_topic_with_an_unfinished_operation_is_deleted_by_force_only() -> None:
@@ -237,10 +237,10 @@ def test_a_policy_is_stored_as_given_and_resolved_with_sources() -> None:
     [
         ({"minSegments": 1_000_000}, PolicyInvalid),
         ({"splitMsgRateInThreshold": 0}, PolicyInvalid),
-        ({"splitMsgRateInThreshold": float("nan")}, PolicyUnreadable),
-        ({"enabled": "yes"}, PolicyUnreadable),
+        ({"splitMsgRateInThreshold": float("nan")}, MalformedPolicy),
+        ({"enabled": "yes"}, MalformedPolicy),
         ({"maximumSegments": 8}, UnknownField),
-        ([], PolicyUnreadable),
+        ([], MalformedPolicy),
     ],
 )
 def test_a_bad_policy_changes_nothing(override: object, error: type[ScalableError]) -> None:
@@ -293,7 +293,7 @@ def test_of_twenty_who_create_the_same_topic_one_does() -> None:
 
 def test_a_half_created_topic_is_healed_by_its_first_producer() -> None:
     port = FailingSegments(allowed=1)
-    with use_port(port):
+    with override_storage(port):
         with pytest.raises(BrokenDisk):
             make_topic("half", segments=3)
         topic = topics.get_topic(name=topic_name("half"))

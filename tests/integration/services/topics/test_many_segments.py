@@ -14,9 +14,9 @@ from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import STORES_AT_ONCE, NewStore
 from scalable.storage.memory import MemorySegments
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.backend import EmbeddedSegments
+from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.postgres.tables import Row
-from scalable.storage.registry import use_port
+from scalable.storage.registry import override_storage
 from tests.support.topology import ACTOR, make_topic, store_ids, topic_name
 
 pytestmark = pytest.mark.django_db
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db
 MANY = 2 * STORES_AT_ONCE + 1
 
 
-class CountingSegments(EmbeddedSegments):
+class CountingSegments(PostgresStorage):
     """The embedded data plane, counting its statements."""
 
     def __init__(self) -> None:
@@ -54,19 +54,19 @@ class DyingSegments(MemorySegments):
 
 @pytest.fixture
 def counting() -> Iterator[CountingSegments]:
-    with use_port(CountingSegments()) as port:
+    with override_storage(CountingSegments()) as port:
         assert isinstance(port, CountingSegments)
         yield port
 
 
 @pytest.fixture
 def dying() -> Iterator[DyingSegments]:
-    with use_port(DyingSegments()) as port:
+    with override_storage(DyingSegments()) as port:
         assert isinstance(port, DyingSegments)
         yield port
 
 
-def lines_of(topic: topics.TopicView, caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
+def lines_of(topic: topics.TopicRecord, caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
     """Give what was logged of a topic."""
     return [each for each in caplog.records if each.getMessage().endswith(f"topic {topic.incarnation}")]
 

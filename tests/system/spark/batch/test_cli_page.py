@@ -31,7 +31,7 @@ def test_the_commands_for_jobs_can_be_pasted(
     run_block(block_of("jobs"), node, folder=folder, token_file=tmp_path / "token")
     assert "<!doctype html>" in (folder / "report.html").read_text().lower()
     with Admin(node.url, node.admin_token) as admin:
-        compaction, report = admin.jobs()
+        compaction, report = admin.list_jobs()
         assert (compaction["kind"], compaction["cancelRequested"]) == ("compact", True)
         assert (report["kind"], report["state"]) == ("daily_report", "SUCCEEDED")
-        wait_for(lambda: admin.job(compaction["jobId"])["endedAtMs"] is not None, "the end", seconds=120)
+        wait_for(lambda: admin.get_job(compaction["jobId"])["endedAtMs"] is not None, "the end", seconds=120)

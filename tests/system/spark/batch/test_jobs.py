@@ -69,11 +69,11 @@ def write_endless_history(data: Path) -> None:
 def ended(admin: Admin, job: dict[str, Any]) -> dict[str, Any]:
     """Wait for the end of a job."""
     wait_for(
-        lambda: admin.job(job["jobId"])["endedAtMs"] is not None,
+        lambda: admin.get_job(job["jobId"])["endedAtMs"] is not None,
         f"the end of {job}",
         seconds=PATIENCE_SECONDS,
     )
-    return admin.job(job["jobId"])
+    return admin.get_job(job["jobId"])
 
 
 def test_every_job_runs_on_a_cluster(
@@ -92,7 +92,7 @@ def test_every_job_runs_on_a_cluster(
     compaction = admin.start_job("compact")
     with pytest.raises(JobBusy):
         admin.start_job("daily_report")
-    assert [job["state"] for job in admin.jobs()] == ["QUEUED", "QUEUED"]
+    assert [job["state"] for job in admin.list_jobs()] == ["QUEUED", "QUEUED"]
     start_worker(processes, java, tmp_path, cluster.master)
     report, compaction = ended(admin, report), ended(admin, compaction)
     assert (report["state"], compaction["state"]) == ("SUCCEEDED", "SUCCEEDED"), (report, compaction)
@@ -100,9 +100,9 @@ def test_every_job_runs_on_a_cluster(
     assert report["stages"]["done"] == report["stages"]["total"] > 0
     assert report["startedAtMs"] <= report["endedAtMs"] <= compaction["startedAtMs"]
     assert compaction["result"] == {"days": 1, "files": 2, "unreadable": []}
-    page = admin.job_file(report["jobId"], "report.html").decode()
+    page = admin.get_job_file(report["jobId"], "report.html").decode()
     assert "topic://public/default/a" in page
-    (topic,) = csv.DictReader(io.StringIO(admin.job_file(report["jobId"], "topics.csv").decode()))
+    (topic,) = csv.DictReader(io.StringIO(admin.get_job_file(report["jobId"], "topics.csv").decode()))
     assert topic["minutes"] == "60"
     policy = tmp_path / "early.json"
     policy.write_text(json.dumps({"profile": "pip-483", "splitMsgRateInThreshold": 5_000}))
@@ -125,7 +125,7 @@ def test_a_job_that_is_cancelled_ends_on_the_cluster(
     write_endless_history(tmp_path)
     start_worker(processes, java, tmp_path, cluster.master)
     job = admin.start_job("policy_replay", {"day": str(DAY)})
-    wait_for(lambda: admin.job(job["jobId"])["tasks"]["total"] > 0, "tasks", seconds=PATIENCE_SECONDS)
+    wait_for(lambda: admin.get_job(job["jobId"])["tasks"]["total"] > 0, "tasks", seconds=PATIENCE_SECONDS)
     assert len(cluster.status()["activeapps"]) == 1
     pid = json.loads((tmp_path / "spark" / "jobs" / "policy_replay.json").read_text())["pid"]
     admin.cancel_job(job["jobId"])
@@ -164,10 +164,12 @@ def test_a_job_ends_with_its_worker_and_is_done_again_by_another(
     child = psutil.Process(json.loads(status.read_text())["pid"])
     worker.send_signal(signal.SIGKILL)
     child.wait(60)
-    assert admin.job(job["jobId"])["state"] == "RUNNING"  # until its runner has been silent for long enough
+    assert (
+        admin.get_job(job["jobId"])["state"] == "RUNNING"
+    )  # until its runner has been silent for long enough
     SparkJob.objects.update(seen_at=F("seen_at") - timedelta(seconds=jobs.LEASE_SECONDS))
     start_worker(processes, java, tmp_path)
     jobs.sweep_jobs()
-    wait_for(lambda: admin.job(job["jobId"])["attempts"] == 2, "another worker")
+    wait_for(lambda: admin.get_job(job["jobId"])["attempts"] == 2, "another worker")
     admin.cancel_job(job["jobId"])
     assert ended(admin, job)["state"] == "CANCELLED"

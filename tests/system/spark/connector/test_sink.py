@@ -21,8 +21,8 @@ from pyspark.sql.types import StructType, _parse_datatype_string
 
 from scalable.client import ConnectionLost
 from scalable.domain.topics.operations import OperationKind
-from scalable.services.topics.lifecycle import TopicView
-from scalable.storage.registry import segment_port
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
 from spark.connector.options import sink_options
 from spark.connector.sink import PART, Place, _send, by_key
 from spark.connector.source import ScalableTopicSource
@@ -41,28 +41,28 @@ MANY_CORES = {ADAPTIVE: "true", PARTITIONS: "200", COALESCE: "true"}
 
 
 @pytest.fixture
-def source(live_node: LiveNode) -> TopicView:
+def source(live_node: LiveNode) -> TopicRecord:
     """A topic to read from."""
     return make_topic("flights", segments=2)
 
 
 @pytest.fixture
-def target(live_node: LiveNode, source: TopicView) -> TopicView:
+def target(live_node: LiveNode, source: TopicRecord) -> TopicRecord:
     """A topic to write to."""
     return make_topic("copy", segments=2)
 
 
-def options(node: LiveNode, topic: TopicView) -> dict[str, Any]:
+def options(node: LiveNode, topic: TopicRecord) -> dict[str, Any]:
     """Give the options of both ends."""
     return {"url": node.url, "topic": str(topic.name), "token": node.admin_token, "patienceSeconds": 60}
 
 
-def write(frame: DataFrame, node: LiveNode, topic: TopicView, **more: str) -> None:
+def write(frame: DataFrame, node: LiveNode, topic: TopicRecord, **more: str) -> None:
     """Append a frame to a topic."""
     frame.write.format("scalable-topic").options(**options(node, topic), **more).mode("append").save()
 
 
-def read(session: SparkSession, node: LiveNode, topic: TopicView, **more: str) -> list[Row]:
+def read(session: SparkSession, node: LiveNode, topic: TopicRecord, **more: str) -> list[Row]:
     """Read a topic in the order of its segments, which is that of each key."""
     reader = session.read.format("scalable-topic").options(**options(node, topic), **more)
     return reader.load().orderBy("segment_id", "offset").collect()
@@ -91,7 +91,7 @@ def expected(count: int) -> dict[str, list[int]]:
 
 
 def test_batches_come_back_across_a_split_with_each_key_in_order(
-    session: SparkSession, live_node: LiveNode, target: TopicView
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     write(by_key(numbered(session, 0, 100)), live_node, target)
     between = segment_ends(target)
@@ -106,14 +106,14 @@ def test_batches_come_back_across_a_split_with_each_key_in_order(
     assert read(session, live_node, target, starting="latest") == []
 
 
-def segment_ends(topic: TopicView) -> dict[str, int]:
+def segment_ends(topic: TopicRecord) -> dict[str, int]:
     """Give where the segments end now, as a checkpoint names them."""
-    keys = segment_port().keys(incarnation=topic.incarnation)
-    return {str(key.segment_id): segment_port().stats(key).end_offset for key in keys}
+    keys = get_storage().keys(incarnation=topic.incarnation)
+    return {str(key.segment_id): get_storage().stats(key).end_offset for key in keys}
 
 
 def test_all_that_a_message_may_have_is_written(
-    session: SparkSession, live_node: LiveNode, target: TopicView
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     moment = datetime(2026, 11, 28, 12, 0, 0, 123_000, tzinfo=UTC)
     rows = [
@@ -133,7 +133,7 @@ def test_all_that_a_message_may_have_is_written(
 
 
 def test_a_batch_under_the_same_name_is_stored_once(
-    session: SparkSession, live_node: LiveNode, target: TopicView
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     frame = by_key(numbered(session, 0, 50))
     write(frame, live_node, target, producer="import-2026-11-28")
@@ -147,7 +147,7 @@ def test_a_batch_under_the_same_name_is_stored_once(
 def test_a_batch_that_died_is_gone_on_with_on_another_cluster(
     session: SparkSession,
     live_node: LiveNode,
-    target: TopicView,
+    target: TopicRecord,
     first: dict[str, str],
     again: dict[str, str],
 ) -> None:
@@ -166,7 +166,7 @@ def test_a_batch_that_died_is_gone_on_with_on_another_cluster(
 
 
 def test_rows_that_are_not_where_they_were_are_refused(
-    session: SparkSession, live_node: LiveNode, target: TopicView
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     frame = numbered(session, 0, 50)
     write(by_key(frame, parts=4), live_node, target, producer="import")
@@ -199,8 +199,8 @@ def on_a_cluster(session: SparkSession, settings: dict[str, str]) -> Iterator[No
 def test_a_stream_that_repeats_its_last_epoch_stores_nothing_twice(
     session: SparkSession,
     live_node: LiveNode,
-    source: TopicView,
-    target: TopicView,
+    source: TopicRecord,
+    target: TopicRecord,
     tmp_path: Path,
     first: dict[str, str],
     again: dict[str, str],
@@ -228,8 +228,8 @@ def forget_last_epoch(checkpoint: Path) -> None:
 def copy(
     session: SparkSession,
     node: LiveNode,
-    source: TopicView,
-    target: TopicView,
+    source: TopicRecord,
+    target: TopicRecord,
     checkpoint: Path,
     *,
     parts: int = 4,
@@ -246,7 +246,7 @@ def copy(
 
 
 def test_a_stream_is_not_taken_for_another_of_its_name(
-    session: SparkSession, live_node: LiveNode, source: TopicView, target: TopicView, tmp_path: Path
+    session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
     """A new checkpoint counts its epochs from 0 again; so does a second query."""
     write(by_key(numbered(session, 0, 60)), live_node, source)
@@ -258,7 +258,7 @@ def test_a_stream_is_not_taken_for_another_of_its_name(
 
 
 def test_an_epoch_that_others_followed_is_refused_and_so_is_one_of_other_parts(
-    session: SparkSession, live_node: LiveNode, source: TopicView, target: TopicView, tmp_path: Path
+    session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
     write(by_key(numbered(session, 0, 60)), live_node, source)
     copy(session, live_node, source, target, tmp_path / "now")
@@ -274,7 +274,7 @@ def test_an_epoch_that_others_followed_is_refused_and_so_is_one_of_other_parts(
 
 
 def test_without_the_epoch_nothing_is_written(
-    session: SparkSession, live_node: LiveNode, target: TopicView
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     """A Spark that named its properties in another way would have every epoch taken for the first."""
     frame = by_key(numbered(session, 0, 5))
@@ -292,7 +292,7 @@ def test_without_the_epoch_nothing_is_written(
 
 @pytest.mark.timeout(300)
 def test_a_node_that_is_away_is_waited_for_no_longer_than_the_patience(
-    target: TopicView, processes: ProcessFactory
+    target: TopicRecord, processes: ProcessFactory
 ) -> None:
     """It goes when more is under way than there is room for, so that the next row waits for room."""
     node = processes.node()
@@ -353,7 +353,7 @@ def test_options_of_a_writer_that_cannot_be_read_are_named(option: str, value: s
 
 
 def test_a_row_that_cannot_be_sent_fails_the_job_and_says_why(
-    session: SparkSession, live_node: LiveNode, target: TopicView
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     with pytest.raises(PythonException, match="a value is null"):
         write(session.createDataFrame([(None,)], "value string"), live_node, target)

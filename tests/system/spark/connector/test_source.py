@@ -18,9 +18,9 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Codec, Record, encode_batch
 from spark.connector.client import NodeClient, NodeRefused, NodeUnavailable
 from spark.connector.source import ARROW_SCHEMA, ScalableTopicSource, TopicChanged, TopicStreamReader
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
 class Stream:
     """A streaming query that is run to the end of what there is, again and again."""
 
-    def __init__(self, session: SparkSession, node: LiveNode, topic: TopicView, directory: Path) -> None:
+    def __init__(self, session: SparkSession, node: LiveNode, topic: TopicRecord, directory: Path) -> None:
         self._session = session
         self._directory = directory
         self._batches: list[list[Row]] = []
@@ -79,13 +79,13 @@ class Stream:
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """A topic with one segment."""
     return make_topic("flights", segments=1)
 
 
 @pytest.fixture
-def stream(session: SparkSession, live_node: LiveNode, topic: TopicView, tmp_path: Path) -> Stream:
+def stream(session: SparkSession, live_node: LiveNode, topic: TopicRecord, tmp_path: Path) -> Stream:
     """A stream of the topic."""
     return Stream(session, live_node, topic, tmp_path / "checkpoint")
 
@@ -96,7 +96,7 @@ def make_reader(options: dict[str, Any], **more: object) -> TopicStreamReader:
     return ScalableTopicSource(texts).streamReader(StructType())
 
 
-def append(topic: TopicView, *values: str, segment_id: int = 0) -> None:
+def append(topic: TopicRecord, *values: str, segment_id: int = 0) -> None:
     append_values(topic, segment_id, [value.encode() for value in values])
 
 
@@ -105,7 +105,7 @@ def test_the_arrow_batches_have_the_schema_that_spark_is_told(session: SparkSess
     assert to_arrow_schema(told, timezone="UTC").equals(ARROW_SCHEMA)
 
 
-def test_all_fields_arrive(stream: Stream, topic: TopicView) -> None:
+def test_all_fields_arrive(stream: Stream, topic: TopicRecord) -> None:
     keyed = [
         Record("N12345", b"\x00\xff", 3, 1_700_000_000_123, {"from": "JFK", "to": "LAX"}),
         Record("ключ", b"", 7),
@@ -115,7 +115,7 @@ def test_all_fields_arrive(stream: Stream, topic: TopicView) -> None:
         encode_batch(keyed, published_at_ms=1_700_000_001_000, codec=Codec.ZSTD, bucket_starts=[32768]),
         encode_batch(keyless, published_at_ms=1_700_000_002_000),
     ]
-    segment_port().append(SegmentKey(topic.incarnation, 0), batches, producer="p")
+    get_storage().append(SegmentKey(topic.incarnation, 0), batches, producer="p")
     rows = [row for batch in stream.run() for row in batch]
     assert [row["offset"] for row in rows] == [0, 1, 2]
     assert [row["key"] for row in rows] == ["N12345", "ключ", None]
@@ -130,7 +130,7 @@ def test_all_fields_arrive(stream: Stream, topic: TopicView) -> None:
     assert rows[2]["published_at"].timestamp() == 1_700_000_002
 
 
-def test_a_restarted_query_goes_on_where_its_checkpoint_stands(stream: Stream, topic: TopicView) -> None:
+def test_a_restarted_query_goes_on_where_its_checkpoint_stands(stream: Stream, topic: TopicRecord) -> None:
     append(topic, "a", "b")
     assert stream.values() == ["a", "b"]
     append(topic, "c")
@@ -138,14 +138,14 @@ def test_a_restarted_query_goes_on_where_its_checkpoint_stands(stream: Stream, t
     assert stream.values() == []
 
 
-def test_a_trigger_is_bounded_and_cuts_batches_where_it_must(stream: Stream, topic: TopicView) -> None:
+def test_a_trigger_is_bounded_and_cuts_batches_where_it_must(stream: Stream, topic: TopicRecord) -> None:
     append(topic, "a", "b", "c")
     append(topic, "d", "e")
     batches = stream.run(maxMessagesPerSegment=2, maxBytesPerRequest=1)
     assert [[row["offset"] for row in batch] for batch in batches] == [[0, 1], [2, 3], [4]]
 
 
-def test_children_are_read_after_their_parents_end(stream: Stream, topic: TopicView) -> None:
+def test_children_are_read_after_their_parents_end(stream: Stream, topic: TopicRecord) -> None:
     append(topic, "before 0", "before 1", "before 2")
     assert stream.values(maxMessagesPerSegment=1) == ["before 0", "before 1", "before 2"]
     append(topic, "last 0", "last 1", "last 2")
@@ -159,7 +159,7 @@ def test_children_are_read_after_their_parents_end(stream: Stream, topic: TopicV
 
 
 def test_what_was_trimmed_or_pruned_is_skipped_and_its_children_are_read(
-    stream: Stream, topic: TopicView
+    stream: Stream, topic: TopicRecord
 ) -> None:
     append(topic, "read 0")
     assert stream.values() == ["read 0"]
@@ -168,7 +168,7 @@ def test_what_was_trimmed_or_pruned_is_skipped_and_its_children_are_read(
     before = make_reader(stream.options).initialOffset()
     reader = make_reader(stream.options)
     planned = reader.partitions(before, reader.latestOffset(before, ReadAllAvailable()))
-    segment_port().trim(SegmentKey(topic.incarnation, 0), before_offset=2, max_batches=9)
+    get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=2, max_batches=9)
     assert [batch.num_rows for part in planned for batch in reader.read(part)] == [2]
     drive(request(OperationKind.SPLIT, topic))
     low, _ = (segment.segment_id for segment in layout_of(topic).active)
@@ -178,7 +178,7 @@ def test_what_was_trimmed_or_pruned_is_skipped_and_its_children_are_read(
     assert stream.values() == ["child"]
 
 
-def test_where_a_stream_starts(live_node: LiveNode, stream: Stream, topic: TopicView) -> None:
+def test_where_a_stream_starts(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:
     append(topic, "old 0", "old 1")
     given = {"incarnation": topic.incarnation, "positions": {"0": 1}}
     assert make_reader(stream.options).initialOffset() == {**given, "positions": {}}
@@ -189,7 +189,7 @@ def test_where_a_stream_starts(live_node: LiveNode, stream: Stream, topic: Topic
 
 
 def test_a_checkpoint_means_the_same_to_a_stream_as_to_a_batch(
-    session: SparkSession, stream: Stream, topic: TopicView
+    session: SparkSession, stream: Stream, topic: TopicRecord
 ) -> None:
     """A parent that it does not name was read to its end if it names a child, and is not read again."""
     append(topic, "parent 0", "parent 1")
@@ -211,7 +211,7 @@ def test_a_checkpoint_means_the_same_to_a_stream_as_to_a_batch(
     ids=["behind the end", "of another topic"],
 )
 def test_a_checkpoint_that_the_topic_never_had_is_refused_by_both_readers(
-    stream: Stream, topic: TopicView, incarnation: int, positions: dict[str, int], error: type[Exception]
+    stream: Stream, topic: TopicRecord, incarnation: int, positions: dict[str, int], error: type[Exception]
 ) -> None:
     append(topic, "a", "b")
     starting = json.dumps({"incarnation": topic.incarnation + incarnation, "positions": positions})
@@ -223,7 +223,7 @@ def test_a_checkpoint_that_the_topic_never_had_is_refused_by_both_readers(
 
 
 def test_what_was_planned_is_not_read_from_another_topic_of_the_name(
-    session: SparkSession, stream: Stream, topic: TopicView, tmp_path: Path
+    session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
 ) -> None:
     """After a crash Spark repeats what it planned, and asks for no newer offset in between."""
     append(topic, "a", "b")
@@ -242,7 +242,7 @@ def test_what_was_planned_is_not_read_from_another_topic_of_the_name(
     assert stream.rows == []
 
 
-def test_a_topic_made_again_is_not_taken_for_the_one_before(stream: Stream, topic: TopicView) -> None:
+def test_a_topic_made_again_is_not_taken_for_the_one_before(stream: Stream, topic: TopicRecord) -> None:
     append(topic, "a")
     assert stream.values() == ["a"]
     topics.delete_topic(name=topic.name, actor=ACTOR)
@@ -273,7 +273,7 @@ def test_an_option_that_cannot_be_read_is_named(option: str, value: object, mess
         make_reader({**options, option: str(value)})
 
 
-def test_the_node_client_says_what_is_wrong(live_node: LiveNode, topic: TopicView) -> None:
+def test_the_node_client_says_what_is_wrong(live_node: LiveNode, topic: TopicRecord) -> None:
     client = NodeClient(live_node.url, live_node.admin_token)
     missing = TopicName("public", "default", "missing topic, 100 %?")
     with pytest.raises(NodeRefused, match="topic_not_found"):
@@ -288,4 +288,4 @@ def test_the_node_client_says_what_is_wrong(live_node: LiveNode, topic: TopicVie
     with pytest.raises(NodeRefused, match="401"):
         NodeClient(live_node.url, "forged").extents(topic.name)
     with pytest.raises(NodeUnavailable):
-        NodeClient("http://127.0.0.1:1", "", patience_seconds=0.2).extents(topic.name)
+        NodeClient("http://127.0.0.1:1", "", retry_timeout_seconds=0.2).extents(topic.name)

@@ -19,9 +19,9 @@ from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.load.rates import METRICS, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from spark.streaming.load_report import ReportOptions, start_query
 from tests.support.processes import LiveNode, ProcessFactory
@@ -29,10 +29,10 @@ from tests.system.spark.streaming.oracle import MINUTE_MS, Message, Oracle, enco
 from tests.system.spark.waiting import WAIT_SECONDS, wait_for
 
 
-def append_values(topic: TopicView, segment_id: int, values: Sequence[bytes]) -> None:
+def append_values(topic: TopicRecord, segment_id: int, values: Sequence[bytes]) -> None:
     """Append the values to a segment as one batch."""
     batch = encode_batch([Record(None, value) for value in values], published_at_ms=1_000)
-    segment_port().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
 class Reporter:
@@ -47,7 +47,7 @@ class Reporter:
         self._java = java
         # In the system's own tenant, as the nodes' samples are: the system role reads nobody else's messages.
         name = TopicName(SYSTEM_TENANT, "load", "samples-of-a-test")
-        self._samples: TopicView = topics.create_topic(name=name, actor="test")
+        self._samples: TopicRecord = topics.create_topic(name=name, actor="test")
         self._token_file = directory / "system-token"
         self._token_file.write_text(node.system_token)
 
@@ -101,7 +101,7 @@ class Reporter:
     def wait_for_watermark(self, watermark_ms: int) -> None:
         wait_for(lambda: self.status()["watermarkMs"] == watermark_ms, f"the watermark {watermark_ms}")
 
-    def rates(self, topic: TopicView) -> dict[int, SegmentRates]:
+    def rates(self, topic: TopicRecord) -> dict[int, SegmentRates]:
         """The loads as the node tells them."""
         segments = self._get(topic, "loads")["segments"]
         return {
@@ -109,7 +109,7 @@ class Reporter:
             for segment_id, load in segments.items()
         }
 
-    def check_tiles(self, topic: TopicView, messages: Sequence[Message], watermark_ms: int) -> None:
+    def check_tiles(self, topic: TopicRecord, messages: Sequence[Message], watermark_ms: int) -> None:
         """Compare every tile with the oracle: a message that was lost or counted twice shows in one."""
         start_ms = min(message["atMs"] for message in messages) // MINUTE_MS * MINUTE_MS - MINUTE_MS
         found = {
@@ -134,12 +134,12 @@ class Reporter:
         rows: list[dict[str, Any]] = ds.dataset(self.directory / "history").to_table().to_pylist()
         return rows
 
-    def watermark_ms(self, topic: TopicView) -> int | None:
+    def watermark_ms(self, topic: TopicRecord) -> int | None:
         """Give how far the pipeline has come, as the node tells it."""
         known: int | None = self._get(topic, "loads")["watermarkMs"]
         return known
 
-    def _get(self, topic: TopicView, what: str) -> Any:
+    def _get(self, topic: TopicRecord, what: str) -> Any:
         path = f"{topic.name.tenant}/{topic.name.namespace}/{topic.name.name}/{what}"
         answer = httpx.get(f"{self.node.url}/admin/v2/scalable/{path}", headers=self.node.headers)
         return answer.raise_for_status().json()

@@ -17,7 +17,7 @@ from launch.services import web_spec
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.load.rates import SegmentRates, is_material
 from scalable.services.autoscale import evaluate as autoscaler
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
 from tests.system.spark.cluster import Cluster
@@ -46,19 +46,19 @@ def reporter(
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """A topic to report loads of."""
     return make_topic("flights", segments=SEGMENTS)
 
 
-def recent_messages(topic: TopicView, *, seed: int, seconds: int = 100) -> list[Message]:
+def recent_messages(topic: TopicRecord, *, seed: int, seconds: int = 100) -> list[Message]:
     """Messages of samples that end about now, and touch at least one whole minute's end."""
     start_ms = (time.time_ns() // 1_000_000 - seconds * 1000) // 1000 * 1000
     refs = [(str(topic.name), topic.incarnation, segment_id) for segment_id in range(SEGMENTS)]
     return make_messages(Random(seed), refs=refs, start_ms=start_ms, seconds=seconds)
 
 
-def oracle_rates(topic: TopicView, messages: list[Message]) -> dict[int, SegmentRates]:
+def oracle_rates(topic: TopicRecord, messages: list[Message]) -> dict[int, SegmentRates]:
     told_ms = expected_watermark(messages) // 1000 * 1000
     return {
         segment_id: Oracle(messages, (topic.incarnation, segment_id)).rates(told_ms)
@@ -66,7 +66,7 @@ def oracle_rates(topic: TopicView, messages: list[Message]) -> dict[int, Segment
     }
 
 
-def check(reporter: Reporter, topic: TopicView, messages: list[Message]) -> None:
+def check(reporter: Reporter, topic: TopicRecord, messages: list[Message]) -> None:
     """Tiles are exact; loads are what was last written, so within the material change of the truth."""
     reporter.check_tiles(topic, messages, expected_watermark(messages))
     found, expected = reporter.rates(topic), oracle_rates(topic, messages)
@@ -75,7 +75,7 @@ def check(reporter: Reporter, topic: TopicView, messages: list[Message]) -> None
         assert not is_material(found[segment_id], rates)
 
 
-def check_history(reporter: Reporter, topic: TopicView) -> None:
+def check_history(reporter: Reporter, topic: TopicRecord) -> None:
     """Each minute that ended is there once, with what the node tells of the topic."""
     rows = reporter.history()
     assert {row["segment_id"] for row in rows} == set(range(SEGMENTS))
@@ -86,7 +86,9 @@ def check_history(reporter: Reporter, topic: TopicView) -> None:
         assert (row["incarnation"], row["active_segments"]) == (topic.incarnation, SEGMENTS)
 
 
-def test_loads_and_tiles_are_the_oracles(session: SparkSession, reporter: Reporter, topic: TopicView) -> None:
+def test_loads_and_tiles_are_the_oracles(
+    session: SparkSession, reporter: Reporter, topic: TopicRecord
+) -> None:
     messages = recent_messages(topic, seed=1)
     published = with_repeats(Random(2), messages)
     query = reporter.start_in(session)
@@ -104,14 +106,14 @@ def test_loads_and_tiles_are_the_oracles(session: SparkSession, reporter: Report
         query.stop()
 
 
-def unknown_load(topic: TopicView, *, window_seconds: float) -> str | None:
+def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
     """What the autoscaler says of loads that it does not know; None when it knows them."""
     decision, _ = autoscaler.preview_decision(name=topic.name, override={"rateWindowSeconds": window_seconds})
     return next((guard.detail for guard in decision.held_by if guard.code is GuardCode.LOAD_UNKNOWN), None)
 
 
 def test_while_spark_is_down_samples_wait_and_the_autoscaler_says_since_when(
-    session: SparkSession, reporter: Reporter, topic: TopicView
+    session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
     messages = recent_messages(topic, seed=3)
     before, meanwhile = messages[:150], messages[150:]
@@ -129,7 +131,7 @@ def test_while_spark_is_down_samples_wait_and_the_autoscaler_says_since_when(
 
 
 def test_files_of_its_own_that_cannot_be_written_hold_nothing_up(
-    session: SparkSession, reporter: Reporter, topic: TopicView
+    session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
     (reporter.directory / "status.partial").mkdir(parents=True)
     (reporter.directory / "history").touch()
@@ -150,7 +152,7 @@ def run_until_done(session: SparkSession, reporter: Reporter, messages: list[Mes
 
 
 def test_a_killed_job_resumes_and_counts_nothing_twice(
-    reporter: Reporter, topic: TopicView, processes: ProcessFactory, service_environment: dict[str, str]
+    reporter: Reporter, topic: TopicRecord, processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
     messages = recent_messages(topic, seed=4)
     published = with_repeats(Random(5), messages)
@@ -185,7 +187,7 @@ def test_a_job_that_is_refused_ends_with_an_error(reporter: Reporter, tmp_path: 
 
 
 @pytest.mark.slow
-def test_the_same_job_runs_on_a_cluster(reporter: Reporter, topic: TopicView, cluster: Cluster) -> None:
+def test_the_same_job_runs_on_a_cluster(reporter: Reporter, topic: TopicRecord, cluster: Cluster) -> None:
     messages = recent_messages(topic, seed=6)
     reporter.publish(messages[:150])
     job = reporter.start(master=cluster.master, max_messages=40, conf="spark.cores.max=2")
@@ -200,7 +202,7 @@ def test_the_same_job_runs_on_a_cluster(reporter: Reporter, topic: TopicView, cl
 
 @pytest.mark.slow
 def test_it_leaves_a_clusters_cores_to_batch_jobs(
-    reporter: Reporter, topic: TopicView, cluster: Cluster, java: dict[str, str], tmp_path: Path
+    reporter: Reporter, topic: TopicRecord, cluster: Cluster, java: dict[str, str], tmp_path: Path
 ) -> None:
     reporter.publish(recent_messages(topic, seed=7))
     job = reporter.start(master=cluster.master)

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scalable.domain.load.rates import SegmentRates, is_material
-from scalable.wire.loads import parse_loads, parse_tiles
+from scalable.wire.loads import parse_loads, parse_rollups
 from spark.streaming.load_report import parse_options
 from spark.streaming.state import RETENTION_MS, VERSION, LoadState, LoadUpdate, decode_state, encode_state
 from spark.streaming.windows import minute_of
@@ -110,7 +110,7 @@ def test_what_was_last_reported_is_never_materially_wrong(seed: int, cuts: list[
     for update in one_by_one(state, messages, cuts):
         for load in parse_loads(update.loads):
             reported[load.segment_id] = SegmentRates(*load.rates)
-        parse_tiles(update.tiles)
+        parse_rollups(update.tiles)
         for _, incarnation, segment_id in REFS:
             series = state.series.get((incarnation, segment_id))
             rates = series and series.rates()

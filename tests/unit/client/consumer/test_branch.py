@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from scalable.client.consumer.multi_topic.base import Branch
-from scalable.client.consumer.queue.consumer import QueueConsumer
+from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.domain.names import TopicName
 
 TOPIC = TopicName.parse("topic://public/default/restless")
 LIMIT_SECONDS = 30
 
 
-class Slow(QueueConsumer):
+class Slow(AsyncQueueConsumer):
     """A consumer that opens at once, and closes when it is let."""
 
     def __init__(self) -> None:

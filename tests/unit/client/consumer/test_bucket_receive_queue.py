@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from scalable.client.consumer.stream.receive_queue import Inbox, Message, OwnedBucket
+from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges
@@ -37,8 +37,8 @@ def delivery(owners: str, *, base_offset: int = 0, written: tuple[int, ...] = SP
     return Delivery(0, 1, base_offset, base_offset, cut.payload)
 
 
-def owning(*, position: int = 0) -> tuple[Inbox, OwnedBucket]:
-    inbox = Inbox(TOPIC, OwnedBucket)
+def owning(*, position: int = 0) -> tuple[StreamReceiveQueue, OwnedBucket]:
+    inbox = StreamReceiveQueue(TOPIC, OwnedBucket)
     inbox.apply(assignment(bucket(position=position)))
     held = inbox.owned[BucketKey(0)]
     assert isinstance(held, OwnedBucket)

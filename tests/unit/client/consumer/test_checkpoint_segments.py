@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from scalable.api.ws.core.consumer import error_frame
-from scalable.client import CheckpointConsumer
+from scalable.client import AsyncCheckpointConsumer
 from scalable.client.consumer.base import Prefetch
-from scalable.client.consumer.stream.fetcher import ConsumeLink
-from scalable.client.consumer.stream.receive_queue import Inbox
+from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
@@ -27,12 +27,12 @@ from scalable.wire.frames.control import (
 from tests.unit.client.consumer.test_stream_receive_queue import TOPIC, assigned, assignment, delivery
 
 
-class Handed(CheckpointConsumer):
+class Handed(AsyncCheckpointConsumer):
     """A member without sockets: frames are given to it, and it hands out what is there."""
 
     def __init__(self) -> None:
         super().__init__("http://node", TOPIC, "token", group="group")
-        self.link = ConsumeLink(
+        self.link = StreamFetcher(
             self._endpoint,
             self._membership,
             inbox=self.inbox,
@@ -41,7 +41,7 @@ class Handed(CheckpointConsumer):
         )
 
     @property
-    def inbox(self) -> Inbox:
+    def inbox(self) -> StreamReceiveQueue:
         return self._inbox
 
     def _link_to(self, url: str) -> None:

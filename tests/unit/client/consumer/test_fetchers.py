@@ -13,13 +13,13 @@ from websockets.asyncio.server import Server, ServerConnection, serve
 from websockets.typing import Subprotocol
 
 from scalable.api.ws.core.consumer import error_frame
-from scalable.client.connection import Endpoint
+from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
-from scalable.client.consumer.queue.fetcher import QueueLink
-from scalable.client.consumer.queue.receive_queue import QueueInbox
-from scalable.client.consumer.stream.consumer import StreamConsumer
-from scalable.client.consumer.stream.fetcher import ConsumeLink
-from scalable.client.consumer.stream.receive_queue import Inbox, OwnedBucket, OwnedSegment
+from scalable.client.consumer.queue.fetcher import QueueFetcher
+from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
+from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import (
     GenerationSuperseded,
     Internal,
@@ -106,7 +106,7 @@ def url_of(server: Server) -> str:
 
 
 @asynccontextmanager
-async def running(link: ConsumeLink | QueueLink) -> AsyncIterator[None]:
+async def running(link: StreamFetcher | QueueFetcher) -> AsyncIterator[None]:
     task = asyncio.create_task(link.run())
     try:
         yield
@@ -119,10 +119,10 @@ class Consumer:
     """An inbox that owns segment 0, and the link that fills it from a scripted node."""
 
     def __init__(self, url: str, owning: Callable[[AssignedSegment], OwnedSegment], *, prefetch: int) -> None:
-        self.inbox = Inbox(TOPIC, owning)
+        self.inbox = StreamReceiveQueue(TOPIC, owning)
         self.url = url
-        self.link = ConsumeLink(
-            Endpoint(url, "token"),
+        self.link = StreamFetcher(
+            ServiceAddress(url, "token"),
             Membership("c", TOPIC, "group"),
             inbox=self.inbox,
             prefetch=Prefetch(prefetch),
@@ -219,13 +219,13 @@ async def test_a_refused_acknowledgement_is_sent_again_and_skips_nothing() -> No
 
 
 @asynccontextmanager
-async def queueing() -> AsyncIterator[tuple[ScriptedNode, QueueLink, QueueInbox]]:
+async def queueing() -> AsyncIterator[tuple[ScriptedNode, QueueFetcher, QueueReceiveQueue]]:
     """A queue's link that attached segment 0 with one permit, and was delivered one message."""
     node, changed = ScriptedNode(decoder(QueueClientFrame)), asyncio.Event()
     inbox = queue.inbox_of(0)
     async with serving(node) as url:
-        link = QueueLink(
-            Endpoint(url, "token"),
+        link = QueueFetcher(
+            ServiceAddress(url, "token"),
             Membership("c", TOPIC, "queue"),
             inbox=inbox,
             prefetch=Prefetch(1),
@@ -290,12 +290,12 @@ def test_what_a_hand_over_overtook_is_nothing_to_warn_of(
     refusal: ScalableError, levels: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
-    consumer = StreamConsumer("http://node", TOPIC, "group", "token")
+    consumer = AsyncStreamConsumer("http://node", TOPIC, "group", "token")
     consumer._refused(error_frame(refusal, segment_id=0))
     assert [record.levelname for record in caplog.records] == levels
 
 
-async def until_waiting(inbox: QueueInbox, changed: asyncio.Event) -> None:
+async def until_waiting(inbox: QueueReceiveQueue, changed: asyncio.Event) -> None:
     async with asyncio.timeout(PATIENCE_SECONDS):
         while not inbox.waiting_count:
             changed.clear()

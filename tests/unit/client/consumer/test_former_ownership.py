@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from scalable.api.ws.core.consumer import error_frame
-from scalable.client.connection import Endpoint
+from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
-from scalable.client.consumer.stream.fetcher import ConsumeLink
-from scalable.client.consumer.stream.receive_queue import Inbox, OwnedBucket, OwnedSegment
+from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames.control import (
@@ -67,9 +67,9 @@ async def test_a_former_ownership_says_nothing_of_the_present_one(
     kind: str, late: Acked | Skipped | EndOfSegment | Detached | ErrorFrame, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
-    inbox = Inbox(TOPIC, OWNERS[kind])
-    link = ConsumeLink(
-        Endpoint("http://node", "token"),
+    inbox = StreamReceiveQueue(TOPIC, OWNERS[kind])
+    link = StreamFetcher(
+        ServiceAddress("http://node", "token"),
         Membership("c", TOPIC, "group"),
         inbox=inbox,
         prefetch=Prefetch(10),

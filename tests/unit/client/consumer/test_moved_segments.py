@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from scalable.api.ws.core.consumer import error_frame
-from scalable.client.connection import Endpoint
+from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
-from scalable.client.consumer.stream.fetcher import ConsumeLink
-from scalable.client.consumer.stream.receive_queue import Inbox, OwnedBucket, OwnedSegment
+from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames.control import (
@@ -52,14 +52,14 @@ class Roaming:
     """An inbox that owns segment 0 at one of two scripted nodes, and a link to each."""
 
     def __init__(self, urls: list[str], owning: Owning) -> None:
-        self.inbox, self.urls = Inbox(TOPIC, owning), urls
+        self.inbox, self.urls = StreamReceiveQueue(TOPIC, owning), urls
         self._changed = asyncio.Event()
         self.links = [self._link(url) for url in urls]
         self.move_to(0)
 
-    def _link(self, url: str) -> ConsumeLink:
-        return ConsumeLink(
-            Endpoint(url, "token"),
+    def _link(self, url: str) -> StreamFetcher:
+        return StreamFetcher(
+            ServiceAddress(url, "token"),
             Membership("c", TOPIC, "group"),
             inbox=self.inbox,
             prefetch=Prefetch(100),

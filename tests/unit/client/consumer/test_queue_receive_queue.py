@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.client.consumer.base import Membership
-from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET, QueueInbox, QueueMessage
+from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET, QueueMessage, QueueReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.wire.frames.control import (
     MAX_ATTACHED,
@@ -26,8 +26,8 @@ LEASE_SECONDS = 40.0
 
 def inbox_of(
     *segment_ids: int, max_deliveries: int | None = None, topic: TopicName = TOPIC, subscription_id: int = 5
-) -> QueueInbox:
-    inbox = QueueInbox(Membership("c", topic, "s", 1, subscription_id), max_deliveries=max_deliveries)
+) -> QueueReceiveQueue:
+    inbox = QueueReceiveQueue(Membership("c", topic, "s", 1, subscription_id), max_deliveries=max_deliveries)
     inbox.lease_seconds = LEASE_SECONDS
     inbox.set_segments(segment_ids)
     return inbox
@@ -42,7 +42,7 @@ def delivery(
     return QueueDelivery(segment_id, incarnation, base, delivered, batch)
 
 
-def take(inbox: QueueInbox, now: float = 0.0) -> list[QueueMessage]:
+def take(inbox: QueueReceiveQueue, now: float = 0.0) -> list[QueueMessage]:
     taken = []
     while (message := inbox.next_message(now)) is not None:
         taken.append(message)
@@ -53,7 +53,7 @@ def offsets(messages: list[QueueMessage]) -> list[int]:
     return [message.message_id.offset for message in messages]
 
 
-def outcomes(inbox: QueueInbox, segment_id: int = 0) -> list[Frame]:
+def outcomes(inbox: QueueReceiveQueue, segment_id: int = 0) -> list[Frame]:
     return inbox.take_outcomes(inbox.segments[segment_id])
 
 
@@ -217,7 +217,7 @@ def test_a_seek_voids_what_came_before_it() -> None:
     outcomes(inbox)
     inbox.deliver(delivery((0, 2, 1), incarnation=2), since=0.0)
     inbox.acknowledge(second)
-    inbox.on_sought(0, refused=1, current=2)
+    inbox.on_cursor_reset(0, refused=1, current=2)
     assert not inbox.has_unsettled
     again = take(inbox)
     assert [(m.message_id.offset, m.incarnation) for m in again] == [(0, 2), (1, 2)]
@@ -261,7 +261,7 @@ def test_what_was_refused_is_not_waited_for_though_its_number_is_higher() -> Non
     for message in (take(inbox)[0], *take(other)):
         inbox.acknowledge(message)
     outcomes(inbox)
-    inbox.on_sought(0, refused=9, current=1)
+    inbox.on_cursor_reset(0, refused=9, current=1)
     assert inbox.segments[0].sent == {(1, 0)}
 
 
@@ -303,7 +303,7 @@ def test_an_unknown_segment_is_ignored(now: float) -> None:
     inbox = inbox_of(0)
     inbox.deliver(delivery((0, 1, 1), segment_id=9), now)
     inbox.on_acked(9, 1, [(0, 1)])
-    inbox.on_sought(9, refused=1, current=4)
+    inbox.on_cursor_reset(9, refused=1, current=4)
     assert inbox.waiting_count == 0
 
 

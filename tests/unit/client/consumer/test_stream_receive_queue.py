@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
-from scalable.client.consumer.stream.receive_queue import Inbox, Message, OwnedSegment
+from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
@@ -47,7 +47,7 @@ def delivery(
     return Delivery(segment_id, generation, first, first if skip_to is None else skip_to, batch)
 
 
-def take(inbox: Inbox) -> list[Message]:
+def take(inbox: StreamReceiveQueue) -> list[Message]:
     taken = []
     while (message := inbox.next_message()) is not None:
         taken.append(message)
@@ -58,8 +58,8 @@ def offsets(messages: list[Message]) -> list[int]:
     return [message.message_id.offset for message in messages]
 
 
-def owning(*segments: AssignedSegment) -> Inbox:
-    inbox = Inbox(TOPIC)
+def owning(*segments: AssignedSegment) -> StreamReceiveQueue:
+    inbox = StreamReceiveQueue(TOPIC)
     inbox.apply(assignment(*segments))
     return inbox
 
@@ -174,7 +174,7 @@ def test_segments_take_turns() -> None:
 
 def test_what_is_pruned_under_a_checkpoint_reader_is_noted() -> None:
     skipped: list[Skipped] = []
-    inbox = Inbox(TOPIC, lambda one: CheckpointSegment(one, skipped.append))
+    inbox = StreamReceiveQueue(TOPIC, lambda one: CheckpointSegment(one, skipped.append))
     inbox.apply(assignment(assigned(0)))
     inbox.deliver(delivery(0, 2))
     inbox.deliver(delivery(2, 2))
@@ -191,7 +191,7 @@ def test_what_waits_of_many_segments_is_found_without_a_look_at_the_others() -> 
             looked_at.append(self.segment_id)
             return super().hand_out()
 
-    inbox = Inbox(TOPIC, Watched)
+    inbox = StreamReceiveQueue(TOPIC, Watched)
     inbox.apply(assignment(*map(assigned, range(100))))
     inbox.deliver(delivery(0, 2, segment_id=70))
     assert (offsets(take(inbox)), looked_at) == ([0, 1], [70, 70])

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.client.producer.accumulator import Outbox, Settled
+from scalable.client.producer.accumulator import MessageAccumulator, Settled
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId
 from scalable.client.producer.validation import MessageLimits, make_entry
 from scalable.client.watch.topology import Topology, with_successors
@@ -30,7 +30,7 @@ class World:
     def __init__(self, seed: int, permits: int = 8) -> None:
         self.random = Random(seed)
         self.server = ModelServer()
-        self.outbox = Outbox(BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0))
+        self.outbox = MessageAccumulator(BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0))
         self.routes = self.server.topology()
         self.outbox.set_topology(self.routes)
         self.permits = permits
@@ -186,7 +186,7 @@ class NumberedWorld(World):
 
     def die(self) -> None:
         self.cut_wire()
-        self.outbox = Outbox(BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0))
+        self.outbox = MessageAccumulator(BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0))
         self.routes = self.server.topology()
         self.outbox.set_topology(self.routes)
         for message in self.log:

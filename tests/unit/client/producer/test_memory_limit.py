@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from scalable.client.producer.memory_limit import Room
+from scalable.client.producer.memory_limit import MemoryLimiter
 
 
 async def test_waiters_are_served_in_the_order_in_which_they_came() -> None:
-    room, served = Room(max_bytes=10, max_messages=100), []
+    room, served = MemoryLimiter(max_bytes=10, max_messages=100), []
 
     async def take(name: str, size: int) -> None:
         await room.take(size)
@@ -25,7 +25,7 @@ async def test_waiters_are_served_in_the_order_in_which_they_came() -> None:
 
 
 async def test_a_message_larger_than_the_room_gets_it_alone() -> None:
-    room = Room(max_bytes=10, max_messages=100)
+    room = MemoryLimiter(max_bytes=10, max_messages=100)
     await room.take(50)
     waiting = asyncio.create_task(room.take(1))
     await asyncio.sleep(0)
@@ -35,7 +35,7 @@ async def test_a_message_larger_than_the_room_gets_it_alone() -> None:
 
 
 async def test_a_cancelled_waiter_takes_no_room_and_holds_up_nobody() -> None:
-    room = Room(max_bytes=10, max_messages=100)
+    room = MemoryLimiter(max_bytes=10, max_messages=100)
     await room.take(6)
     first, second = asyncio.create_task(room.take(10)), asyncio.create_task(room.take(4))
     await asyncio.sleep(0)
@@ -46,7 +46,7 @@ async def test_a_cancelled_waiter_takes_no_room_and_holds_up_nobody() -> None:
 
 
 async def test_a_waiter_cancelled_in_the_moment_it_was_served_gives_its_room_back() -> None:
-    room = Room(max_bytes=10, max_messages=100)
+    room = MemoryLimiter(max_bytes=10, max_messages=100)
     await room.take(10)
     waiting = asyncio.create_task(room.take(10))
     await asyncio.sleep(0)
@@ -57,7 +57,7 @@ async def test_a_waiter_cancelled_in_the_moment_it_was_served_gives_its_room_bac
 
 
 async def test_a_failure_reaches_all_that_wait_and_all_that_come() -> None:
-    room = Room(max_bytes=1, max_messages=1)
+    room = MemoryLimiter(max_bytes=1, max_messages=1)
     await room.take(1)
     waiting = asyncio.create_task(room.take(1))
     await asyncio.sleep(0)
@@ -69,7 +69,7 @@ async def test_a_failure_reaches_all_that_wait_and_all_that_come() -> None:
 
 
 async def test_who_comes_late_does_not_overtake_one_that_was_let_in_just_now() -> None:
-    room, served = Room(max_bytes=10, max_messages=100), []
+    room, served = MemoryLimiter(max_bytes=10, max_messages=100), []
 
     async def take(name: str) -> None:
         await room.take(5)
@@ -85,7 +85,7 @@ async def test_who_comes_late_does_not_overtake_one_that_was_let_in_just_now() -
 
 
 async def test_a_failure_reaches_one_that_was_let_in_just_now() -> None:
-    room = Room(max_bytes=10, max_messages=100)
+    room = MemoryLimiter(max_bytes=10, max_messages=100)
     await room.take(10)
     waiting = asyncio.create_task(room.take(10))
     await asyncio.sleep(0)

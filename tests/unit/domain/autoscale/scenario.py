@@ -26,7 +26,7 @@ from scalable.domain.autoscale.evaluate import Decision, Rebucket, Snapshot, Spl
 from scalable.domain.autoscale.policy import parse_override, resolve
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.rates import METRICS, LoadRecord, SegmentRates, is_material
-from scalable.domain.topics.layout import Layout, ReshapePlan, Segment
+from scalable.domain.topics.layout import Layout, LayoutChange, Segment
 
 SAMPLE_MS = 10_000
 UNITS = {"s": 1_000, "m": 60_000, "h": 3_600_000}
@@ -63,7 +63,7 @@ class Story:
     consumers: dict[str, int] = field(default_factory=dict)
     load_known: bool = True
     operation_ms: int = 0
-    running: tuple[int, ReshapePlan] | None = None
+    running: tuple[int, LayoutChange] | None = None
     last_ms: dict[str, int] = field(default_factory=dict)
     due_ms: int = 0
     last_key: str = ""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.autoscale.backoff import Setback, Setbacks
+from scalable.domain.autoscale.backoff import FailureBackoff, FailureBackoffs
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.evaluate import Merge, Rebucket, Snapshot, decide
 from scalable.domain.topics.layout import Layout
@@ -13,12 +13,12 @@ SEGMENTS = 4
 CODES = {Outcome.FAILED: GuardCode.OPERATION_FAILED, Outcome.ABORTED: GuardCode.OPERATION_ABORTED}
 
 
-def setbacks(kind: str, segment_ids: set[int], outcome: Outcome = Outcome.FAILED) -> Setbacks:
+def backoffs(kind: str, segment_ids: set[int], outcome: Outcome = Outcome.FAILED) -> FailureBackoffs:
     """Give what came to nothing a second ago."""
-    return {(kind, segment_id): Setback(outcome, 1, NOW_MS - 1_000) for segment_id in segment_ids}
+    return {(kind, segment_id): FailureBackoff(outcome, 1, NOW_MS - 1_000) for segment_id in segment_ids}
 
 
-def short_of_buckets(failed: Setbacks) -> Snapshot:
+def short_of_buckets(failed: FailureBackoffs) -> Snapshot:
     """Give a topic at its cap whose consumers need more entry buckets in each segment."""
     layout = Layout.initial(SEGMENTS, OLD_MS, bucket_budget=SEGMENTS)
     return snapshot(
@@ -26,14 +26,14 @@ def short_of_buckets(failed: Setbacks) -> Snapshot:
         policy={"profile": "pulsar-5.0", "minSegments": SEGMENTS, "maxSegments": SEGMENTS},
         stream_consumers={"s": 16},
         max_buckets=64,
-        setbacks=failed,
+        backoffs=failed,
     )
 
 
 @pytest.mark.parametrize("outcome", CODES)
 @pytest.mark.parametrize("failed", [{0}, {1, 2}, {0, 1, 3}], ids=str)
 def test_entry_buckets_are_added_where_that_did_not_fail(failed: set[int], outcome: Outcome) -> None:
-    decision = decide(short_of_buckets(setbacks("REBUCKET", failed, outcome)), NOW_MS)
+    decision = decide(short_of_buckets(backoffs("REBUCKET", failed, outcome)), NOW_MS)
     others = tuple(key for key in range(SEGMENTS) if key not in failed)
     assert decision.actions == (Rebucket(others, 4),)
     assert decision.fired_by[0].segment_ids == others
@@ -41,7 +41,7 @@ def test_entry_buckets_are_added_where_that_did_not_fail(failed: set[int], outco
 
 @pytest.mark.parametrize("outcome", CODES)
 def test_entry_buckets_wait_where_that_failed_everywhere(outcome: Outcome) -> None:
-    failed = setbacks("REBUCKET", set(range(SEGMENTS)), outcome)
+    failed = backoffs("REBUCKET", set(range(SEGMENTS)), outcome)
     decision = decide(short_of_buckets(failed), NOW_MS)
     assert decision.actions == ()
     told = [guard.segment_ids for guard in decision.held_by if guard.code is CODES[outcome]]
@@ -51,16 +51,16 @@ def test_entry_buckets_wait_where_that_failed_everywhere(outcome: Outcome) -> No
     assert decide(short_of_buckets(failed), until_ms).actions == (Rebucket(tuple(range(SEGMENTS)), 4),)
 
 
-def hot_at_the_cap(failed: Setbacks, *, most: int) -> Snapshot:
+def hot_at_the_cap(failed: FailureBackoffs, *, most: int) -> Snapshot:
     """Give a topic at its cap with two hot segments and six cold ones; the coldest pair is the first."""
     rates = {0: 20_000.0, 1: 19_000.0, 2: 10.0, 3: 10.0, 4: 20.0, 5: 20.0, 6: 30.0, 7: 30.0}
     policy = {
         "maxSegments": 8,
-        "mergeMakesRoom": True,
+        "mergeAtMaxSegments": True,
         "maxActionsPerTick": most,
         "mergeMsgRateInThreshold": 0,
     }
-    return snapshot(8, {key: load(rate) for key, rate in rates.items()}, policy, setbacks=failed)
+    return snapshot(8, {key: load(rate) for key, rate in rates.items()}, policy, backoffs=failed)
 
 
 @pytest.mark.parametrize(
@@ -80,13 +80,13 @@ def hot_at_the_cap(failed: Setbacks, *, most: int) -> Snapshot:
 def test_a_pair_that_failed_to_make_room_leaves_it_to_another(
     failed: set[int], most: int, merged: list[tuple[int, int]], outcome: Outcome
 ) -> None:
-    decision = decide(hot_at_the_cap(setbacks("MERGE", failed, outcome), most=most), NOW_MS)
+    decision = decide(hot_at_the_cap(backoffs("MERGE", failed, outcome), most=most), NOW_MS)
     assert decision.rule == "makes-room"
     assert decision.actions == tuple(Merge(pair) for pair in merged)
 
 
 def test_no_room_is_made_where_that_failed_everywhere() -> None:
-    decision = decide(hot_at_the_cap(setbacks("MERGE", set(range(8))), most=8), NOW_MS)
+    decision = decide(hot_at_the_cap(backoffs("MERGE", set(range(8))), most=8), NOW_MS)
     assert decision.actions == ()
     held = [(guard.code, guard.rule, guard.segment_ids) for guard in decision.held_by]
     assert (GuardCode.OPERATION_FAILED, "makes-room", (2,)) in held

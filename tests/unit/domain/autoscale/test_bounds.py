@@ -42,7 +42,7 @@ def crowded(draw: st.DrawFn) -> Snapshot:
         "minMergeSegments": draw(st.integers(2, 3)),
         "maxMergeSegments": draw(st.integers(2, 6)),
         "mergeTargetShare": draw(st.sampled_from([0, 0.5, 1])),
-        "mergeMakesRoom": True,
+        "mergeAtMaxSegments": True,
         "mergeKeepsConsumers": draw(st.booleans()),
         "mergeMinAgeSeconds": 0,
         "mergePeakSeconds": 0,
@@ -107,7 +107,7 @@ HOT_AND_COLD = {0: load(15_000), 1: load(14_000), **{key: load(10) for key in ra
     ],
 )
 def test_room_is_made_as_far_as_merges_may_go(policy: dict[str, Any], merges: int) -> None:
-    given = {"maxSegments": 8, "mergeMakesRoom": True, "maxActionsPerTick": 8, **policy}
+    given = {"maxSegments": 8, "mergeAtMaxSegments": True, "maxActionsPerTick": 8, **policy}
     case = snapshot(8, HOT_AND_COLD, given, stream_consumers={"s": 7})
     decision = decide(case, NOW_MS)
     assert len(decision.actions) == merges
@@ -122,7 +122,7 @@ def test_no_room_is_made_by_what_a_dominant_key_would_be_cut_out_of_again() -> N
     layout = layout.apply(layout.plan_split(0, (1, 2, 0x8000)), OLD_MS).prune(0)
     loads = {1: load(100), 2: load(6_500), 3: load(100), 4: load(10_500)}
     heat = {key: [record.rates.msg_rate_in / 32] * 32 for key, record in loads.items()}
-    policy = {"maxSegments": 4, "mergeMakesRoom": True, "mergeMsgRateInThreshold": 0}
+    policy = {"maxSegments": 4, "mergeAtMaxSegments": True, "mergeMsgRateInThreshold": 0}
     assert decide(snapshot(layout, loads, policy, heat=heat), NOW_MS).action == Merge((1, 2))
     alone = {**policy, "isolateDominantKey": True, "dominantKeyShare": 0.375}
     decision = decide(snapshot(layout, loads, alone, heat=heat), NOW_MS)

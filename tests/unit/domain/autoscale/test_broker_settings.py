@@ -6,7 +6,7 @@ import pytest
 
 from scalable.domain.autoscale.broker_settings import SETTINGS, change_threshold, policy_defaults
 from scalable.domain.autoscale.policy import RECOMMENDED, PolicySource, resolve
-from scalable.domain.errors import PolicyInvalid, PolicyUnreadable
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 
 PIP_483 = {
     "scalableTopicAutoScaleEnabled": ("true", "enabled", True),
@@ -56,7 +56,7 @@ def test_a_setting_is_a_default_and_gives_way_to_all_else() -> None:
 
 @pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "nan", "true"])
 def test_what_cannot_be_read_is_refused(text: str) -> None:
-    with pytest.raises(PolicyUnreadable, match="maxSegments"):
+    with pytest.raises(MalformedPolicy, match="maxSegments"):
         policy_defaults({"scalableTopicMaxSegments": text})
 
 
@@ -73,5 +73,5 @@ def test_the_change_that_is_worth_a_write() -> None:
 
 @pytest.mark.parametrize("text", ["a lot", "-5%", "true", "25 percent"])
 def test_a_change_that_cannot_be_read_is_refused(text: str) -> None:
-    with pytest.raises(PolicyUnreadable, match="scalableTopicLoadReportRateChangeThreshold"):
+    with pytest.raises(MalformedPolicy, match="scalableTopicLoadReportRateChangeThreshold"):
         change_threshold({"scalableTopicLoadReportRateChangeThreshold": text})

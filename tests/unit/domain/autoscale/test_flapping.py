@@ -74,7 +74,7 @@ def test_a_merge_that_was_in_vain_is_not_tried_again_for_as_long(lived: int, age
     decision = decide(snapshot(layout, policy=HOUR, merged_for_ms=lives), NOW_MS)
     assert decision.action == (None if held else Merge((3, 4)))
     codes = [guard.code for guard in decision.held_by]
-    assert codes == ([GuardCode.MERGED_IN_VAIN] if held else [])
+    assert codes == ([GuardCode.RECENT_MERGE_REVERTED] if held else [])
     if held:
         assert decision.next_eligible_at_ms == NOW_MS + (60 - age) * MINUTE_MS
         assert decide(snapshot(layout, policy=HOUR, merged_for_ms=lives), decision.next_eligible_at_ms).action
@@ -92,7 +92,9 @@ def test_it_waits_only_where_the_topic_has_few_segments(segments: int, most: int
     layout = Layout.initial(segments, NOW_MS)
     decision = decide(snapshot(layout, policy=policy, merged_for_ms=lives), NOW_MS)
     assert (decision.action is None) == held
-    assert {guard.code for guard in decision.held_by} == ({GuardCode.MERGED_IN_VAIN} if held else set())
+    assert {guard.code for guard in decision.held_by} == (
+        {GuardCode.RECENT_MERGE_REVERTED} if held else set()
+    )
 
 
 def choices(layout: Layout) -> Iterator[Action]:

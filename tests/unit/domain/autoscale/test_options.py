@@ -217,7 +217,7 @@ def test_room_is_made_for_what_can_be_split_and_only_when_nothing_else_holds_it_
     """A segment of a single hash stays the hottest whatever is merged; it asks for no room."""
     layout = Layout.initial(1, OLD_MS)
     layout = layout.apply(layout.plan_split(0, (1, 0x4000, 0x8000)), OLD_MS).prune(0)
-    policy = {"maxSegments": 4, "mergeMakesRoom": True, "maxActionsPerTick": 4}
+    policy = {"maxSegments": 4, "mergeAtMaxSegments": True, "maxActionsPerTick": 4}
     loads = {1: load(90_000), 2: load(4_000), 3: load(4_000), 4: load(20_000)}
     case = snapshot(layout, loads, policy)
     assert decide(case, NOW_MS).action == Merge((2, 3))
@@ -229,7 +229,7 @@ def test_room_is_made_for_what_can_be_split_and_only_when_nothing_else_holds_it_
 
 def test_at_the_cap_cold_neighbours_make_room_for_a_hot_segment() -> None:
     loads = {0: load(30_000), 1: load(2_000), 2: load(2_500), 3: load(9_000)}
-    policy = {"maxSegments": 4, "mergeMakesRoom": True}
+    policy = {"maxSegments": 4, "mergeAtMaxSegments": True}
     decision = decide(snapshot(4, loads, policy, last_merge_at_ms=NOW_MS), NOW_MS)
     assert (decision.action, decision.rule) == (Merge((1, 2)), "makes-room")
     even = {each: load(11_000) for each in range(4)}
@@ -259,7 +259,7 @@ def policies(draw: st.DrawFn) -> dict[str, Any]:
         "mergePeakSeconds": draw(st.sampled_from([0, 600])),
         "loadBalancedSplit": draw(st.booleans()),
         "isolateDominantKey": draw(st.booleans()),
-        "mergeMakesRoom": draw(st.booleans()),
+        "mergeAtMaxSegments": draw(st.booleans()),
     }
 
 

@@ -17,7 +17,7 @@ from scalable.domain.autoscale.policy import (
     validate,
     violations,
 )
-from scalable.domain.errors import PolicyInvalid, PolicyUnreadable, UnknownField
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 
 DOCUMENTED_DEFAULTS = {
     "profile": "pip-483",
@@ -56,7 +56,7 @@ DOCUMENTED_DEFAULTS = {
     "mergeMinAgeSeconds": 0,
     "mergeRepeatSeconds": 0,
     "mergeKeepsConsumers": False,
-    "mergeMakesRoom": False,
+    "mergeAtMaxSegments": False,
 }
 MERGE_THRESHOLDS = [name for name in DOCUMENTED_DEFAULTS if name.startswith("merge") and "Threshold" in name]
 SPLIT_THRESHOLDS = [name.replace("merge", "split") for name in MERGE_THRESHOLDS]
@@ -240,14 +240,14 @@ def test_all_violations_are_named_at_once() -> None:
     ],
 )
 def test_unreadable_values_name_their_field(name: str, value: object) -> None:
-    with pytest.raises(PolicyUnreadable) as caught:
+    with pytest.raises(MalformedPolicy) as caught:
         parse_override({name: value})
     assert caught.value.field == name
 
 
 @pytest.mark.parametrize("body", [None, [], "{}", 1, True])
 def test_a_body_that_is_no_object_is_unreadable(body: object) -> None:
-    with pytest.raises(PolicyUnreadable):
+    with pytest.raises(MalformedPolicy):
         parse_override(body)
 
 

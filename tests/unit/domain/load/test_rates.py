@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.errors import LoadReportUnreadable
+from scalable.domain.errors import MalformedLoadReport
 from scalable.domain.load.rates import METRICS, SegmentRates, is_material
 
 rates = st.builds(SegmentRates, *[st.floats(0, 1e12)] * 4)
@@ -40,6 +40,6 @@ def test_the_first_report_is_written_and_a_repeat_is_not(current: SegmentRates) 
 @pytest.mark.parametrize("rate", [float("nan"), float("inf"), -float("inf"), -1.0, -1e-9])
 @pytest.mark.parametrize("metric", range(4))
 def test_impossible_rates_are_refused(rate: float, metric: int) -> None:
-    with pytest.raises(LoadReportUnreadable) as caught:
+    with pytest.raises(MalformedLoadReport) as caught:
         SegmentRates(*(rate if position == metric else 0.0 for position in range(4)))
     assert METRICS[metric] in caught.value.problem

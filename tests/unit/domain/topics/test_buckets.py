@@ -15,7 +15,7 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.buckets import MAX_PER_SEGMENT, MAX_PER_TOPIC, equal_splits, initial_splits
-from scalable.domain.topics.layout import Layout, ReshapePlan, layout_from_json
+from scalable.domain.topics.layout import Layout, LayoutChange, layout_from_json
 from scalable.domain.topics.operations import OperationKind
 
 NOW_MS = 123
@@ -96,7 +96,7 @@ def test_a_rebucket_replaces_a_segment_by_one_of_the_same_range() -> None:
     assert after.merge_depth(1) == 0
     after.check()
     assert layout_from_json(after.to_json()) == after
-    assert ReshapePlan.from_json(plan.to_json()) == plan
+    assert LayoutChange.from_json(plan.to_json()) == plan
 
 
 def test_a_rebucket_that_cannot_be_is_refused() -> None:

@@ -19,8 +19,8 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import MAX_PARTS, HashRange, key_hash, segment_hash
 from scalable.domain.topics.layout import (
     Layout,
+    LayoutChange,
     PlannedSegment,
-    ReshapePlan,
     Segment,
     SegmentState,
     layout_from_json,
@@ -235,9 +235,9 @@ def test_a_plan_is_refused_once_its_parent_is_gone() -> None:
         merge(layout.reserve(plan), 0, 1).apply(plan, NOW_MS)
 
 
-def _plan(layout: Layout, *child_ranges: HashRange, parents: tuple[int, ...] = (0,)) -> ReshapePlan:
+def _plan(layout: Layout, *child_ranges: HashRange, parents: tuple[int, ...] = (0,)) -> LayoutChange:
     children = (PlannedSegment(layout.next_segment_id + n, each) for n, each in enumerate(child_ranges))
-    return ReshapePlan(OperationKind.SPLIT, parents, tuple(children))
+    return LayoutChange(OperationKind.SPLIT, parents, tuple(children))
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_children_that_do_not_cover_their_parents_are_refused(child_ranges: list
 
 def test_children_under_ids_in_use_are_refused() -> None:
     layout = initial(2)
-    plan = ReshapePlan(OperationKind.SPLIT, (0,), (PlannedSegment(1, HashRange(0, 0x7FFF)),))
+    plan = LayoutChange(OperationKind.SPLIT, (0,), (PlannedSegment(1, HashRange(0, 0x7FFF)),))
     with pytest.raises(LayoutCorrupt):
         layout.apply(plan, NOW_MS)
 
@@ -317,7 +317,7 @@ def test_json_has_the_documented_names_and_comes_back() -> None:
     assert (body["segments"]["1"]["sealedAtEpoch"], body["segments"]["1"]["sealedAtMs"]) == (0, -1)
     assert layout_from_json(body) == layout
     plan = layout.plan_merge([2, 1])
-    assert ReshapePlan.from_json(plan.to_json()) == plan
+    assert LayoutChange.from_json(plan.to_json()) == plan
 
 
 CORRUPTIONS: dict[str, Callable[[Segment], Segment]] = {

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.topics.layout import Layout, ReshapePlan, Segment
+from scalable.domain.topics.layout import Layout, LayoutChange, Segment
 
 STEPS = 1_000
 
@@ -51,7 +51,7 @@ def random_prune(layout: Layout, random: Random) -> Layout:
     return layout.prune(random.choice(sorted(prunable))) if prunable else layout
 
 
-def random_split(layout: Layout, random: Random) -> ReshapePlan | None:
+def random_split(layout: Layout, random: Random) -> LayoutChange | None:
     parent = random.choice(layout.active)
     inner = range(parent.hash_range.start + 1, parent.hash_range.end + 1)
     if not inner or len(layout.active) > 60:
@@ -63,7 +63,7 @@ def random_split(layout: Layout, random: Random) -> ReshapePlan | None:
     )
 
 
-def random_merge(layout: Layout, random: Random) -> ReshapePlan | None:
+def random_merge(layout: Layout, random: Random) -> LayoutChange | None:
     if len(layout.active) < 2:
         return None
     first = random.randrange(len(layout.active) - 1)

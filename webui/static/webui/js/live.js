@@ -42,7 +42,7 @@ export class Watch {
 
   hear(frame) {
     if (frame.type === "error") this.reason = frame.hint ? `${frame.reason} ${frame.hint}` : frame.reason;
-    if (frame.type === "gone") this.reason = "This topic was deleted.";
+    if (frame.type === "topic_deleted") this.reason = "This topic was deleted.";
     if (frame.type !== "snapshot" && frame.type !== "delta") return;
     const next = reduce(this.topic, frame);
     this.waitMs = FIRST_WAIT_MS;

@@ -185,7 +185,7 @@ class Edit {
       await this.send(this.override);
     } catch (error) {
       if (error instanceof ApiError) this.mark(error.message);
-      if (error.code === "epoch_moved") await this.review();
+      if (error.code === "epoch_mismatch") await this.review();
       throw error;
     }
     await this.owner.read().catch(() => undefined);

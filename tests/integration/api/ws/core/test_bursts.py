@@ -7,7 +7,7 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.api.ws.controller import MAX_WAITING_FRAMES
 from scalable.api.ws.stream.acks import MAX_WAITING_ACKS
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     Ack,
     Assignment,
@@ -29,7 +29,7 @@ MORE_ACKS = 1_000
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders` with one segment."""
     return make_topic("orders", segments=1)
 
@@ -40,7 +40,7 @@ async def send_all(peer: Peer, frames: list[Frame]) -> None:
 
 
 async def test_every_commit_of_a_burst_is_answered_in_its_order(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     asked = range(1, MAX_WAITING_FRAMES + MORE)
     checkpoint = CheckpointBody(incarnation=topic.incarnation, positions={"0": 0})
@@ -55,7 +55,7 @@ async def test_every_commit_of_a_burst_is_answered_in_its_order(
     assert answered == list(asked)
 
 
-async def test_every_acknowledgement_of_a_burst_is_answered(live_node: LiveNode, topic: TopicView) -> None:
+async def test_every_acknowledgement_of_a_burst_is_answered(live_node: LiveNode, topic: TopicRecord) -> None:
     """Segments that are not there stand for those of a wide topic: each is refused for itself."""
     segment_ids = range(1, MAX_WAITING_ACKS + MORE_ACKS)
     async with member(live_node, "a"), reader(live_node, "a") as peer:

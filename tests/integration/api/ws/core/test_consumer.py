@@ -12,9 +12,9 @@ from pytest_django import Settings
 from launch.sandbox import token
 from scalable.api.ws.core import send_queue
 from scalable.api.ws.core.consumer import Socket
-from scalable.api.ws.core.send_queue import Ending, Outbox, Perishable
+from scalable.api.ws.core.send_queue import Ending, Perishable, SendQueue
 from scalable.domain.errors import ReaderTooSlow
-from scalable.wire.frames.control import PROTOCOL_VERSION, Frame, Gone, Hello, encode
+from scalable.wire.frames.control import PROTOCOL_VERSION, Frame, Hello, TopicDeletedFrame, encode
 
 
 class Server:
@@ -49,9 +49,9 @@ class Echo(Socket):
     instances: list["Echo"]
     is_closed = False
 
-    def make_outbox(self) -> Outbox:
+    def make_outbox(self) -> SendQueue:
         self.instances.append(self)
-        return Outbox(max_frames=8)
+        return SendQueue(max_frames=8)
 
     async def frame_received(self, frame: Frame) -> None:
         self.push(encode(frame))
@@ -142,12 +142,12 @@ async def test_the_end_of_the_connection_is_seen_while_a_frame_is_stuck() -> Non
 
 async def test_what_waits_is_sent_before_the_close() -> None:
     async with connection() as (server, socket, _):
-        socket.push(Gone(topic="t", incarnation=1))
+        socket.push(TopicDeletedFrame(topic="t", incarnation=1))
         socket.end(4410, "topic_deleted")
         socket.push("too late")
         assert (await server.wait_for("websocket.close"))["code"] == 4410
         assert [message["text"] for message in server.sent if "text" in message] == [
-            encode(Gone(topic="t", incarnation=1))
+            encode(TopicDeletedFrame(topic="t", incarnation=1))
         ]
 
 
@@ -166,7 +166,7 @@ async def fail() -> None:
 
 
 async def test_bulky_frames_wait_in_turn_and_answers_do_not() -> None:
-    outbox = Outbox(max_frames=2, headroom=2)
+    outbox = SendQueue(max_frames=2, headroom=2)
     await outbox.put_when_room("1")
     await outbox.put_when_room("2")
     waiting = [asyncio.create_task(outbox.put_when_room(name)) for name in ("3", "4", "5")]
@@ -180,7 +180,7 @@ async def test_bulky_frames_wait_in_turn_and_answers_do_not() -> None:
 
 
 async def test_a_waiter_that_is_woken_and_cancelled_passes_its_turn_on() -> None:
-    outbox = Outbox(max_frames=1)
+    outbox = SendQueue(max_frames=1)
     await outbox.put_when_room("1")
     first, second = (asyncio.create_task(outbox.put_when_room(name)) for name in ("2", "3"))
     await asyncio.sleep(0)
@@ -192,7 +192,7 @@ async def test_a_waiter_that_is_woken_and_cancelled_passes_its_turn_on() -> None
 
 
 async def test_bytes_bound_an_outbox_too() -> None:
-    outbox = Outbox(max_frames=100, max_bytes=10)
+    outbox = SendQueue(max_frames=100, max_bytes=10)
     await outbox.put_when_room(bytes(11))
     waiting = asyncio.create_task(outbox.put_when_room(b"next"))
     await asyncio.sleep(0)
@@ -203,7 +203,7 @@ async def test_bytes_bound_an_outbox_too() -> None:
 
 
 async def test_an_ending_frees_those_who_wait() -> None:
-    outbox = Outbox(max_frames=1)
+    outbox = SendQueue(max_frames=1)
     await outbox.put_when_room("1")
     waiting = asyncio.create_task(outbox.put_when_room("2"))
     await asyncio.sleep(0)
@@ -213,7 +213,7 @@ async def test_an_ending_frees_those_who_wait() -> None:
 
 
 def test_a_full_outbox_names_its_limit() -> None:
-    outbox = Outbox(max_frames=1, headroom=1)
+    outbox = SendQueue(max_frames=1, headroom=1)
     outbox.put("1")
     outbox.put("2")
     with pytest.raises(ReaderTooSlow) as refused:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from scalable.api.ws.core.send_queue import Lane
+from scalable.api.ws.core.send_queue import FrameWriter
 
 SOON_SECONDS = 5.0
 
@@ -29,9 +29,9 @@ class Server:
         self.taken.append(message["number"])
 
 
-def lane_to(server: Server) -> tuple[Lane, list[None]]:
+def lane_to(server: Server) -> tuple[FrameWriter, list[None]]:
     stalls: list[None] = []
-    return Lane(server.send, on_stall=lambda: stalls.append(None)), stalls
+    return FrameWriter(server.send, on_stall=lambda: stalls.append(None)), stalls
 
 
 async def test_a_message_that_is_taken_at_once_leaves_no_task() -> None:

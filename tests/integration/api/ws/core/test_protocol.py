@@ -15,7 +15,7 @@ from launch.sandbox import LiveNode, ProcessFactory, token
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
@@ -25,12 +25,12 @@ from scalable.wire.frames.control import (
     Detached,
     ErrorFrame,
     Flow,
-    Gone,
     Hello,
     Publish,
     QueueAttach,
     Receipt,
     Register,
+    TopicDeletedFrame,
     Welcome,
     encode,
 )
@@ -50,7 +50,7 @@ MIB = 1024 * 1024
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders` with one segment, its subscription `s`, and `q`, which is a queue."""
     made = make_topic("orders", segments=1)
     assert Group(made).subscription_id
@@ -76,7 +76,7 @@ async def refusal(peer: Peer) -> tuple[str, int]:
 
 
 @pytest.mark.parametrize("path", DOORS)
-async def test_what_is_no_hello(live_node: LiveNode, topic: TopicView, path: str) -> None:
+async def test_what_is_no_hello(live_node: LiveNode, topic: TopicRecord, path: str) -> None:
     cases: list[tuple[str | bytes, str, int]] = [
         ("noise", "frame_invalid", 4400),
         ("[]", "frame_invalid", 4400),
@@ -95,7 +95,7 @@ async def test_what_is_no_hello(live_node: LiveNode, topic: TopicView, path: str
                 assert await refusal(peer) == (code, close_code), sent[:60]
 
 
-async def test_what_follows_a_hello(live_node: LiveNode, topic: TopicView) -> None:
+async def test_what_follows_a_hello(live_node: LiveNode, topic: TopicRecord) -> None:
     cases: list[tuple[str, str | bytes, str, int]] = [
         (path, sent, code, close_code)
         for path in DOORS
@@ -142,7 +142,7 @@ async def test_what_follows_a_hello(live_node: LiveNode, topic: TopicView) -> No
 
 @pytest.mark.parametrize("path", [*DOORS, "lookup/public/default/orders", "topics/public/default"])
 async def test_every_welcome_tells_protocol_node_and_limits(
-    processes: ProcessFactory, topic: TopicView, path: str
+    processes: ProcessFactory, topic: TopicRecord, path: str
 ) -> None:
     node = processes.node(SCALABLE_MAX_MESSAGE_BYTES=str(MIB), SCALABLE_MAX_FRAME_BYTES=str(2 * MIB))
     async with socket(node, path, consumer="c") as peer:
@@ -161,7 +161,7 @@ async def test_a_client_that_says_nothing_is_closed(processes: ProcessFactory) -
         assert await refusal(peer) == ("hello_missing", 4425)
 
 
-async def test_frames_for_what_is_not_attached_are_harmless(live_node: LiveNode, topic: TopicView) -> None:
+async def test_frames_for_what_is_not_attached_are_harmless(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, CONSUME, consumer="c") as peer:
         await peer.expect(Welcome)
         await peer.send(Flow(segment_id=5, permits=1))
@@ -171,7 +171,7 @@ async def test_frames_for_what_is_not_attached_are_harmless(live_node: LiveNode,
         assert await peer.expect(Detached) == Detached(segment_id=5, generation=1)
 
 
-async def test_the_end_of_a_session(live_node: LiveNode, topic: TopicView) -> None:
+async def test_the_end_of_a_session(live_node: LiveNode, topic: TopicRecord) -> None:
     for path in DOORS:
         async with socket(live_node, path, consumer="c") as peer:
             await peer.expect(Welcome)
@@ -179,7 +179,7 @@ async def test_the_end_of_a_session(live_node: LiveNode, topic: TopicView) -> No
             assert await peer.close_code() == 1000
 
 
-async def test_what_a_hello_asks_for_must_be_there(live_node: LiveNode, topic: TopicView) -> None:
+async def test_what_a_hello_asks_for_must_be_there(live_node: LiveNode, topic: TopicRecord) -> None:
     cases = [
         ("produce/public/default/none", "topic_not_found", 4404),
         ("consume/public/default/none/s", "topic_not_found", 4404),
@@ -198,7 +198,7 @@ async def test_what_a_hello_asks_for_must_be_there(live_node: LiveNode, topic: T
             assert await refusal(peer) == ("invalid_name", 4400), path
 
 
-async def test_a_deleted_topic_ends_its_sockets(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_deleted_topic_ends_its_sockets(live_node: LiveNode, topic: TopicRecord) -> None:
     async with (
         socket(live_node, PRODUCE, producer="p") as producer,
         socket(live_node, CONSUME, consumer="c") as consumer,
@@ -207,14 +207,16 @@ async def test_a_deleted_topic_ends_its_sockets(live_node: LiveNode, topic: Topi
         await consumer.expect(Welcome)
         await ask(topics.delete_topic, name=topic.name, actor=ACTOR)
         for peer in (producer, consumer):
-            assert await peer.expect(Gone) == Gone(topic=str(topic.name), incarnation=topic.incarnation)
+            assert await peer.expect(TopicDeletedFrame) == TopicDeletedFrame(
+                topic=str(topic.name), incarnation=topic.incarnation
+            )
             assert await peer.close_code() == 4410
 
 
 # Who may enter.
 
 
-async def test_the_handshake_wants_a_token(live_node: LiveNode, topic: TopicView) -> None:
+async def test_the_handshake_wants_a_token(live_node: LiveNode, topic: TopicRecord) -> None:
     cases = [
         ({}, [], 401, "unauthenticated"),
         ({"Authorization": "Bearer nonsense"}, [], 401, "unauthenticated"),
@@ -230,7 +232,7 @@ async def test_the_handshake_wants_a_token(live_node: LiveNode, topic: TopicView
             assert (refused.response.status_code, refused.body["code"]) == (status, code)
 
 
-async def test_a_token_in_the_sub_protocol_opens(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_token_in_the_sub_protocol_opens(live_node: LiveNode, topic: TopicRecord) -> None:
     offered = [SUBPROTOCOL, f"bearer.{live_node.admin_token}"]
     url = f"{live_node.socket_url}{ROOT}/{PRODUCE}"
     async with connect(url, subprotocols=[Subprotocol(name) for name in offered], proxy=None) as connection:
@@ -239,7 +241,7 @@ async def test_a_token_in_the_sub_protocol_opens(live_node: LiveNode, topic: Top
         assert json.loads(await connection.recv())["type"] == "welcome"
 
 
-async def test_a_session_opens_sockets_to_its_own_pages_only(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_session_opens_sockets_to_its_own_pages_only(live_node: LiveNode, topic: TopicRecord) -> None:
     cookie = f"scalable_session_{urlsplit(live_node.url).port}={await ask(log_in, 'operator')}"
     own = {"Cookie": cookie, "Origin": live_node.url}
     async with connect(

@@ -11,9 +11,9 @@ from scalable.api.ws.queue.consumer import MAX_WAITING_RANGES
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.frames.control import MAX_RANGES, ErrorFrame, QueueAck
 from tests.support.topology import ACTOR
 from tests.support.ws.peers import any_keys, ask, batch
@@ -43,7 +43,7 @@ async def test_more_acknowledgements_than_may_wait_are_written_one_after_the_oth
         for start in range(1, 2 * MAX_RANGES, MAX_RANGES):
             await a.acknowledge(*taken[start : start + MAX_RANGES : 2])
     key = SegmentKey(topic.incarnation, 0)
-    state = await ask(segment_port().cursor, key, subscription="q")
+    state = await ask(get_storage().cursor, key, subscription="q")
     assert state is not None
     assert state.position == 2 * MAX_RANGES
 
@@ -64,12 +64,12 @@ async def test_what_a_former_life_of_a_name_delivered_is_refused_and_stays_unrea
         life = former[0].incarnation
         await a.peer.send(QueueAck(segment_id=0, incarnation=life, ranges=[(0, 3)]))
         refused = await a.wait_for(ErrorFrame)
-        assert (refused.code, refused.segment_id) == ("cursor_sought", 0)
+        assert (refused.code, refused.segment_id) == ("cursor_reset", 0)
         await a.attach(ack_timeout_ms=NEVER_MS)
         assert len(await a.take(3)) == 3
 
 
-def made_anew(topic: TopicView, what: str) -> TopicView:
+def made_anew(topic: TopicRecord, what: str) -> TopicRecord:
     """Delete the topic or its subscription, and make it again."""
     if what == "topic":
         topics.delete_topic(name=topic.name, actor=ACTOR, force=True)

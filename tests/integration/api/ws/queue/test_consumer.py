@@ -12,12 +12,11 @@ from scalable.domain.topics.operations import Outcome
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames.control import (
     Close,
     Detached,
     ErrorFrame,
-    Gone,
     Publish,
     QueueAck,
     QueueDetach,
@@ -26,6 +25,7 @@ from scalable.wire.frames.control import (
     Renew,
     Renewed,
     SegmentDone,
+    TopicDeletedFrame,
     Welcome,
 )
 from scalable.wire.records.batch import Record, encode_batch
@@ -39,7 +39,7 @@ FOREVER_MS = 3_600_000
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders` with one segment, and its subscription `q`."""
     return make_queue()
 
@@ -58,14 +58,14 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def split(topic: TopicView, segment_id: int = 0) -> None:
+def split(topic: TopicRecord, segment_id: int = 0) -> None:
     """Split a segment in two."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
 async def test_consumers_share_a_segment_and_nobody_gets_what_another_holds(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as b:
         for consumer in (a, b):
@@ -81,7 +81,7 @@ async def test_consumers_share_a_segment_and_nobody_gets_what_another_holds(
         await consumer.nothing_comes()
 
 
-async def test_permits_bound_what_is_in_flight(live_node: LiveNode, topic: TopicView) -> None:
+async def test_permits_bound_what_is_in_flight(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, some(10))
     async with queue_peer(live_node, "a") as a:
         await a.attach(permits=3)
@@ -93,7 +93,7 @@ async def test_permits_bound_what_is_in_flight(live_node: LiveNode, topic: Topic
 
 
 async def test_the_end_of_a_socket_gives_everything_back_at_once_and_counts(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, some(4))
     async with queue_peer(live_node, "b") as b:
@@ -111,7 +111,7 @@ async def test_the_end_of_a_socket_gives_everything_back_at_once_and_counts(
 
 
 async def test_what_is_not_acknowledged_in_time_comes_again_and_a_renewal_gives_time(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, some(2))
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as b:
@@ -143,7 +143,9 @@ async def test_what_is_not_acknowledged_in_time_comes_again_and_a_renewal_gives_
         assert offsets(await a.take(1)) == [kept.offset]
 
 
-async def test_a_negative_acknowledgement_lets_a_message_rest(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_negative_acknowledgement_lets_a_message_rest(
+    live_node: LiveNode, topic: TopicRecord
+) -> None:
     await publish(topic, some(3))
     async with queue_peer(live_node, "a") as a:
         await a.attach(ack_timeout_ms=FOREVER_MS)
@@ -159,7 +161,7 @@ async def test_a_negative_acknowledgement_lets_a_message_rest(live_node: LiveNod
         assert time.monotonic() - started >= 1.4
 
 
-async def test_detaching_and_a_goodbye_give_back_at_once(live_node: LiveNode, topic: TopicView) -> None:
+async def test_detaching_and_a_goodbye_give_back_at_once(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, some(2))
     async with queue_peer(live_node, "a") as a:
         await a.attach(ack_timeout_ms=FOREVER_MS)
@@ -180,7 +182,7 @@ async def test_detaching_and_a_goodbye_give_back_at_once(live_node: LiveNode, to
 
 @pytest.mark.parametrize("replaced", [False, True], ids=["detached", "attached-anew"])
 async def test_what_was_said_of_messages_before_a_detachment_holds(
-    live_node: LiveNode, topic: TopicView, replaced: bool
+    live_node: LiveNode, topic: TopicRecord, replaced: bool
 ) -> None:
     await publish(topic, some(4))
     async with queue_peer(live_node, "a") as a:
@@ -198,7 +200,7 @@ async def test_what_was_said_of_messages_before_a_detachment_holds(
         await a.nothing_comes()
 
 
-async def test_a_goodbye_comes_after_what_was_said_before_it(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_goodbye_comes_after_what_was_said_before_it(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, some(330))
     async with queue_peer(live_node, "a") as a:
         await a.attach(permits=330, ack_timeout_ms=FOREVER_MS)
@@ -252,7 +254,7 @@ async def test_claims_of_a_node_that_dies_run_out(processes: ProcessFactory) -> 
 
 
 async def test_a_sealed_segment_is_done_when_all_is_acknowledged_not_when_it_is_delivered(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, some(100))
     await ask(split, topic)
@@ -278,7 +280,7 @@ async def test_a_sealed_segment_is_done_when_all_is_acknowledged_not_when_it_is_
 
 
 async def test_delayed_messages_come_when_they_are_due_and_hold_nobody_up(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     due_ms = now_ms() + 3_000
     await publish(topic, delayed("late", due_ms), delayed("past", 1), some(2, 2))
@@ -310,7 +312,7 @@ async def test_delayed_messages_survive_a_restart(processes: ProcessFactory) -> 
         assert now_ms() >= due_ms - 50
 
 
-async def test_a_turn_is_short_so_that_a_burst_is_shared(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_turn_is_short_so_that_a_burst_is_shared(live_node: LiveNode, topic: TopicRecord) -> None:
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as b:
         for consumer in (a, b):
             await consumer.attach(permits=10_000, ack_timeout_ms=FOREVER_MS)
@@ -339,7 +341,7 @@ async def test_a_consumer_that_does_not_read_stands_in_nobodys_way(processes: Pr
 
 
 async def test_a_deleted_subscription_or_topic_ends_its_consumers(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as idle:
         await a.attach()
@@ -354,12 +356,12 @@ async def test_a_deleted_subscription_or_topic_ends_its_consumers(
         await a.attach()
         await a.nothing_comes(0.2)
         await ask(topics.delete_topic, name=topic.name, actor=ACTOR)
-        await a.wait_for(Gone)
+        await a.wait_for(TopicDeletedFrame)
         assert await a.peer.close_code() == 4410
 
 
 async def test_what_cannot_be_is_refused_by_name_and_the_others_go_on(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, some(2))
     async with queue_peer(live_node, "bystander") as bystander:
@@ -376,6 +378,6 @@ async def test_what_cannot_be_is_refused_by_name_and_the_others_go_on(
         await bystander.acknowledge(*first)
 
 
-def make_again(topic: TopicView) -> None:
+def make_again(topic: TopicRecord) -> None:
     """Create the subscription `q` once more."""
     subscriptions.create_subscription(name=topic.name, subscription="q", kind=SubscriptionType.QUEUE)

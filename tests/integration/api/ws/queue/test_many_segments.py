@@ -12,9 +12,9 @@ from launch.sandbox import LiveNode, ProcessFactory
 from scalable.api.ws.core.concurrency import CALLS_AT_ONCE
 from scalable.api.ws.queue.dispatcher import RECHECKS_PER_SECOND, Gates, SegmentGate
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionView
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.executor import WAITING_PER_THREAD
-from scalable.node.notifier import hub, queue_key
+from scalable.node.notifier import notifier, queue_key
 from scalable.storage.base import ClaimResult
 from scalable.wire.frames.control import Detached, QueueDetach
 from tests.support.topology import append_everywhere
@@ -87,7 +87,7 @@ async def test_segments_of_which_nothing_is_held_keep_nobody_waiting_at_the_end_
 
 
 async def test_the_more_segments_a_node_hears_nothing_of_the_more_seldom_it_asks_for_each() -> None:
-    gates, subscription = Gates(), SubscriptionView(1, 1, "q", SubscriptionType.QUEUE, 0, 0)
+    gates, subscription = Gates(), SubscriptionRecord(1, 1, "q", SubscriptionType.QUEUE, 0, 0)
     few_seconds, crowd = gates.resync_seconds(), 10 * RECHECKS_PER_SECOND
     with ExitStack() as joined:
         for segment_id in range(crowd):
@@ -97,13 +97,13 @@ async def test_the_more_segments_a_node_hears_nothing_of_the_more_seldom_it_asks
 
 
 async def test_who_is_woken_and_goes_before_its_turn_leaves_the_next_one_awake() -> None:
-    gates, subscription = Gates(), SubscriptionView(1, 1, "q", SubscriptionType.QUEUE, 0, 0)
+    gates, subscription = Gates(), SubscriptionRecord(1, 1, "q", SubscriptionType.QUEUE, 0, 0)
     with gates.join(subscription, 0) as gate:
         await take_turn(gate)  # and find nothing
         for _ in range(2):
             first, second = asyncio.create_task(take_turn(gate)), asyncio.create_task(take_turn(gate))
             await asyncio.sleep(0)
-            hub.fire(queue_key(1, 0))
+            notifier.fire(queue_key(1, 0))
             async with asyncio.timeout(settings.SCALABLE_WATCH_RESYNC_SECONDS / 2):
                 await until_woken(gate)
                 first.cancel()

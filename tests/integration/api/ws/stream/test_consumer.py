@@ -10,9 +10,9 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.operations import Outcome
 from scalable.services.messaging import streams
 from scalable.services.operations import requests as operation_requests
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.frames.control import (
     Ack,
     Acked,
@@ -38,12 +38,12 @@ MIB = 1024 * 1024
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders` with two segments."""
     return make_topic("orders", segments=2)
 
 
-async def publish(topic: TopicView, segment_id: int, *batches: bytes) -> None:
+async def publish(topic: TopicRecord, segment_id: int, *batches: bytes) -> None:
     """Append from the test's own process, which is no node."""
     await ask(
         streams.append,
@@ -67,7 +67,7 @@ async def nothing_comes(peer: Peer, seconds: float = 0.5) -> None:
             await peer.connection.recv()
 
 
-async def test_permits_bound_what_is_delivered(live_node: LiveNode, topic: TopicView) -> None:
+async def test_permits_bound_what_is_delivered(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, *(low(2, 2 * number) for number in range(5)))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 0, permits=3)
@@ -79,7 +79,7 @@ async def test_permits_bound_what_is_delivered(live_node: LiveNode, topic: Topic
         assert (await peer.expect(Delivery)).base_offset == 4
 
 
-async def test_reading_goes_on_behind_what_is_acknowledged(live_node: LiveNode, topic: TopicView) -> None:
+async def test_reading_goes_on_behind_what_is_acknowledged(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, low(4))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 0)
@@ -101,7 +101,7 @@ async def test_reading_goes_on_behind_what_is_acknowledged(live_node: LiveNode, 
         assert (await peer.expect(Delivery)).base_offset == 4
 
 
-async def test_a_member_of_a_group_acknowledges_nothing(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_member_of_a_group_acknowledges_nothing(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, low(4))
     group = Register(kind="CHECKPOINT")
     async with member(live_node, "a", register=group) as a, reader(live_node, "a") as peer:
@@ -110,11 +110,11 @@ async def test_a_member_of_a_group_acknowledges_nothing(live_node: LiveNode, top
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=3))
         assert (await peer.wait_for(ErrorFrame)).code == "frame_invalid"
         assert await peer.close_code() == 4400
-    assert await ask(segment_port().backlog, SegmentKey(topic.incarnation, 0), subscription="s") == 4
+    assert await ask(get_storage().backlog, SegmentKey(topic.incarnation, 0), subscription="s") == 4
 
 
 async def test_to_attach_again_begins_anew_and_is_not_answered_by_an_end(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     """A client that took such an answer for the end of its new reader would attach for ever."""
     await publish(topic, 0, low(4))
@@ -153,7 +153,7 @@ async def test_an_append_wakes_its_readers_on_every_node(processes: ProcessFacto
 
 
 async def test_a_lost_hint_heals_by_itself(processes: ProcessFactory) -> None:
-    without = {"SCALABLE_HINTS_ENABLED": "false", "SCALABLE_WATCH_RESYNC_SECONDS": "1"}
+    without = {"SCALABLE_PUBSUB_ENABLED": "false", "SCALABLE_WATCH_RESYNC_SECONDS": "1"}
     near, far = processes.node(**without), processes.node(**without)
     await ask(make_topic, "orders", segments=1)
     async with (
@@ -169,7 +169,7 @@ async def test_a_lost_hint_heals_by_itself(processes: ProcessFactory) -> None:
             assert (await peer.expect(Delivery)).base_offset == 0
 
 
-async def test_children_follow_their_parent(live_node: LiveNode, topic: TopicView) -> None:
+async def test_children_follow_their_parent(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, low(3))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         parent = a.owned[0]
@@ -206,7 +206,7 @@ async def test_children_open_within_a_second_of_the_last_acknowledgement_without
             await a.until_owned(1, 2)
 
 
-async def test_a_hand_over_doubles_nothing(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_hand_over_doubles_nothing(live_node: LiveNode, topic: TopicRecord) -> None:
     for segment_id in (0, 1):
         keys = keys_in((LOW, HIGH)[segment_id], 1)
         await publish(topic, segment_id, *(batch(keys, first_sequence=number) for number in range(10)))
@@ -255,7 +255,7 @@ async def test_an_owner_that_does_not_let_go_is_cut_off(processes: ProcessFactor
             assert (await from_a.expect(ErrorFrame)).code == "generation_superseded"
 
 
-async def test_only_owners_read(live_node: LiveNode, topic: TopicView) -> None:
+async def test_only_owners_read(live_node: LiveNode, topic: TopicRecord) -> None:
     async with member(live_node, "a") as a, reader(live_node, "b") as peer:
         await attach(peer, a, 0)
         assert (await peer.expect(ErrorFrame)).code == "segment_not_owned"
@@ -292,7 +292,7 @@ def place(delivery: Delivery) -> tuple[int, int]:
     return delivery.segment_id, delivery.first_offset
 
 
-def split(topic: TopicView, segment_id: int) -> None:
+def split(topic: TopicRecord, segment_id: int) -> None:
     """Split a segment in two."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED

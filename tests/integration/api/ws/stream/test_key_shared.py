@@ -12,9 +12,9 @@ from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.buckets import equal_splits
 from scalable.services.operations import requests as operation_requests
-from scalable.services.topics.lifecycle import TopicView
+from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
-from scalable.storage.registry import segment_port
+from scalable.storage.registry import get_storage
 from scalable.wire.frames.control import (
     Ack,
     Acked,
@@ -45,7 +45,7 @@ KEYS = {
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicView:
+def topic(live_node: LiveNode) -> TopicRecord:
     """The topic `orders` with one segment of four entry buckets."""
     return make_topic("orders", segments=1)
 
@@ -97,7 +97,7 @@ def keys_of(delivery: Delivery) -> list[tuple[int, str | None]]:
 
 
 async def test_one_two_and_five_consumers_of_a_segment_of_four_buckets(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     """Vector 77."""
     shared = {"0": [(one.start, one.end) for one in RANGES]}
@@ -147,7 +147,7 @@ async def release_all(owner: Sharer) -> None:
         await owner.peer.send(Released(segment_id=segment_id, generation=generation, bucket=bucket))
 
 
-async def test_a_bucket_gets_its_sub_blocks_and_nothing_else(live_node: LiveNode, topic: TopicView) -> None:
+async def test_a_bucket_gets_its_sub_blocks_and_nothing_else(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, batch_of(0, 1, 2, 1), batch_of(2, 3), batch_of(1, 0, starts=()))
     async with sharer(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 1)
@@ -162,7 +162,7 @@ async def test_a_bucket_gets_its_sub_blocks_and_nothing_else(live_node: LiveNode
         assert skipped == Skipped(segment_id=0, bucket=1, position=9, generation=generation)
 
 
-async def test_permits_count_what_is_delivered(live_node: LiveNode, topic: TopicView) -> None:
+async def test_permits_count_what_is_delivered(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, batch_of(0, 1), batch_of(0), batch_of(1), batch_of(2), batch_of(1))
     async with sharer(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 1, permits=2)
@@ -174,7 +174,7 @@ async def test_permits_count_what_is_delivered(live_node: LiveNode, topic: Topic
 
 
 async def test_a_co_owner_acknowledges_within_its_own_buckets_only(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, 0, batch_of(0, 1, 2, 3))
     async with sharer(live_node, "a") as a, sharer(live_node, "b") as b, reader(live_node, "b") as peer:
@@ -209,14 +209,14 @@ async def test_a_co_owner_acknowledges_within_its_own_buckets_only(
         assert acked == Acked(
             segment_id=0, position=1, bucket=own.bucket, ranges=[(2, 3)], generation=generation
         )
-        cursors = await ask(segment_port().cursors, SegmentKey(topic.incarnation, 0))
+        cursors = await ask(get_storage().cursors, SegmentKey(topic.incarnation, 0))
         assert {one.subscription: one.position for one in cursors} == {
             f"s/{RANGES[bucket].hex}": int(bucket == own.bucket) for bucket in range(4)
         }
 
 
 async def test_what_was_acknowledged_singly_is_told_to_whoever_attaches(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, 0, batch_of(1, 1, 1))
     async with sharer(live_node, "a") as a:
@@ -232,7 +232,7 @@ async def test_what_was_acknowledged_singly_is_told_to_whoever_attaches(
 
 
 async def test_a_sealed_segment_is_drained_when_all_its_buckets_are(
-    live_node: LiveNode, topic: TopicView
+    live_node: LiveNode, topic: TopicRecord
 ) -> None:
     await publish(topic, 0, batch_of(1))
     async with sharer(live_node, "a") as a, reader(live_node, "a") as peer:
@@ -253,7 +253,7 @@ async def test_a_sealed_segment_is_drained_when_all_its_buckets_are(
         assert sorted(a.owned) == [BucketKey(1, 0), BucketKey(1, 1)]
 
 
-async def test_single_acknowledgements_are_for_shared_keys(live_node: LiveNode, topic: TopicView) -> None:
+async def test_single_acknowledgements_are_for_shared_keys(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, CONTROL, consumer="a") as control:
         await control.expect(Welcome)
         await control.send(Register())
