@@ -31,7 +31,7 @@ KEY = SegmentKey(10**9, 0)
 APPENDS_PER_ACKNOWLEDGEMENT = 25
 RECORDS_PER_BATCH = 10
 SAMPLES = 10
-RESULTS = Path(__file__).resolve().parent.parent / "docs" / "hot-tables.md"
+RESULTS = Path(__file__).resolve().parent.parent / "docs" / "development/hot-tables.md"
 HEAD = """# Hot tables under an old snapshot
 
 One client appends, and acknowledges at every {every}th append, while another transaction stays open from
@@ -158,7 +158,7 @@ def _line(began: float, sample: Sample) -> str:
 
 
 def main(argv: list[str]) -> int:
-    """Run in an embedded PostgreSQL of its own and write `docs/hot-tables.md`."""
+    """Run in an embedded PostgreSQL of its own and write `docs/development/hot-tables.md`."""
     parser = argparse.ArgumentParser(prog="python -m bench.hot_tables", description=__doc__)
     parser.add_argument("--seconds", type=float, default=600)
     seconds = parser.parse_args(argv).seconds

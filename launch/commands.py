@@ -104,7 +104,7 @@ def up(argv: Sequence[str]) -> int:
     interrupt_by_signal()
     report = reporter(sys.stdout)
     if addresses.are_open(tls):
-        report(f"warning: on {addresses.host} tokens and passwords can be read on their way (docs/access.md)")
+        report(f"warning: on {addresses.host} tokens and passwords can be read on their way (docs/how-to/access-control.md)")
     with Instance(
         options.data_dir,
         port=options.port,

@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from launch.processes.process import ROOT, LaunchError
 from scalable.domain.errors import ScalableError
 
-HINT = "docs/settings.md has all settings"
+HINT = "docs/reference/settings.md has all settings"
 REDIS_TIMEOUT_SECONDS = 5
 NAMED_DATABASES = {"default": "DATABASE_URL", "segments": "SCALABLE_SEGMENTS_DATABASE_URL"}
 NOT_OF_THE_DRIVER = {"pool", "isolation_level", "assume_role", "server_side_binding"}

@@ -41,7 +41,7 @@ def make_session(
     """Start Spark's driver in this process; `configuration` overrides what is chosen here.
 
     Python workers, here and on the executors of a cluster, run this interpreter and import this source tree;
-    see `docs/load-pipeline.md` for clusters where neither is at the same place.
+    see `docs/concepts/load-pipeline.md` for clusters where neither is at the same place.
     """
     directory.mkdir(parents=True, exist_ok=True)
     _prepare_environment(master)

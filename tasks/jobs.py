@@ -37,7 +37,7 @@ def of_topics(task: Callable[P, None]) -> Callable[P, None]:
 
 
 def of_writers(task: Callable[P, None]) -> Callable[P, None]:
-    """Begin nothing new in read-only mode; docs/audit.md tells what is made up for when it ends."""
+    """Begin nothing new in read-only mode; docs/how-to/audit.md tells what is made up for when it ends."""
     return _where(lambda: not settings.SCALABLE_READ_ONLY, task)
 
 

@@ -1,4 +1,4 @@
-# A sketch of an installation on one machine: one node, reached at http://127.0.0.1:8080 (docs/deployment.md).
+# A sketch of an installation on one machine: one node, reached at http://127.0.0.1:8080 (docs/how-to/deployment.md).
 #   docker compose -f deploy/container/compose.yaml --env-file secrets.env up --build
 # secrets.env has DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET, each long, and of letters and digits.
 x-servers: &servers

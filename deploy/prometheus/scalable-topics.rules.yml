@@ -1,4 +1,4 @@
-# Alerts of Scalable Topics; docs/metrics.md tells what each means and what to do.
+# Alerts of Scalable Topics; docs/reference/metrics.md tells what each means and what to do.
 # Every node tells the figures of the installation alike: max goes over nodes.
 groups:
   - name: scalable-topics

@@ -24,7 +24,7 @@ USAGE = (
     " [--tls-cert F --tls-key F [--tls-client-ca F]]"
 )
 ENCRYPTION = (
-    "--tls-cert, --tls-key and --tls-client-ca encrypt the instance that is started (docs/access.md)."
+    "--tls-cert, --tls-key and --tls-client-ca encrypt the instance that is started (docs/how-to/access-control.md)."
 )
 
 

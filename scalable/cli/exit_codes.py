@@ -1,4 +1,4 @@
-"""The exit statuses (docs/cli.md), without imports: Ctrl-C may need one before anything is loaded."""
+"""The exit statuses (docs/how-to/cli.md), without imports: Ctrl-C may need one before anything is loaded."""
 
 REFUSED = 1
 USAGE = 2

@@ -309,7 +309,7 @@ class Connection:
 
 
 def _is_final(close_code: int) -> bool:
-    """Tell by the number alone whether a new connection would end in the same way (docs/protocol.md, 9)."""
+    """Tell by the number alone whether a new connection would end in the same way (docs/reference/protocol.md, 9)."""
     return 4400 <= close_code <= 4499 and close_code not in NOT_FINAL_CLOSES
 
 

@@ -76,7 +76,7 @@ COUNTERS = {
     "seals": ("scalable_segment_seals", "Segments that were sealed."),
     "assignment_changes": ("scalable_assignment_changes", "Changes of owners."),
     "failovers": ("scalable_leader_failovers", "Topics that another node took to lead."),
-    "flaps": ("scalable_autoscale_flaps", "Flaps of all topics (docs/metrics.md)."),
+    "flaps": ("scalable_autoscale_flaps", "Flaps of all topics (docs/reference/metrics.md)."),
 }
 CAPPED = {
     "is_split_capped": ("scalable_topic_split_capped", "1 while maxSegments holds a split back."),

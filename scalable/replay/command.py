@@ -46,7 +46,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--keys", default="uniform", metavar="K", help="uniform, zipf:A or dominant:SHARE")
     made.add_argument("--json", action="store_true", help="one JSON object a line, no table")
     made.add_argument("--picture", type=Path, metavar="FILE.png", help="draw load, capacity and segments")
-    made.add_argument("--study", choices=studies.STUDIES, help="a table of docs/autoscale.md, as Markdown")
+    made.add_argument("--study", choices=studies.STUDIES, help="a table of docs/how-to/autoscaling.md, as Markdown")
     group = made.add_argument_group("set-up")
     for number in fields(Setup):
         kind = int if number.type == "int" else float

@@ -1,4 +1,4 @@
-"""The tables of docs/autoscale.md and the numbers of its goals, each made by one command.
+"""The tables of docs/how-to/autoscaling.md and the numbers of its goals, each made by one command.
 
 A study gives its table line by line, as its replays end; they are shared by all cores.
 """

@@ -182,7 +182,7 @@ def _nearest(name: str, prefix: str, known: Iterable[str]) -> str:
 
 
 def _sentence(name: str, near: str) -> str:
-    hint = f"; was {near} meant?" if near else "; docs/settings.md has all settings"
+    hint = f"; was {near} meant?" if near else "; docs/reference/settings.md has all settings"
     return f"{name} is set, is no setting, and is ignored{hint}"
 
 

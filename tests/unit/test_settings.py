@@ -1,4 +1,4 @@
-"""`docs/settings.md` names every setting that is read from the environment, with its default, and each is
+"""`docs/reference/settings.md` names every setting that is read from the environment, with its default, and each is
 read: what makes no sense ends the process, and is named."""
 
 import ast
@@ -72,7 +72,7 @@ def reads() -> dict[str, tuple[str, ast.expr | None]]:
 
 def documented() -> Iterator[tuple[str, str]]:
     """Yield each setting of the page with its default, as written there."""
-    for line in (ROOT / "docs" / "settings.md").read_text().splitlines():
+    for line in (ROOT / "docs" / "reference/settings.md").read_text().splitlines():
         cells = [cell.strip() for cell in line.split("|")[1:-1]]
         names = NAME.findall(cells[0]) if cells else []
         defaults = cells[1].replace("`", "").split(", ") if names else []
@@ -240,8 +240,8 @@ def test_processes_on_spark_get_no_server_and_no_secret() -> None:
         ("scalableTopicAutoScaleEnabeld", "; was scalableTopicAutoScaleEnabled meant?"),
         ("scalableTopicMaxsegments", "; was scalableTopicMaxSegments meant?"),
         ("SCALABLETOPICMINSEGMENTS", "; was scalableTopicMinSegments meant?"),
-        ("scalableTopicXyzzy", "; docs/settings.md has all settings"),
-        ("SCALABLE_XYZZY", "; docs/settings.md has all settings"),
+        ("scalableTopicXyzzy", "; docs/reference/settings.md has all settings"),
+        ("SCALABLE_XYZZY", "; docs/reference/settings.md has all settings"),
     ],
 )
 def test_a_name_that_is_no_setting_is_told_without_its_value(

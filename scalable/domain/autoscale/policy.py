@@ -6,7 +6,7 @@ Policy resolution). JSON names are the attribute names in camel case.
 The named sets of policy defaults: each profile by the fields in which it differs from PIP-483's defaults.
 
 A topic or namespace chooses one by the field `profile`; fields set on either level win over it
-(docs/autoscale.md).
+(docs/how-to/autoscaling.md).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ RECOMMENDED: Mapping[str, Any] = {
     "mergeKeepsConsumers": True,
     "mergeAtMaxSegments": True,
 }
-"""Quick and wide splits ahead of the trend, slow and thrifty merges (docs/autoscale.md)."""
+"""Quick and wide splits ahead of the trend, slow and thrifty merges (docs/how-to/autoscaling.md)."""
 
 PROFILES: Mapping[str, Mapping[str, Any]] = {
     "pip-483": {},
@@ -68,7 +68,7 @@ MAX_SHOWN_CHARACTERS = 100
 class AutoScalePolicy:
     """A resolved policy; the defaults are those of PIP-483. Rates are per second, byte rates in bytes.
 
-    What PIP-483 does not have is off by default; docs/autoscale.md tells what each option does.
+    What PIP-483 does not have is off by default; docs/how-to/autoscaling.md tells what each option does.
     """
 
     profile: str = "pip-483"

@@ -1,4 +1,4 @@
-"""Record batches: the unit in which messages are sent, stored and delivered (`docs/batch-format.md`).
+"""Record batches: the unit in which messages are sent, stored and delivered (`docs/reference/batch-format.md`).
 
 A batch is a header with an index, then one sub-block per entry bucket. Inside a sub-block the fields of the
 records lie column by column, so that thousands of records cost few calls. Each sub-block is compressed and
@@ -38,7 +38,7 @@ from scalable.wire.records.header import (
 )
 
 MAX_TEXT_BYTES = 65_535
-"""In UTF-8: the batch format has two bytes for the length (docs/batch-format.md)."""
+"""In UTF-8: the batch format has two bytes for the length (docs/reference/batch-format.md)."""
 
 NAMED_CHARACTERS = 100
 """An error names a property by so much of its name, which may be as long as any text."""

@@ -1,4 +1,4 @@
-"""Blocks of `docs/cli.md` that a shell runs: those that take an id from an answer."""
+"""Blocks of `docs/how-to/cli.md` that a shell runs: those that take an id from an answer."""
 
 import os
 import re
@@ -12,7 +12,7 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
-PAGE = ROOT / "docs" / "cli.md"
+PAGE = ROOT / "docs" / "how-to/cli.md"
 BLOCK = re.compile(r"^```bash\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 

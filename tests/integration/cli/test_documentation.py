@@ -1,4 +1,4 @@
-"""Every command of `docs/cli.md`, run in its order against a real node, prints what the page says."""
+"""Every command of `docs/how-to/cli.md`, run in its order against a real node, prints what the page says."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every example of `docs/client.md`, run in its order against a real node, prints what the page says."""
+"""Every example of `docs/how-to/python-sdk.md`, run in its order against a real node, prints what the page says."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from launch.processes.process import ManagedProcess
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
-PAGE = ROOT / "docs" / "client.md"
+PAGE = ROOT / "docs" / "how-to/python-sdk.md"
 BLOCK = re.compile(r"^```(python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 

@@ -48,7 +48,7 @@ async def greet(peer: Peer) -> None:
 
 
 CLOSED_WITHIN_SECONDS = 5
-"""What docs/websocket.md promises of every socket whose right is gone."""
+"""What docs/reference/websocket.md promises of every socket whose right is gone."""
 
 
 async def ends_with(

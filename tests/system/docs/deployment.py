@@ -12,7 +12,7 @@ import yaml
 
 from tests.support.paths import ROOT
 
-DEPLOYMENT = ROOT / "docs" / "deployment.md"
+DEPLOYMENT = ROOT / "docs" / "how-to/deployment.md"
 UNITS = ROOT / "deploy" / "systemd"
 COMPOSE = ROOT / "deploy" / "container" / "compose.yaml"
 BLOCK = re.compile(r"^```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -14,7 +14,7 @@ def test_the_page_is_made_of_the_records(tmp_path: Path) -> None:
     records = (ROOT / "docs" / "benchmarks.json").read_text()
     (tmp_path / "benchmarks.json").write_text(records)
     save([], folder=tmp_path)
-    assert (tmp_path / "benchmarks.md").read_text() == page("benchmarks")
+    assert (tmp_path / "benchmarks.md").read_text() == page("reference/benchmarks")
     assert (tmp_path / "benchmarks.json").read_text() == records
 
 

@@ -1,4 +1,4 @@
-"""`docs/deployment.md`: what it has people run is run here, as it stands there, but for names and places."""
+"""`docs/how-to/deployment.md`: what it has people run is run here, as it stands there, but for names and places."""
 
 from __future__ import annotations
 

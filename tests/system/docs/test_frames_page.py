@@ -1,4 +1,4 @@
-"""`docs/websocket.md` shows every frame with all its fields, and the limits that the code has."""
+"""`docs/reference/websocket.md` shows every frame with all its fields, and the limits that the code has."""
 
 import re
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from scalable.wire.frames.control import Frame
 from scalable.wire.records import header
 from tests.system.docs.pages import page, rows, section
 
-PAGE = page("websocket")
+PAGE = page("reference/websocket")
 EVERY_SOCKET: set[type[Frame]] = {
     frames.Hello,
     frames.Close,

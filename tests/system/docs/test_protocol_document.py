@@ -1,4 +1,4 @@
-"""`docs/protocol.md` lists every code with the status and the close code that the server gives it."""
+"""`docs/reference/protocol.md` lists every code with the status and the close code that the server gives it."""
 
 import re
 
@@ -6,7 +6,7 @@ from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.domain.errors import ScalableError
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "protocol.md"
+PAGE = ROOT / "docs" / "reference/protocol.md"
 ROW = re.compile(r"^\| `(\w+)` \| (\d+) \| (\d+) \| .+ \|$", re.MULTILINE)
 
 

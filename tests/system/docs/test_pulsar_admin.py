@@ -1,4 +1,4 @@
-"""The examples of pulsar-admin in docs/rest.md, as curl, answer what the table says."""
+"""The examples of pulsar-admin in docs/reference/rest.md, as curl, answer what the table says."""
 
 import re
 import shutil
@@ -10,7 +10,7 @@ from launch.processes.process import ManagedProcess
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
-PAGE = ROOT / "docs" / "rest.md"
+PAGE = ROOT / "docs" / "reference/rest.md"
 HEADING = "## pulsar-admin, translated"
 EXAMPLE = re.compile(r"^\| (?P<title>.+?) \| `(?P<curl>curl .+)` \| (?P<status>\d{3}) \|$", re.MULTILINE)
 COMMANDS = (

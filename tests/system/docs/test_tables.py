@@ -26,7 +26,7 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import MAX_POLICIES, OPTIONS
 from tests.system.docs.pages import ROOT, names, page, rows, section
 
-AUTOSCALE, REST = page("autoscale"), page("rest")
+AUTOSCALE, REST = page("how-to/autoscaling"), page("reference/rest")
 POLICY_HEADER = ("field", "default", "`recommended`", "what it does")
 
 
@@ -72,7 +72,7 @@ def _action(said: ast.expr, where: str) -> re.Pattern[str]:
 
 
 def test_every_action_of_the_audit_is_told() -> None:
-    told = [name for action, _ in rows(page("audit"), "action", "when") for name in names(action)]
+    told = [name for action, _ in rows(page("how-to/audit"), "action", "when") for name in names(action)]
     done = list(recorded_actions())
     assert [pattern.pattern for pattern in done if not any(map(pattern.fullmatch, told))] == []
     verbs = {"skip", "skip-all"}  # of subscription.seek, named beside it
@@ -119,7 +119,7 @@ def test_the_size_of_an_answer_of_batches_is_told() -> None:
 
 
 def test_what_a_client_waits_out_is_told() -> None:
-    told = page("client").split("waited\nout, too:")[1].split(".")[0]
+    told = page("how-to/python-sdk").split("waited\nout, too:")[1].split(".")[0]
     waited_out = {kind.__name__ for kind in RETRIABLE_ERRORS if issubclass(kind, ScalableError)}
     assert set(names(told)) == waited_out
 
@@ -140,7 +140,7 @@ print(*{name.partition(".")[0] for name in sys.modules})
 
 
 def test_the_client_runs_on_what_it_needs_alone() -> None:
-    told = names(page("client").split("and install ")[1].split(", in the versions")[0])
+    told = names(page("how-to/python-sdk").split("and install ")[1].split(", in the versions")[0])
     allowed = _with_what_they_need(told)
     homes = {module: {each.lower() for each in found} for module, found in packages_distributions().items()}
     absent = [name for name, found in homes.items() if not found & allowed and name != "scalable"]

@@ -130,7 +130,7 @@ def test_jumps_about_a_threshold_for_two_hours_change_little(
 @pytest.mark.slow
 @pytest.mark.parametrize("trace", ["elb_request_count_8c0756", "nyc_taxi"])
 def test_recommended_is_below_the_published_rules_where_it_says_so(trace: str) -> None:
-    """The first day and a half of the table in docs/autoscale.md: where a change of constants would show."""
+    """The first day and a half of the table in docs/how-to/autoscaling.md: where a change of constants would show."""
     setup = Setup(points=400, coarse_points=100)
     load = load_named(trace, setup)
     ours, letter, pravega = (

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-DOCUMENT = ROOT / "docs" / "known-faults.md"
+DOCUMENT = ROOT / "docs" / "development/known-faults.md"
 ROW = re.compile(r"^\| (?P<id>B\d+) \| [^|]+ \| (?P<tests>[^|]*) \|$", re.MULTILINE)
 ROWS = {row["id"]: re.findall(r"`([^`]+)`", row["tests"]) for row in ROW.finditer(DOCUMENT.read_text())}
 

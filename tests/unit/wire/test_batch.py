@@ -241,7 +241,7 @@ def test_a_keyless_batch_carries_the_hash_that_routed_it() -> None:
 
 
 def test_the_example_of_the_document_is_what_the_code_writes() -> None:
-    page = (ROOT / "docs" / "batch-format.md").read_text()
+    page = (ROOT / "docs" / "reference/batch-format.md").read_text()
     example = bytes.fromhex(page.split("```hex\n")[1].split("```")[0])
     records = [
         Record("k1", b"hello", 7, 1_700_000_000_000, {"a": "b"}),

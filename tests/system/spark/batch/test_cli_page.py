@@ -1,4 +1,4 @@
-"""The commands for jobs in `docs/cli.md`, pasted into a shell, with a real worker."""
+"""The commands for jobs in `docs/how-to/cli.md`, pasted into a shell, with a real worker."""
 
 from pathlib import Path
 
