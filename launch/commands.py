@@ -10,7 +10,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn, TextIO
 
-from launch import check, demo, soak
+from launch import check, demo, soak, testing
 from launch.addresses import HERE, Addresses, addresses_of
 from launch.data_directory import DataDirectory, RunningServices
 from launch.instance import Instance
@@ -21,7 +21,6 @@ from launch.supervisor import Report
 from launch.tls import Tls
 from scalable.replay import command
 
-FAST_TESTS = ("tests/domain", "tests/wire", "tests/store", "tests/services")
 DEFAULT_DATA = ROOT / ".data"
 MOST_OF_A_KIND = 16
 """Nodes or workers of one instance: more than that is no matter of one machine."""
@@ -104,7 +103,9 @@ def up(argv: Sequence[str]) -> int:
     interrupt_by_signal()
     report = reporter(sys.stdout)
     if addresses.are_open(tls):
-        report(f"warning: on {addresses.host} tokens and passwords can be read on their way (docs/how-to/access-control.md)")
+        report(
+            f"warning: on {addresses.host} tokens and passwords can be read on their way (docs/how-to/access-control.md)"
+        )
     with Instance(
         options.data_dir,
         port=options.port,
@@ -218,24 +219,6 @@ def run_soak(argv: Sequence[str]) -> int:
     return soak.run(options, reporter(sys.stderr))
 
 
-def test(argv: Sequence[str]) -> NoReturn:
-    """Run the tests; `--fast` runs only those of the inner layers, anything else goes to pytest.
-
-    Without further words several processes share the test files: one more than two cores could keep busy,
-    for most tests wait for other processes most of the time, but for those of the inner layers.
-    """
-    is_fast = "--fast" in argv
-    arguments = [argument for argument in argv if argument != "--fast"]
-    if not arguments and (os.cpu_count() or 1) > 1:
-        arguments = ["-n", "2" if is_fast else "3", "--dist", "loadfile"]
-    if is_fast:
-        arguments = ["-m", "not slow and not spark and not browser", *FAST_TESTS, *arguments]
-    os.environ.pop("DJANGO_SETTINGS_MODULE", None)
-    # Tests start many hundred processes, each of which would compile the product for itself.
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    _become("pytest", arguments)
-
-
 def bench(argv: Sequence[str]) -> NoReturn:
     """Measure the rows of the table of benchmarks; without numbers all of them."""
     _become("bench", argv)
@@ -251,7 +234,7 @@ COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "demo": run_demo,
     "soak": run_soak,
     "replay": command.main,
-    "test": test,
+    "test": testing.main,
     "check": check.main,
     "bench": bench,
 }

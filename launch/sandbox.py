@@ -1,4 +1,4 @@
-"""Real servers and processes for tests and benches, in a temporary folder that goes away with them."""
+"""Run real servers and product processes in a temporary directory, for tests and benchmarks."""
 
 import os
 import shutil
@@ -16,27 +16,26 @@ from launch.processes.logs import RotatingLog
 from launch.processes.process import Guard, LaunchError, ManagedProcess, ProcessSpec
 from launch.services import beat_spec, web_spec, worker_spec
 
-LAST_LINES = 60
-"""How much of the log of a process is told that does not start."""
+LOG_TAIL_LINES = 60
+"""Number of log lines in the error for a process that fails to start."""
 TOKEN_SECRET = "a token secret that only sandboxes know, of more than 32 bytes"
 
 
 def token(role: str) -> str:
-    """Return a bearer token of the role for processes that run in a sandbox."""
+    """Return a bearer token for the role that every sandbox node accepts."""
     return jwt.encode({"sub": role}, TOKEN_SECRET, algorithm="HS256")
 
 
 class Sandbox:
-    """PostgreSQL and Valkey of one pytest process.
+    """The PostgreSQL and Valkey servers of one pytest process.
 
-    The addresses are fixed at once, because Django's settings want them; the servers start at the first
-    test that needs them. A server that the environment names (DATABASE_URL, REDIS_URL) is used instead of
-    an embedded one.
+    The constructor chooses the addresses, because Django's settings need them before the servers start.
+    DATABASE_URL and REDIS_URL replace the embedded servers.
     """
 
     def __init__(self, *, durable: bool = False) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="scalable-sandbox-"))
-        self.directory.chmod(0o755)  # ours alone, and PostgreSQL may run as another account
+        self.directory.chmod(0o755)  # PostgreSQL may run as another user
         self._durable = durable
         self._postgres_port = free_port()
         self._valkey_port = free_port()
@@ -47,7 +46,7 @@ class Sandbox:
         self._log_count = 0
 
     def environment(self) -> dict[str, str]:
-        """Return what settings and child processes need to find the servers."""
+        """Return the environment variables that point a process at this sandbox."""
         postgres = postgres_url(directory=self.directory / "postgres", port=self._postgres_port)
         valkey = valkey_url(directory=self.directory / "valkey", port=self._valkey_port)
         return {
@@ -60,7 +59,7 @@ class Sandbox:
         }
 
     def start(self) -> None:
-        """Start what is embedded and does not run yet."""
+        """Start the embedded servers, unless they are already running."""
         if self._guard is not None:
             return
         self._guard = Guard()
@@ -74,14 +73,14 @@ class Sandbox:
             self.run(embedded_valkey(directory=directory, port=self._valkey_port, durable=self._durable).spec)
 
     def run(self, spec: ProcessSpec) -> ManagedProcess:
-        """Start a process that is stopped with the sandbox at the latest."""
+        """Start a process. The sandbox stops it on exit."""
         self._log_count += 1
         log = RotatingLog(self.directory / "logs" / f"{spec.name}-{self._log_count}.log", name=spec.name)
         process = self._managed(spec, log)
         try:
             process.start()
-        except LaunchError as error:  # its log goes with the sandbox, and is what tells why
-            raise LaunchError(f"{error.message}\n{process.log.tail(LAST_LINES)}", error.hint) from None
+        except LaunchError as error:  # include the log, because it is deleted with the sandbox
+            raise LaunchError(f"{error.message}\n{process.log.tail(LOG_TAIL_LINES)}", error.hint) from None
         self._running.append(process)
         return process
 
@@ -89,13 +88,13 @@ class Sandbox:
         return ManagedProcess(spec, log=log, guard=self._guard)
 
     def clear_redis(self) -> None:
-        """Forget the queued tasks of earlier users; a server that is not ours is left alone."""
+        """Delete all keys from the embedded Valkey. An external server is left unchanged."""
         if self._embeds_valkey:
             with redis.Redis.from_url(self.environment()["REDIS_URL"]) as client:
                 client.flushall()
 
     def stop(self) -> None:
-        """Stop everything, newest first, and delete its data."""
+        """Stop all processes in reverse order and delete their data."""
         for process in reversed(self._running):
             process.stop()
         if self._guard is not None:
@@ -106,10 +105,7 @@ class Sandbox:
 
 @dataclass(frozen=True)
 class LiveNode:
-    """A web node, and the tokens that it accepts.
-
-    `url` is like `http://127.0.0.1:4711`, `socket_url` the same for WebSockets.
-    """
+    """A running node with its HTTP URL and the tokens that it accepts."""
 
     url: str
     process: ManagedProcess
@@ -122,12 +118,12 @@ class LiveNode:
 
     @property
     def headers(self) -> dict[str, str]:
-        """HTTP headers of the superuser."""
+        """HTTP headers that authenticate as the superuser."""
         return {"Authorization": f"Bearer {self.admin_token}"}
 
 
 class ProcessFactory:
-    """Starts processes of the product in one environment; `stop` ends them all."""
+    """Start product processes with a common environment and stop them together."""
 
     def __init__(self, sandbox: Sandbox, environment: Mapping[str, str]) -> None:
         self._sandbox = sandbox
@@ -141,19 +137,19 @@ class ProcessFactory:
         return process
 
     def node(self, **environment: str) -> LiveNode:
-        """Start a web node on a free port; keywords are added to its environment."""
+        """Start a node on a free port. Keyword arguments are extra environment variables."""
         port = free_port()
         process = self.run(web_spec(port=port, environment={**self._environment, **environment}))
         return LiveNode(f"http://127.0.0.1:{port}", process, token("admin"), token("system"))
 
     def worker(self, *, concurrency: int = 4, **environment: str) -> ManagedProcess:
-        """Start a Celery worker; keywords are added to its environment."""
+        """Start a Celery worker. Keyword arguments are extra environment variables."""
         name = f"worker-{len(self.processes)}"
         merged = {**self._environment, **environment}
         return self.run(worker_spec(environment=merged, name=name, concurrency=concurrency))
 
     def beat(self) -> ManagedProcess:
-        """Start Celery beat, which tells the workers what is due."""
+        """Start Celery beat."""
         schedule = self._sandbox.directory / f"beat-{len(self.processes)}"
         return self.run(beat_spec(environment=self._environment, schedule=schedule))
 

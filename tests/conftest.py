@@ -1,4 +1,4 @@
-"""Fixtures of all tests: real servers and processes, the test database, the environment of the settings."""
+"""Shared fixtures: real servers, product processes and the test database."""
 
 import os
 import signal
@@ -18,8 +18,9 @@ from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
 from tests.support.databases import external_database, external_port
+from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
-from tests.support.scheduling import LongOnesFirst, long_ones_first
+from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
 from tests.support.warm_processes import WarmSandbox
 
 __all__ = ["external_database", "external_port"]
@@ -27,41 +28,39 @@ __all__ = ["external_database", "external_port"]
 SANDBOX = pytest.StashKey[Sandbox]()
 FAILED = pytest.StashKey[bool]()
 SMALL_TABLE_BYTES = 256 * 1024
-SIZES_OF_TABLES = """
+TABLE_SIZES = """
 SELECT name, pg_relation_size(name::regclass), pg_relation_size(('pristine.' || name)::regclass)
 FROM unnest(%s::text[]) AS name"""
-PATIENCE, PATIENCE_MS = "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", "300000"
+IDLE_TIMEOUT_SETTING, IDLE_TIMEOUT_MS = "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", "300000"
 
-# A loaded machine is no failure of a property.
+# A property must not fail because the machine is busy.
 hypothesis.settings.register_profile("product", deadline=None)
 hypothesis.settings.load_profile("product")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Fix the environment, then load the settings; pytest-django, which comes last, finds Django set up."""
+    """Set the environment variables and load Django's settings before pytest-django does."""
     if settings.configured:
-        raise pytest.UsageError(
-            "unset DJANGO_SETTINGS_MODULE: the tests make the environment of the settings"
-        )
+        raise pytest.UsageError("Unset DJANGO_SETTINGS_MODULE. The tests configure Django themselves.")
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-        # So it is for what a shell runs in the background, and for what that starts: tests send Ctrl-C.
+        # A background job ignores SIGINT and its children inherit that, but some tests send SIGINT.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     sandbox = WarmSandbox()
     environment = sandbox.environment()
     if config.getoption("numprocesses", None) and not hasattr(config, "workerinput"):
-        # Each worker of xdist inherits this environment, and must not take our servers for servers given by
-        # the user.
+        # The xdist workers inherit this environment. They would mistake these URLs for external servers.
         sandbox.stop()
         environment = {}
     else:
         config.stash[SANDBOX] = sandbox
-    # A test may stand still within its transaction for as long as a loaded machine lets it.
-    settings_alone = {"DJANGO_SETTINGS_MODULE": "scalable.settings", PATIENCE: PATIENCE_MS}
-    os.environ.update(environment, **settings_alone)
+    # On a busy machine, a test can be idle inside its transaction for a long time.
+    temporary = {"DJANGO_SETTINGS_MODULE": "scalable.settings", IDLE_TIMEOUT_SETTING: IDLE_TIMEOUT_MS}
+    os.environ.update(environment, **temporary)
     django.setup()
-    # An xdist worker that finds the module's name in its environment would load the settings before this
-    # function runs, and processes of the product keep the patience that they have.
-    for name in settings_alone:
+    use_fast_hashing()
+    # Child processes must not inherit these variables. An xdist worker would load the settings too early, and
+    # nodes must keep their default timeout.
+    for name in temporary:
         del os.environ[name]
 
 
@@ -71,41 +70,37 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Have what migrations wrote given back after each transactional test, when its own fixtures are done.
-
-    Django would empty the same tables before it, and write its content types anew, which takes longer.
-    """
+    """Replace Django's flush after each transactional test with the faster `reset_database`."""
     TransactionTestCase._fixture_teardown = lambda _: None  # type: ignore[attr-defined]
     for item in items:
         names: list[str] = getattr(item, "fixturenames", [])
         marker = item.get_closest_marker("django_db")
         transactional = marker is not None and marker.kwargs.get("transaction")
-        if (transactional or "transactional_db" in names) and "rows_given_back" not in names:
-            names.insert(0, "rows_given_back")  # set up first, so torn down last
+        if (transactional or "transactional_db" in names) and "reset_database" not in names:
+            names.insert(0, "reset_database")  # set up first, so torn down last
     if hasattr(config, "workerinput"):
-        long_ones_first(items)
+        sort_longest_first(items)
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> LongOnesFirst | None:
-    """Share whole files in our order."""
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> LongestFirstScheduling | None:
     if config.getoption("dist") != "loadfile":
         return None
     config.option.loadscopereorder = False
-    return LongOnesFirst(config, log)
+    return LongestFirstScheduling(config, log)
 
 
 @pytest.fixture(autouse=True)
-def rules_forgotten() -> None:
-    """Let no test know what another one granted: this process keeps the rules of access for a while."""
-    from scalable.services.access.acl_cache import rules  # models can be loaded only now
+def clear_acl_cache() -> None:
+    """Keep cached grants from leaking between tests."""
+    from scalable.services.access.acl_cache import rules  # needs Django to be set up
 
     rules.forget()
 
 
 @pytest.fixture(autouse=True)
-def trace_cleared() -> None:
-    """Let no test act in the name of whoever asked in the one before: all run in one context."""
+def clear_log_context() -> None:
+    """Keep the current actor from leaking between tests."""
     from scalable.utils import log_context
 
     log_context.clear()
@@ -120,7 +115,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture(scope="session")
 def sandbox(pytestconfig: pytest.Config) -> Sandbox:
-    """PostgreSQL and Valkey of this pytest process, running."""
+    """The running PostgreSQL and Valkey servers of this pytest process."""
     running = pytestconfig.stash[SANDBOX]
     running.start()
     return running
@@ -130,12 +125,12 @@ def sandbox(pytestconfig: pytest.Config) -> Sandbox:
 def django_db_modify_db_settings(
     django_db_modify_db_settings_parallel_suffix: None, sandbox: Sandbox
 ) -> None:
-    """Have the servers up before pytest-django makes the test database."""
+    """Start the servers before pytest-django creates the test database."""
 
 
 @pytest.fixture(scope="session")
 def django_db_setup(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
-    """End the sessions that are left before the test database is dropped: on a loaded machine they linger."""
+    """Terminate leftover connections so that the test database can be dropped."""
     yield
     with django_db_blocker.unblock(), connection.cursor() as cursor:
         cursor.execute(
@@ -146,11 +141,11 @@ def django_db_setup(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -
 
 @pytest.fixture(scope="session")
 def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[str, ...]:
-    """Copy every table as migrations left it, those of the data plane too, which Django does not know."""
+    """Copy every freshly migrated table, including those without a model. Return their names."""
     with django_db_blocker.unblock(), connection.cursor() as cursor:
         cursor.execute("SELECT tablename FROM pg_tables WHERE schemaname = current_schema()")
         names = tuple(sorted({name for (name,) in cursor.fetchall()} - {"django_migrations"}))
-        # The test database is emptied again and again; a test of the audit has the trigger back.
+        # Clean-up must be able to delete audit events. The test of this trigger enables it again.
         cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_stays")
         cursor.execute("CREATE SCHEMA pristine")
         for name in names:
@@ -160,23 +155,23 @@ def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[s
 
 
 @pytest.fixture
-def rows_given_back(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
-    """Leave the rows that migrations wrote, and no others, to the next test."""
+def reset_database(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
+    """Restore the freshly migrated state after the test."""
     yield
     with django_db_blocker.unblock(), transaction.atomic(), connection.cursor() as cursor:
-        _give_back(cursor, tables)
+        _restore_tables(cursor, tables)
 
 
-def _give_back(cursor: CursorWrapper, tables: tuple[str, ...]) -> None:
-    """Empty what a test wrote to, and fill what migrations had filled.
+def _restore_tables(cursor: CursorWrapper, tables: tuple[str, ...]) -> None:
+    """Empty the used tables and insert the seeded rows again.
 
-    A test writes a few rows to few tables: to delete those takes 4 ms, to truncate all tables 75 ms.
+    Deleting from a few small tables takes 4 ms, while truncating all tables takes 75 ms.
     """
-    # Whoever was killed in a transaction has written, or will not write any more.
+    # Wait for the transactions of killed processes to end.
     cursor.execute(f"LOCK TABLE {', '.join(tables)} IN EXCLUSIVE MODE")
-    cursor.execute(SIZES_OF_TABLES, [list(tables)])
+    cursor.execute(TABLE_SIZES, [list(tables)])
     sizes = cursor.fetchall()
-    small_bytes = _without_triggers(cursor)
+    small_bytes = _disable_triggers(cursor)
     if large := [name for name, size, _ in sizes if size > small_bytes]:
         cursor.execute(f"TRUNCATE {', '.join(large)} CASCADE")
     if small := [name for name, size, _ in sizes if 0 < size <= small_bytes]:
@@ -190,8 +185,8 @@ def _give_back(cursor: CursorWrapper, tables: tuple[str, ...]) -> None:
     )
 
 
-def _without_triggers(cursor: CursorWrapper) -> int:
-    """Have rows deleted in any order; give the size up to which that is quick, 0 where it is not allowed."""
+def _disable_triggers(cursor: CursorWrapper) -> int:
+    """Disable triggers. Return the largest table size to use DELETE for, or 0 without the privilege."""
     cursor.execute("SELECT current_setting('is_superuser')::boolean")
     if cursor.fetchone() != (True,):
         return 0
@@ -201,14 +196,14 @@ def _without_triggers(cursor: CursorWrapper) -> int:
 
 @pytest.fixture
 def redis_url(sandbox: Sandbox) -> str:
-    """Address of the Valkey of this pytest process, emptied of what earlier tests left."""
+    """The URL of an emptied Valkey."""
     sandbox.clear_redis()
     return sandbox.environment()["REDIS_URL"]
 
 
 @pytest.fixture
 def service_environment(transactional_db: None, redis_url: str, sandbox: Sandbox) -> dict[str, str]:
-    """Return what child processes need in their environment to see the *test* database."""
+    """Environment variables that point a child process at the test database."""
     values = connection.settings_dict
     user, password = quote(values["USER"]), quote(values["PASSWORD"])
     host = f"{values['HOST']}:{values['PORT']}" if values["PORT"] else values["HOST"]
@@ -221,7 +216,7 @@ def service_environment(transactional_db: None, redis_url: str, sandbox: Sandbox
 def processes(
     request: pytest.FixtureRequest, sandbox: Sandbox, service_environment: dict[str, str]
 ) -> Iterator[ProcessFactory]:
-    """Start web nodes and workers by hand, as in `processes.node(SCALABLE_PUBSUB_ENABLED="false")`."""
+    """A factory for nodes and workers, for example `processes.node(SCALABLE_PUBSUB_ENABLED="false")`."""
     factory = ProcessFactory(sandbox, service_environment)
     yield factory
     factory.stop()
@@ -232,11 +227,11 @@ def processes(
 
 @pytest.fixture
 def live_node(processes: ProcessFactory) -> LiveNode:
-    """Return a real web node (uvicorn) on a free port that serves the test database."""
+    """A uvicorn node that serves the test database."""
     return processes.node()
 
 
 @pytest.fixture
 def celery_worker_process(processes: ProcessFactory) -> ManagedProcess:
-    """Return a real Celery worker process on the test database; its `pid` leads a process group."""
+    """A Celery worker on the test database, in its own process group."""
     return processes.worker()

@@ -1,13 +1,11 @@
-"""Starts Python programs of the product as forks of a process that has imported the libraries already.
+"""A server that imports the libraries once and forks a process for each request.
 
-The tests start more than a thousand web nodes and workers, and each would spend most of its start on the same
-imports. What is imported here knows nothing of settings or of the environment; all that does is imported by
-the fork, which is a process of its own in every other way (session, environment, descriptors, signals).
+The tests start about a thousand nodes and workers, and imports dominate their start-up time. The server
+preloads only modules that do not read settings or environment variables.
 
-Run as a module. On its standard input, a socket, come requests: the length of a JSON object in 4 bytes, with
-a descriptor for the output of the program, and the object: `argv` (after `python -m`), `environment` and
-`directory`. The answer is the number of the process, 4 bytes. It is nobody's child here: whoever asked
-adopts it (`tests/support/warm_processes.py`).
+Requests arrive on standard input, which is a socket. A request is a 4-byte length with the output
+descriptor attached, followed by a JSON object with `argv`, `environment` and `directory`. The response is
+the 4-byte pid. The caller adopts the process (see `tests/support/warm_processes.py`).
 """
 
 import gc
@@ -22,6 +20,8 @@ import sys
 import warnings
 from typing import Any, NoReturn
 
+from tests.support.passwords import use_fast_hashing
+
 LIBRARIES = (
     *("asgiref.sync", "celery", "celery.apps.beat", "celery.apps.worker", "celery.bin.celery"),
     *("celery.concurrency.thread", "channels.generic.websocket", "cryptography.x509", "django"),
@@ -31,28 +31,29 @@ LIBRARIES = (
     *("email.mime.text", "httptools", "jwt", "kombu.transport.redis", "msgspec", "prometheus_client"),
     *("psycopg", "psycopg_pool", "redis.asyncio", "requests", "rest_framework.serializers", "sqlparse"),
     *("uvicorn.main", "uvicorn.protocols.http.httptools_impl", "uvloop", "whitenoise.middleware", "yaml"),
-    *("zoneinfo", "zstandard"),
+    *("channels_redis.pubsub", "environs", "httpx", "limits", "zoneinfo", "zstandard"),
 )
 PURE = ("scalable.domain", "scalable.wire")
 
 
 def main() -> None:
-    """Import, then fork until whoever started this one is gone."""
-    _import()
+    """Serve requests until the caller closes the socket."""
+    _preload()
+    use_fast_hashing()
     gc.collect()
     gc.freeze()
     with socket.socket(fileno=os.dup(sys.stdin.fileno())) as starter:
-        while request := _received(starter):
+        while request := _receive_request(starter):
             message, output = request
-            if pid := _forked(starter):
+            if pid := _fork_orphan(starter):
                 os.close(output)
                 starter.sendall(pid.to_bytes(4, "big"))
                 continue
             starter.close()
-            _become(message, output)
+            _run_module(message, output)
 
 
-def _import() -> None:
+def _preload() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         for name in LIBRARIES:
@@ -63,8 +64,7 @@ def _import() -> None:
             importlib.import_module(found.name)
 
 
-def _received(starter: socket.socket) -> tuple[Any, int] | None:
-    """Take one request, which comes with its length and its descriptor."""
+def _receive_request(starter: socket.socket) -> tuple[Any, int] | None:
     head, descriptors, _, _ = socket.recv_fds(starter, 4, 1)
     if not head:
         return None
@@ -77,10 +77,10 @@ def _received(starter: socket.socket) -> tuple[Any, int] | None:
     return json.loads(body), descriptors[0]
 
 
-def _forked(starter: socket.socket) -> int:
-    """Fork twice, so that the program is left without a parent; give its number, or 0 in the program."""
+def _fork_orphan(starter: socket.socket) -> int:
+    """Fork twice to orphan the new process. Return its pid, or 0 inside it."""
     reader, writer = os.pipe()
-    if (between := os.fork()) == 0:
+    if (intermediate := os.fork()) == 0:
         if (pid := os.fork()) == 0:
             os.close(reader)
             os.close(writer)
@@ -90,16 +90,16 @@ def _forked(starter: socket.socket) -> int:
     os.close(writer)
     pid = int.from_bytes(os.read(reader, 4), "big")
     os.close(reader)
-    os.waitpid(between, 0)
+    os.waitpid(intermediate, 0)
     return pid
 
 
-def _become(message: Any, output: int) -> NoReturn:
+def _run_module(message: Any, output: int) -> NoReturn:
     os.setsid()
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    for descriptor, standard in ((nothing, 0), (output, 1), (output, 2)):
+    devnull = os.open(os.devnull, os.O_RDONLY)
+    for descriptor, standard in ((devnull, 0), (output, 1), (output, 2)):
         os.dup2(descriptor, standard)
-    os.closerange(3, max(nothing, output) + 1)
+    os.closerange(3, max(devnull, output) + 1)
     os.environ.clear()
     os.environ.update(message["environment"])
     os.chdir(message["directory"])

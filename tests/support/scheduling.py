@@ -1,4 +1,4 @@
-"""Which tests begin first where several processes share them, and which ones keep to one process."""
+"""Distribute test files over xdist workers so that the workers finish at about the same time."""
 
 from collections import Counter
 
@@ -8,15 +8,15 @@ from xdist.scheduler import LoadFileScheduling
 SPARK = "tests/system/spark/"
 
 
-class LongOnesFirst(LoadFileScheduling):  # type: ignore[misc]  # it has no types
-    """Share files in the order of the collection, all of Spark's as one: its session takes long to start."""
+class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
+    """Assign files in collection order. All Spark tests go to one worker, where they share a session."""
 
     def _split_scope(self, nodeid: str) -> str:
         return SPARK if nodeid.startswith(SPARK) else str(super()._split_scope(nodeid))
 
 
-def long_ones_first(items: list[pytest.Item]) -> None:
-    """Put Spark's tests first, then files with slow tests, then those with many: no process ends up alone."""
+def sort_longest_first(items: list[pytest.Item]) -> None:
+    """Sort Spark tests first, then files with slow tests, then files with many tests."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     count = Counter(item.path for item in items)
 
@@ -24,4 +24,4 @@ def long_ones_first(items: list[pytest.Item]) -> None:
         is_spark = item.nodeid.startswith(SPARK)
         return not is_spark, item.path not in slow, -count[item.path], str(item.path)
 
-    items.sort(key=rank)  # a stable one: within a file all stays as it is
+    items.sort(key=rank)  # stable, so the order within a file is kept

@@ -1,4 +1,4 @@
-"""The starter's side of `tests/support/fork_server.py`: web nodes and workers that have their libraries at once."""
+"""Start nodes and workers through `tests/support/fork_server.py`, which saves their import time."""
 
 import ctypes
 import json
@@ -16,13 +16,13 @@ from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, Guard, ManagedProcess, ProcessSpec
 from launch.sandbox import Sandbox
 
-ADOPT = 36
-"""prctl's PR_SET_CHILD_SUBREAPER: descendants that are left without a parent become our children."""
+PR_SET_CHILD_SUBREAPER = 36
+"""The prctl option that makes this process the parent of its orphaned descendants."""
 MODULES = frozenset({"uvicorn", "celery"})
 
 
 class WarmStarter:
-    """Process that forks programs for this one, from its first request on."""
+    """Client of the fork server. The first request starts the server."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -45,37 +45,37 @@ class WarmStarter:
     def start(
         self, argv: tuple[str, ...], *, environment: Mapping[str, str], directory: Path, output: int
     ) -> int:
-        """Start `python -m` with these words as a child of this process; give its number."""
+        """Run `python -m` with `argv` as a child of this process and return its pid."""
         request = json.dumps({"argv": argv, "environment": dict(environment), "directory": str(directory)})
         body = request.encode()
         with self._lock:
             connection = self._connected()
-            _adopt(True)
+            _set_subreaper(True)
             try:
                 socket.send_fds(connection, [len(body).to_bytes(4, "big")], [output])
                 connection.sendall(body)
-                answer = connection.recv(4)
+                response = connection.recv(4)
             finally:
-                _adopt(False)
-        if len(answer) < 4:
-            raise ChildProcessError("the process that forks web nodes and workers is gone")
-        return int.from_bytes(answer, "big")
+                _set_subreaper(False)
+        if len(response) < 4:
+            raise ChildProcessError("The fork server has exited.")
+        return int.from_bytes(response, "big")
 
     def stop(self) -> None:
-        """Let the process end; what it has started goes on."""
+        """Stop the fork server. The processes that it started keep running."""
         if self._socket is not None and self._process is not None:
             self._socket.close()
             self._process.wait()
             self._socket = None
 
 
-def _adopt(on: bool) -> None:
-    if ctypes.CDLL(None, use_errno=True).prctl(ADOPT, int(on), 0, 0, 0) != 0:
+def _set_subreaper(on: bool) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, int(on), 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl")
 
 
 class WarmChild:
-    """What `subprocess.Popen` is of a program that it started itself."""
+    """The `subprocess.Popen` interface for an adopted child."""
 
     def __init__(self, pid: int, stdout: IO[bytes]) -> None:
         self.pid = pid
@@ -84,7 +84,6 @@ class WarmChild:
         self._lock = threading.Lock()
 
     def poll(self) -> int | None:
-        """Give its exit code as `subprocess` has it, or None while it runs."""
         with self._lock:
             if self.returncode is None:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -92,11 +91,10 @@ class WarmChild:
             return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for its end. Raises subprocess.TimeoutExpired after `timeout` seconds."""
         while (code := self.poll()) is None:
             try:
                 ended = os.pidfd_open(self.pid)
-            except ProcessLookupError:  # another thread was faster
+            except ProcessLookupError:  # another thread has reaped the child
                 continue
             try:
                 poller = select.poll()
@@ -108,13 +106,12 @@ class WarmChild:
         return code
 
     def send_signal(self, sig: int) -> None:
-        """Send it a signal, unless it has ended."""
         if self.poll() is None:
             os.kill(self.pid, sig)
 
 
 class WarmProcess(ManagedProcess):
-    """A web node, worker or beat that is forked with its libraries."""
+    """A node, worker or beat process that the fork server starts."""
 
     def __init__(
         self, spec: ProcessSpec, *, log: RotatingLog, starter: WarmStarter, guard: Guard | None = None
@@ -137,7 +134,7 @@ class WarmProcess(ManagedProcess):
 
 
 class WarmSandbox(Sandbox):
-    """A sandbox whose web nodes, workers and beats begin with their libraries."""
+    """A sandbox that uses the fork server where possible."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -154,6 +151,6 @@ class WarmSandbox(Sandbox):
 
 
 def _can_be_warm(spec: ProcessSpec) -> bool:
-    program, *words = spec.argv
-    is_ours = program == sys.executable and words[:1] == ["-m"] and words[1] in MODULES
+    program, *arguments = spec.argv
+    is_ours = program == sys.executable and arguments[:1] == ["-m"] and arguments[1] in MODULES
     return sys.platform == "linux" and is_ours and spec.user is None

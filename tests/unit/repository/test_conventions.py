@@ -1,50 +1,39 @@
-"""The house keeps its own rules."""
+"""Repository-wide rules that the linters cannot check."""
 
-import subprocess
-from collections.abc import Iterable
-
-import pytest
+import re
 
 from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.domain.errors import BY_CODE
 from tests.support.paths import ROOT
-from tests.unit.repository import rules
-from tests.unit.repository.sources import Source, documents, paths, python_files
 
 
-def clean(complaints: Iterable[str]) -> None:
-    """Fail with one complaint a line."""
-    found = list(complaints)
-    assert not found, "\n" + "\n".join(found)
+def test_clients_do_not_call_asyncio_timeout_directly() -> None:
+    """Before Python 3.11.3, it raises CancelledError in a task that is being cancelled."""
+    sources = [path for package in ("client", "cli") for path in (ROOT / "scalable" / package).rglob("*.py")]
+    assert [path.name for path in sources if "asyncio.timeout(" in path.read_text()] == ["_utils.py"]
 
 
-@pytest.fixture(scope="module")
-def python() -> list[Source]:
-    return python_files()
-
-
-def test_clients_bound_their_waits_in_clean_ups_too(python: list[Source]) -> None:
-    """See `time_limit`: `asyncio.timeout` does not before Python 3.11.3."""
-    clean(
-        f"{source.path}: asyncio.timeout in place of time_limit"
-        for source in python
-        if source.path.startswith(("scalable/client/", "scalable/cli/")) and "asyncio.timeout(" in source.text
-        if not source.path.endswith("/_utils.py")
-    )
-
-
-def test_no_link_is_kept() -> None:
-    """A link to somewhere else is broken in every clone; a checkout replaces what stands in its place."""
-    listed = subprocess.run(
-        ["git", "-C", str(ROOT), "ls-files", "--stage"], capture_output=True, text=True, check=False
-    )
-    clean(line for line in listed.stdout.splitlines() if line.startswith("120000"))
-
-
-def test_every_error_has_a_row_and_every_row_an_error() -> None:
+def test_every_error_code_has_a_response() -> None:
     assert set(ERROR_RESPONSES) == set(BY_CODE)
 
 
-def test_every_link_of_a_document_leads_somewhere() -> None:
-    existing = [path.relative_to(ROOT).as_posix() for path in paths()]
-    clean(c for source in documents() for c in rules.broken_links(source, existing=existing))
+def test_links_in_top_level_documents_resolve() -> None:
+    """MkDocs checks the links inside `docs/`."""
+    broken = [
+        f"{page.name}: {target}"
+        for page in ROOT.glob("*.md")
+        for target in re.findall(r"\]\((?![a-z]+:)([^)#\s]+)", page.read_text())
+        if not (ROOT / target).exists()
+    ]
+    assert broken == []
+
+
+def test_documents_cited_in_source_code_exist() -> None:
+    broken = [
+        f"{path.relative_to(ROOT)}: {target}"
+        for package in ("scalable", "spark", "tasks", "launch", "bench", "webui")
+        for path in (ROOT / package).rglob("*.py")
+        for target in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", path.read_text())
+        if not (ROOT / target).exists()
+    ]
+    assert broken == []

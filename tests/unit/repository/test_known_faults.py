@@ -1,4 +1,4 @@
-"""Every known fault of the document has tests, and those tests are there."""
+"""Check that the tests named in the list of known faults exist."""
 
 import ast
 import re
@@ -14,8 +14,8 @@ ROWS = {row["id"]: re.findall(r"`([^`]+)`", row["tests"]) for row in ROW.findite
 
 
 @cache
-def functions_of(file: str) -> set[str]:
-    """The tests of a file, those of classes as `Class::test`; none where there is no file."""
+def list_tests(file: str) -> set[str]:
+    """Return the test names in a file, with methods as `Class::test`."""
     path = ROOT / file
     return _tests(ast.parse(path.read_text()).body) if path.is_file() else set()
 
@@ -31,13 +31,13 @@ def _tests(body: list[ast.stmt], prefix: str = "") -> set[str]:
 
 
 @pytest.mark.parametrize("fault", ROWS)
-def test_a_fault_has_tests_that_are_there(fault: str) -> None:
+def test_fault_names_existing_tests(fault: str) -> None:
     assert ROWS[fault]
     for test in ROWS[fault]:
         file, _, name = test.partition("::")
-        assert name in functions_of(file), test
+        assert name in list_tests(file), test
 
 
-def test_every_line_of_the_tables_is_read() -> None:
+def test_every_table_row_is_parsed() -> None:
     lines = [line for line in DOCUMENT.read_text().splitlines() if line.startswith("| B")]
     assert len(lines) == len(ROWS)

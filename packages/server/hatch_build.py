@@ -1,0 +1,19 @@
+"""Select the files of the server wheel: the whole product except what the client wheel contains."""
+
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class ServerFiles(BuildHookInterface):
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        client = tomllib.loads((ROOT / "pyproject.toml").read_text())
+        client_paths = client["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"]
+        for path in [*(ROOT / "scalable").iterdir(), ROOT / "spark", ROOT / "tasks", ROOT / "webui"]:
+            name = path.relative_to(ROOT).as_posix()
+            if name not in client_paths and path.name != "__pycache__":
+                build_data["force_include"][str(path)] = name

@@ -1,0 +1,153 @@
+"""Build both wheels, install each into an empty environment and use it."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import httpx
+import pytest
+
+from launch.ports import free_port
+from launch.services import web_spec, worker_spec
+from scalable.client import Admin
+from tests.support.paths import ROOT
+from tests.support.processes import LiveNode, ProcessFactory, token
+
+pytestmark = pytest.mark.slow
+
+TOPIC = "public/default/packaged"
+MAX_CLIENT_BYTES = 80_000_000
+UV = shutil.which("uv") or shutil.which("uv", path=Path(sys.executable).parent)
+APPLICATION = """
+import sys
+from importlib.util import find_spec
+from scalable.client import Producer, StreamConsumer
+
+assert not any(map(find_spec, ["django", "pyspark", "tasks", "spark", "webui", "scalable.settings"]))
+url, topic, token = sys.argv[1:]
+with StreamConsumer(url=url, topic=topic, subscription="billing", token=token) as consumer:
+    with Producer(url=url, topic=topic, token=token) as producer:
+        producer.send("key", b"hello")
+    print(consumer.receive(30).value.decode())
+"""
+
+
+def run(*command: str | Path, cwd: Path, **variables: str) -> str:
+    environment = {**os.environ, **variables, "PYTHONPATH": ""}
+    result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def build_wheel(project: Path, directory: Path) -> Path:
+    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", directory, cwd=project)
+    (wheel,) = directory.glob("*.whl")
+    return wheel
+
+
+def install(directory: Path, *wheels: Path) -> Path:
+    """Install the wheels into a new environment, with the pinned dependencies. Return its `bin` directory."""
+    run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=directory)
+    python = directory / "venv" / "bin" / "python"
+    pins = (ROOT / "requirements.txt").read_text() + (ROOT / "constraints.txt").read_text()
+    (directory / "pins.txt").write_text(re.sub(r"\[.*?\]", "", pins))  # constraints cannot have extras
+    if UV:
+        run(
+            UV,
+            "pip",
+            "install",
+            "--python",
+            python,
+            "-c",
+            "pins.txt",
+            *wheels,
+            cwd=directory,
+            UV_SYSTEM_CERTS="1",
+        )
+    else:
+        run(
+            sys.executable,
+            "-m",
+            "pip",
+            "--python",
+            python,
+            "install",
+            "-c",
+            "pins.txt",
+            *wheels,
+            cwd=directory,
+        )
+    return python.parent
+
+
+def list_files(wheel: Path) -> set[str]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name for name in archive.namelist() if ".dist-info/" not in name}
+
+
+@pytest.fixture(scope="module")
+def client_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_wheel(ROOT, tmp_path_factory.mktemp("client"))
+
+
+@pytest.fixture(scope="module")
+def server_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_wheel(ROOT / "packages" / "server", tmp_path_factory.mktemp("server"))
+
+
+def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wheel: Path) -> None:
+    client, server = list_files(client_wheel), list_files(server_wheel)
+    assert "scalable/py.typed" in client
+    assert not client & server
+    assert client | server == {
+        path.relative_to(ROOT).as_posix()
+        for package in ("scalable", "spark", "tasks", "webui")
+        for path in (ROOT / package).rglob("*")
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+
+
+def test_client_wheel_is_small_and_works(client_wheel: Path, live_node: LiveNode, tmp_path: Path) -> None:
+    programs = install(tmp_path, client_wheel)
+    url, admin_token = live_node.url, live_node.admin_token
+
+    run(
+        programs / "scalable-topics",
+        "topics",
+        "create",
+        TOPIC,
+        cwd=tmp_path,
+        SCALABLE_URL=url,
+        SCALABLE_TOKEN=admin_token,
+    )
+    assert run(programs / "python", "-c", APPLICATION, url, TOPIC, admin_token, cwd=tmp_path) == "hello\n"
+    assert sum(path.stat().st_size for path in (programs.parent / "lib").rglob("*")) < MAX_CLIENT_BYTES
+
+
+def test_server_wheel_runs_a_node_and_a_worker(
+    client_wheel: Path,
+    server_wheel: Path,
+    processes: ProcessFactory,
+    service_environment: dict[str, str],
+    tmp_path: Path,
+) -> None:
+    programs = install(tmp_path, client_wheel, server_wheel)
+    run(programs / "scalable-topics-server", "migrate", cwd=tmp_path, **service_environment)
+    environment = {**service_environment, "PYTHONPATH": ""}
+    port = free_port()
+    for spec in (web_spec(port=port, environment=environment), worker_spec(environment=environment)):
+        processes.run(replace(spec, argv=(str(programs / "python"), *spec.argv[1:]), directory=tmp_path))
+    url = f"http://127.0.0.1:{port}"
+
+    with Admin(url, token("admin")) as admin:
+        admin.create_topic(TOPIC)
+        admin.split(TOPIC, 0)
+        assert len(admin.get_topic(TOPIC)["segments"]) == 3
+    login_page = httpx.get(url, follow_redirects=True).raise_for_status()
+    assets = re.findall(r'"(/static/[^"]+)"', login_page.text)
+    assert {httpx.get(url + asset).status_code for asset in assets} == {200}
