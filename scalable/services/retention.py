@@ -31,7 +31,7 @@ from scalable.metadata.topics import operations, topics
 from scalable.metadata.topics import retention as metadata
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
-from scalable.services.policies.retention import retention_of
+from scalable.services.policies.retention import resolve_retention
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.provisioning import delete_stores
@@ -286,7 +286,7 @@ def _look(incarnation: int) -> Look:
 
 
 def _needs(incarnation: int) -> Needs:
-    retention_seconds, now_ms = retention_of(incarnation=incarnation).value, milliseconds(database_now())
+    retention_seconds, now_ms = resolve_retention(incarnation=incarnation).value, milliseconds(database_now())
     port, running = get_storage(), operations.unfinished([incarnation])
     oldest_ms = now_ms - retention_seconds * 1000
     return Needs(

@@ -54,39 +54,39 @@ def layout_of(topic: TopicRecord) -> Layout:
     return layout
 
 
-def store_ids(topic: TopicRecord, port: SegmentStorage | None = None) -> set[int]:
+def store_ids(topic: TopicRecord, storage: SegmentStorage | None = None) -> set[int]:
     """Name the segments of the topic that have a store."""
-    return {key.segment_id for key in (port or get_storage()).keys(incarnation=topic.incarnation)}
+    return {key.segment_id for key in (storage or get_storage()).keys(incarnation=topic.incarnation)}
 
 
-def append(topic: TopicRecord, segment_id: int, value: str, port: SegmentStorage | None = None) -> None:
+def append(topic: TopicRecord, segment_id: int, value: str, storage: SegmentStorage | None = None) -> None:
     """Append one keyless message to a segment."""
     batch = encode_batch([Record(None, value.encode(), 0, 0)], published_at_ms=0)
-    (port or get_storage()).append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    (storage or get_storage()).append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
-def append_everywhere(topic: TopicRecord, text: str, port: SegmentStorage | None = None) -> set[str]:
+def append_everywhere(topic: TopicRecord, text: str, storage: SegmentStorage | None = None) -> set[str]:
     """Append one message to each active segment and give their values."""
     values = {}
     for segment in layout_of(topic).active:
         values[segment.segment_id] = f"{text} in {segment.segment_id}"
-        append(topic, segment.segment_id, values[segment.segment_id], port)
+        append(topic, segment.segment_id, values[segment.segment_id], storage)
     return set(values.values())
 
 
-def read_all(topic: TopicRecord, port: SegmentStorage | None = None) -> list[str]:
+def read_all(topic: TopicRecord, storage: SegmentStorage | None = None) -> list[str]:
     """Read every message of every segment of the layout, sealed ones too."""
     return [
         value
         for segment_id in sorted(layout_of(topic).segments)
-        for value in _read_segment(port or get_storage(), SegmentKey(topic.incarnation, segment_id))
+        for value in _read_segment(storage or get_storage(), SegmentKey(topic.incarnation, segment_id))
     ]
 
 
-def _read_segment(port: SegmentStorage, key: SegmentKey) -> Iterable[str]:
+def _read_segment(storage: SegmentStorage, key: SegmentKey) -> Iterable[str]:
     offset = 0
     while True:
-        page = port.read(key, offset=offset, max_bytes=1_000_000, max_batches=100)
+        page = storage.read(key, offset=offset, max_bytes=1_000_000, max_batches=100)
         for batch in page.batches:
             yield from (record.value.decode() for record in decode_batch(batch.payload))
         if page.next_offset == offset:

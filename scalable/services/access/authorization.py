@@ -77,20 +77,22 @@ def authenticate(*, token: str) -> Subject:
     return subject
 
 
-def may(*, subject: Subject, right: Permission, scope: Scope = ANYWHERE, known: Rules | None = None) -> bool:
+def may(
+    *, subject: Subject, permission: Permission, scope: Scope = ANYWHERE, known: Rules | None = None
+) -> bool:
     """True when the subject has the right in the scope; `known` are the rules, if at hand."""
-    if needs_rules(subject, right):
-        return allowed(subject, right, scope, (known or rules.current()).grants.get(subject.role, {}))
-    return allowed(subject, right, scope, {})
+    if needs_rules(subject, permission):
+        return allowed(subject, permission, scope, (known or rules.current()).grants.get(subject.role, {}))
+    return allowed(subject, permission, scope, {})
 
 
-def needs_rules(subject: Subject, right: Permission) -> bool:
+def needs_rules(subject: Subject, permission: Permission) -> bool:
     """True when what was granted decides; superusers and the system role depend on no grant."""
-    return right in GRANTABLE and not (subject.superuser or subject.system)
+    return permission in GRANTABLE and not (subject.superuser or subject.system)
 
 
 def require(
-    *, subject: Subject | None, right: Permission, scope: Scope = ANYWHERE, known: Rules | None = None
+    *, subject: Subject | None, permission: Permission, scope: Scope = ANYWHERE, known: Rules | None = None
 ) -> Subject:
     """Give the subject back if it has the right in the scope; raises Unauthenticated, Forbidden.
 
@@ -99,11 +101,11 @@ def require(
     """
     if subject is None:
         raise Unauthenticated(problem="there is none")
-    if may(subject=subject, right=right, scope=scope, known=known):
+    if may(subject=subject, permission=permission, scope=scope, known=known):
         return subject
-    if known is None and needs_rules(subject, right):
-        return require(subject=subject, right=right, scope=scope, known=rules.refresh())
-    raise Forbidden(role=subject.role, right=right.value)
+    if known is None and needs_rules(subject, permission):
+        return require(subject=subject, permission=permission, scope=scope, known=rules.refresh())
+    raise Forbidden(role=subject.role, permission=permission.value)
 
 
 def visible_scopes(*, subject: Subject) -> frozenset[Scope] | None:

@@ -121,7 +121,7 @@ def _named(scope: Scope, role: str) -> str:
 
 
 def _actions(rights: Collection[Permission] | None) -> dict[str, list[str]] | None:
-    return None if rights is None else {"actions": sorted(right.value for right in rights)}
+    return None if rights is None else {"actions": sorted(permission.value for permission in rights)}
 
 
 def _check_names(scope: Scope, role: str) -> None:
@@ -154,7 +154,7 @@ def _check_room(scope: Scope) -> None:
 
 
 def _rights_of(actions: Collection[str]) -> frozenset[Permission]:
-    known = {right.value for right in GRANTABLE}
+    known = {permission.value for permission in GRANTABLE}
     unknown = sorted(set(actions) - known)
     if unknown or not actions:
         problem = f"the actions are {', '.join(sorted(known))}" if unknown else "there must be one"

@@ -75,7 +75,7 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
 
 
 def list_events(*, wanted: AuditFilter, limit: int) -> list[AuditRecord]:
-    """Give events, the newest first; read on with `below_id`."""
+    """Give events, the newest first; read on with `before_id`."""
     return metadata.page(wanted, limit=limit)
 
 

@@ -30,7 +30,7 @@ from scalable.metadata.topics import topics
 from scalable.services.controller.sessions import Leader, find_or_create, register_consumer, require
 from scalable.services.subscriptions.cursors import Cursor, Move, moving_cursors
 from scalable.services.subscriptions.positions import require_reached
-from scalable.services.subscriptions.reconcile import reconcile_locked, sought
+from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
@@ -113,7 +113,7 @@ def restore(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint) -> 
         locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint)
         with moving_cursors(_moves(locked, resumption.positions), check=partial(require, leader)):
             metadata.clear_positions(subscription_id)
-            sought(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
+            reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
             generation = metadata.note_restore(subscription_id)
         events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
         held = Checkpoint(locked.incarnation, resumption.positions, generation)

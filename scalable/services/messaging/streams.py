@@ -1,33 +1,26 @@
 """Messages in and out of segments, on behalf of sockets and REST."""
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.conf import settings
 from msgspec import to_builtins
 
 from scalable import events
 from scalable.domain.errors import (
-    GenerationSuperseded,
     ScalableError,
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
     TopicDeleted,
-    TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.topics.segment import Segment
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics, watch
-from scalable.services.subscriptions.moves import settle_refused
 from scalable.services.subscriptions.reconcile import find_cursor_of, reconcile_drained
-from scalable.services.topics.lifecycle import heal_topic
 from scalable.services.topics.watch import segment_frame
 from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
@@ -35,7 +28,6 @@ from scalable.storage.registry import get_storage
 NO_SEQUENCE = -1
 MAX_SUCCESSORS = 64
 """With more descendants a refusal does not name them: they are read once, not by each producer."""
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +72,7 @@ def append(
     """
     key = SegmentKey(incarnation, segment_id)
     try:
-        results = _on_a_store(key, lambda: get_storage().append(key, batches, producer=producer))
+        results = get_storage().append(key, batches, producer=producer)
     except SegmentTerminated as error:
         raise _terminated(incarnation, segment_id) from error
     except SegmentStoreMissing as error:
@@ -144,14 +136,9 @@ def acknowledge(
     """
     port, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
     cursor = find_cursor_of(subscription, segment_id, bucket)
-    try:
-        state = port.acknowledge(key, subscription=cursor, generation=generation, position=position)
-        if ranges:
-            state = port.acknowledge_ranges(key, subscription=cursor, generation=generation, ranges=ranges)
-    except GenerationSuperseded:
-        bucket_key = BucketKey(segment_id, bucket)
-        settle_refused(subscription=subscription, key=bucket_key, generation=generation)
-        raise
+    state = port.acknowledge(key, subscription=cursor, generation=generation, position=position)
+    if ranges:
+        state = port.acknowledge_ranges(key, subscription=cursor, generation=generation, ranges=ranges)
     reconcile_drained(subscription=subscription, segment_id=segment_id, position=state.position)
     return state
 
@@ -169,8 +156,9 @@ def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
     marks = [
         mark.last_sequence
         for segment in topic.layout.active
-        for key in [SegmentKey(topic.incarnation, segment.segment_id)]
-        for mark in _on_a_store(key, partial(port.producer_sequences, key, producer=producer))
+        for mark in port.producer_sequences(
+            SegmentKey(topic.incarnation, segment.segment_id), producer=producer
+        )
     ]
     return ProducerState(topic.incarnation, max(marks, default=NO_SEQUENCE))
 
@@ -210,19 +198,6 @@ def _terminated(incarnation: int, segment_id: int) -> SegmentTerminated:
     if len(successors) > MAX_SUCCESSORS:
         successors = []
     return SegmentTerminated(segment_id=segment_id, epoch=epoch, successors=successors)
-
-
-def _on_a_store(key: SegmentKey, act: Callable[[], Result]) -> Result:
-    """Do something on a store; one that a half-made topic lacks is made first. Raises what `act` raises."""
-    try:
-        return act()
-    except SegmentStoreMissing:
-        known = metadata.find_segment(key.incarnation, key.segment_id)
-        if known is None or not known.segment.is_active:  # the messages of a sealed one are gone
-            raise
-        with suppress(TopicNotFound):
-            heal_topic(incarnation=key.incarnation)
-        return act()
 
 
 def _missing(name: TopicName, incarnation: int, segment_id: int) -> ScalableError:

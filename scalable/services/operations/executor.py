@@ -1,20 +1,26 @@
-"""The driver of operations: takes the lease, walks the phases, records each with what it found out.
+"""Execute a split, merge or rebucket (PIP-468, Split Protocol and Merge Protocol).
 
-Two crashes matter at every phase. Behind its effect and before its record: the next driver repeats the
-effect. Behind its record: the next driver goes on from there. A driver that was superseded meanwhile fails on
-the fence of the first row that it writes, and changes nothing.
+A worker takes the operation's lease and completes two phases:
+
+1. COMMITTED: one transaction creates the children and their cursors, writes the new layout and seals the
+   parents. Every hash therefore has a writable segment at all times.
+2. NOTIFIED: the worker reconciles the subscriptions with the new layout. This is safe to repeat.
+
+After a crash, another worker resumes from the last recorded phase. Every write to the operation checks the
+lease token, so the transaction of a superseded worker rolls back.
 """
 
 import logging
 from collections.abc import Callable
 from dataclasses import replace
 from enum import StrEnum
-from time import perf_counter
+from time import monotonic, perf_counter
 from typing import Any
 
 from django.conf import settings
 from django.db import transaction
 
+from scalable import events
 from scalable.domain.errors import (
     LayoutCorrupt,
     LeaseLost,
@@ -25,15 +31,18 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.topics.operations import Phase, may_abort
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.operations import OperationRecord
-from scalable.services.operations.requests import announce_step, delete_children
-from scalable.services.operations.steps import Drive, Step, SubscriptionsMoved, step_to
+from scalable.metadata.topics.operations import OperationLease, OperationRecord
+from scalable.services.operations.requests import announce_step
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
+from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
 
+RENEWALS_PER_LEASE = 3
 MAX_ATTEMPTS = 10
 MAX_RETRY_SECONDS = 60
 MAX_REASON_CHARACTERS = 500
@@ -59,7 +68,7 @@ Probe = Callable[[Phase, Moment], None]
 
 
 def _no_probe(phase: Phase, moment: Moment) -> None:
-    """Look at nothing."""
+    pass
 
 
 def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe) -> None:
@@ -74,95 +83,129 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
     if lease is None:
         return
     try:
-        drive = Drive(metadata.read(operation_id), lease, get_storage())
-        _walk(drive, probe)
-        if drive.next_phase is None:
-            done = drive.operation
-            kind, segments = done.kind.lower(), list(done.plan.parent_ids)
-            logger.info("The %s of %s of %s is done: epoch %s", kind, segments, done.topic, done.epoch)
-    except SUPERSEDED as loss:
-        logger.info("Operation %s is no longer driven by %s: %s", operation_id, runner, loss)
+        _Attempt(metadata.read(operation_id), lease, probe).run()
+    except SUPERSEDED as error:
+        logger.info("Worker %s no longer holds operation %s: %s", runner, operation_id, error)
 
 
-def _walk(drive: Drive, probe: Probe) -> None:
-    try:
-        _refuse_endless_attempts(drive)
-        while phase := drive.next_phase:
-            _take_step(drive, phase, probe)
-    except SUPERSEDED:
-        raise
-    except Exception as error:
-        operation = drive.operation
-        logger.exception("Operation %s stopped behind %s", operation.operation_id, operation.phase)
-        _stop(drive, error)
+class _Attempt:
+    """One worker's attempt to finish an operation. `operation` is always the last committed state."""
 
+    def __init__(self, operation: OperationRecord, lease: OperationLease, probe: Probe) -> None:
+        self.operation = operation
+        self.lease = lease
+        self.probe = probe
+        self.renewed_at = monotonic()
 
-def _take_step(drive: Drive, phase: Phase, probe: Probe) -> None:
-    started_at = perf_counter()
-    step = step_to(phase, drive)
-    probe(phase, Moment.BEFORE_EFFECT)
-    moved = True
-    while moved:  # a few times at most: then the step waits for nobody (`reshaping`)
+    def run(self) -> None:
         try:
-            _act_and_record(drive, phase, step, probe, started_at)
-            moved = False
-        except SubscriptionsMoved:
-            continue
-    probe(phase, Moment.AFTER_RECORDING)
+            if self.operation.phase is Phase.PLANNED:
+                # A worker that crashes cannot record a failure, so its successor enforces the limit.
+                if self.operation.attempts > MAX_ATTEMPTS:
+                    raise AttemptsExhausted(f"The operation did not commit in {MAX_ATTEMPTS} attempts.")
+                self._commit()
+            self._notify()
+        except SUPERSEDED:
+            raise
+        except Exception as error:
+            logger.exception(
+                "Operation %s failed after phase %s", self.operation.operation_id, self.operation.phase
+            )
+            self._fail_or_postpone(error)
+        else:
+            operation = self.operation
+            logger.info(
+                "Completed %s of segments %s of %s at epoch %s",
+                operation.kind.lower(),
+                list(operation.plan.parent_ids),
+                operation.topic,
+                operation.epoch,
+            )
+
+    def _commit(self) -> None:
+        operation, started_at = self.operation, perf_counter()
+        self.probe(Phase.COMMITTED, Moment.BEFORE_EFFECT)
+        with transaction.atomic():
+            # The lock also prevents new subscriptions, which would have no cursors in the children.
+            topic = topics.lock_incarnation(operation.incarnation)
+            self._create_children()
+            layout = topic.layout.apply(operation.plan, milliseconds(database_now()))
+            revision = topics.write_layout_change(
+                topic, layout, kind=operation.kind, started_at_ms=operation.created_at_ms
+            )
+            self.probe(Phase.COMMITTED, Moment.AFTER_EFFECT)
+            operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
+            metadata.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+            announce_step(operation, revision)
+            # Seal last, because the parents' producers block from here until the commit.
+            self._seal_parents()
+        self.operation = operation
+        self.probe(Phase.COMMITTED, Moment.AFTER_RECORDING)
+
+    def _notify(self) -> None:
+        started_at = perf_counter()
+        self.probe(Phase.NOTIFIED, Moment.BEFORE_EFFECT)
+        reconcile_subscriptions(topic_id=self.operation.incarnation)
+        with transaction.atomic():
+            self.probe(Phase.NOTIFIED, Moment.AFTER_EFFECT)
+            revision = topics.raise_revision(self.operation.incarnation)
+            operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
+            metadata.succeed(self.lease, operation)
+            announce_step(operation, revision)
+        self.operation = operation
+        self.probe(Phase.NOTIFIED, Moment.AFTER_RECORDING)
+
+    def _create_children(self) -> None:
+        subscriptions = topics.named_subscriptions(self.operation.incarnation)
+        for child in self.operation.plan.children:
+            get_storage().create(
+                self._key(child.segment_id),
+                hash_range=child.hash_range,
+                subscriptions=topics.cursors_of(subscriptions, child.entry_bucket_splits),
+                fence=None,
+            )
+            self._renew_lease()
+
+    def _seal_parents(self) -> None:
+        """Seal the parents, in lock order, and copy their deduplication state to the children."""
+        storage, plan = get_storage(), self.operation.plan
+        parents = [self._key(parent_id) for parent_id in sorted(plan.parent_ids)]
+        for key in parents:
+            storage.terminate(key, fence=None)
+            events.publish(events.SegmentTerminated(key.incarnation, key.segment_id))
+            self._renew_lease()
+        for child_id in plan.child_ids:
+            storage.inherit_producer_sequences(parents, self._key(child_id), fence=None)
+            self._renew_lease()
+
+    def _key(self, segment_id: int) -> SegmentKey:
+        return SegmentKey(self.operation.incarnation, segment_id)
+
+    def _renew_lease(self) -> None:
+        """Renew the lease if due. The write locks the operation, which prevents a takeover until commit."""
+        seconds = settings.SCALABLE_OPERATION_LEASE_SECONDS
+        if monotonic() - self.renewed_at > seconds / RENEWALS_PER_LEASE:
+            metadata.renew(self.lease, seconds=seconds)
+            self.renewed_at = monotonic()
+
+    def _fail_or_postpone(self, error: Exception) -> None:
+        """Record the error. An operation that has committed its layout is retried indefinitely."""
+        attempts = self.operation.attempts
+        permanent = isinstance(error, HOPELESS) or attempts >= MAX_ATTEMPTS
+        if permanent and may_abort(self.operation.phase):
+            with transaction.atomic():
+                revision = topics.raise_revision(self.operation.incarnation)
+                metadata.fail(self.lease, _described(error))
+                announce_step(self.operation, revision)
+        else:
+            metadata.postpone(
+                self.lease, error=_described(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)
+            )
 
 
-def _act_and_record(drive: Drive, phase: Phase, step: Step, probe: Probe, started_at: float) -> None:
-    step.effect(drive)
-    drive.revision = None
-    with transaction.atomic():
-        step.commit(drive)
-        probe(phase, Moment.AFTER_EFFECT)
-        operation = _record(drive, phase, started_at)
-        step.last(drive)
-    drive.operation = operation
-
-
-def _record(drive: Drive, phase: Phase, started_at: float) -> OperationRecord:
-    """Move on to a phase, in the transaction of its effects on the metadata."""
-    revision = drive.revision or topics.raise_revision(drive.operation.incarnation)
+def _with_phase(operation: OperationRecord, phase: Phase, started_at: float) -> OperationRecord:
     elapsed_ms = round((perf_counter() - started_at) * 1000, 3)
-    operation = replace(
-        drive.operation,
-        phase=phase,
-        timings={**drive.operation.timings, phase.value: elapsed_ms},
-        results=drive.results,
-        epoch=drive.epoch,
-    )
-    if phase is Phase.NOTIFIED:
-        metadata.succeed(drive.lease, operation)
-    else:
-        metadata.advance(drive.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-    announce_step(operation, revision)
-    return operation
-
-
-def _refuse_endless_attempts(drive: Drive) -> None:
-    """Give up on what has cost so many runners their lives that none of them could record an error."""
-    if drive.operation.attempts > MAX_ATTEMPTS and may_abort(drive.operation.phase):
-        raise AttemptsExhausted(f"begun {drive.operation.attempts} times, and no runner came to an end")
-
-
-def _stop(drive: Drive, error: Exception) -> None:
-    """Keep the error: a hopeless operation ends before the point of no return, others are tried again."""
-    attempts = drive.operation.attempts
-    hopeless = isinstance(error, HOPELESS) or attempts >= MAX_ATTEMPTS
-    if hopeless and may_abort(drive.operation.phase):
-        _fail(drive, _described(error))
-        return
-    metadata.postpone(drive.lease, error=_described(error), seconds=min(2**attempts, MAX_RETRY_SECONDS))
-
-
-def _fail(drive: Drive, error: dict[str, Any]) -> None:
-    with transaction.atomic():
-        revision = topics.raise_revision(drive.operation.incarnation)
-        metadata.fail(drive.lease, error)
-        announce_step(drive.operation, revision)
-    delete_children(drive.operation)
+    return replace(operation, phase=phase, timings={**operation.timings, phase.value: elapsed_ms})
 
 
 def _described(error: Exception) -> dict[str, Any]:

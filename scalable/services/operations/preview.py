@@ -110,7 +110,7 @@ def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tupl
         )
         for child in plan.children
     )
-    return children, "tiles" if parts else "width"
+    return children, "history" if parts else "width"
 
 
 def _share(child: PlannedSegment, parent: Segment, parts: Mapping[int, Sequence[float]]) -> float:

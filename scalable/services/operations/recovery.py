@@ -1,17 +1,13 @@
 """Sweeps: put unfinished operations back on the queue, remove orphaned stores, make missing ones."""
 
 import logging
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 
 from django.conf import settings
 
 from scalable import events
-from scalable.domain.errors import TopicNotFound
 from scalable.metadata.topics import operations, topics
-from scalable.services.topics.lifecycle import heal_topic
 from scalable.services.topics.provisioning import delete_stores
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
@@ -35,58 +31,22 @@ def sweep_operations() -> list[str]:
     return waiting
 
 
-def sweep_stores() -> tuple[list[SegmentKey], list[SegmentKey]]:
-    """Delete stores that no layout and no unfinished plan knows, and make those that active segments lack.
+def sweep_stores() -> list[SegmentKey]:
+    """Delete the stores of segments that no longer exist, and return their keys.
 
-    Returns the keys of both. A store is made only after a row that names it was committed; so one whose row
-    is not found *after* the stores were listed will never have one.
+    Topic deletion and pruning delete stores after their commit, so a crash can leave some behind. A store is
+    created in the same transaction as its segment. Listing the stores first therefore never mistakes a new
+    store for an orphan.
     """
-    by_topic: dict[int, set[SegmentKey]] = defaultdict(set)
-    for key in get_storage().keys(incarnation=None):
-        by_topic[key.incarnation].add(key)
-    orphans = [key for page in _pages(sorted(by_topic)) for key in _orphans(page, by_topic)]
-    for incarnation, keys in groupby(orphans, key=attrgetter("incarnation")):
-        _delete(incarnation, [key.segment_id for key in keys])
-    return orphans, list(_healed(by_topic))
-
-
-def _pages(incarnations: list[int]) -> Iterator[list[int]]:
+    keys = set(get_storage().keys(incarnation=None))
+    incarnations = sorted({key.incarnation for key in keys})
     for start in range(0, len(incarnations), TOPICS_PER_PAGE):
-        yield incarnations[start : start + TOPICS_PER_PAGE]
-
-
-def _orphans(incarnations: list[int], by_topic: dict[int, set[SegmentKey]]) -> list[SegmentKey]:
-    # Plans before layouts: an operation that ends in between has its children in the layout by then.
-    known = {
-        SegmentKey(operation.incarnation, child_id)
-        for operation in operations.unfinished(incarnations)
-        for child_id in operation.plan.child_ids
-    }
-    known |= {SegmentKey(*pair) for pair in topics.segment_ids(incarnations)}
-    return sorted({key for incarnation in incarnations for key in by_topic[incarnation]} - known)
-
-
-def _delete(incarnation: int, segment_ids: Sequence[int]) -> None:
-    delete_stores(incarnation, segment_ids)
-    # No warning: as long as a topic is being deleted, its stores are orphans too.
-    logger.info("Deleted %d orphaned stores of topic %s", len(segment_ids), incarnation)
-
-
-def _healed(by_topic: dict[int, set[SegmentKey]]) -> Iterator[SegmentKey]:
-    after = 0
-    while page := topics.active_segment_ids(after=after, topics=TOPICS_PER_PAGE):
-        for incarnation, segment_ids in page.items():
-            wanted = {SegmentKey(incarnation, segment_id) for segment_id in segment_ids}
-            if not wanted <= by_topic[incarnation]:
-                yield from _heal(incarnation)
-        after = max(page)
-
-
-def _heal(incarnation: int) -> Collection[SegmentKey]:
-    try:
-        healed = heal_topic(incarnation=incarnation)
-    except TopicNotFound:
-        return ()
-    if healed:
-        logger.warning("Made %d missing stores of topic %s", len(healed), incarnation)
-    return [SegmentKey(incarnation, segment_id) for segment_id in healed]
+        page = incarnations[start : start + TOPICS_PER_PAGE]
+        keys -= {SegmentKey(*pair) for pair in topics.segment_ids(page)}
+    orphans = sorted(keys)
+    for incarnation, group in groupby(orphans, key=attrgetter("incarnation")):
+        segment_ids = [key.segment_id for key in group]
+        delete_stores(incarnation, segment_ids)
+        # Not a warning, because the sweep can overlap with a deletion that is still running.
+        logger.info("Deleted %d orphaned stores of topic %s", len(segment_ids), incarnation)
+    return orphans

@@ -22,7 +22,6 @@ from scalable.metadata.topics import topics
 from scalable.metadata.topics.operations import OperationRecord
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
-from scalable.services.topics.provisioning import delete_stores
 
 __all__ = [
     "OperationRecord",
@@ -242,13 +241,4 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
             metadata.abort(operation_id)
             audit_log.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
             announce_step(operation, topics.raise_revision(topic.incarnation))
-    delete_children(operation)
     return metadata.read(operation_id)
-
-
-def delete_children(operation: OperationRecord) -> None:
-    """Remove the stores that an operation made for children that will never be.
-
-    What a fenced-off driver makes after this, it makes in vain: the sweep of orphans finds it.
-    """
-    delete_stores(operation.incarnation, operation.plan.child_ids)

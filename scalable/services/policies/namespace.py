@@ -10,7 +10,6 @@ from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, va
 from scalable.metadata.topics import namespaces as metadata
 from scalable.services.audit import log as audit_log
 from scalable.services.policies.autoscale import resolve
-from scalable.services.policies.retention import Lifetimes
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +17,8 @@ class NamespaceSettings:
     """A namespace with what it sets; what it does not set is None."""
 
     auto_scale_policy: dict[str, Any] | None
-    lifetimes: Lifetimes
+    retention_seconds: int | None
+    session_grace_seconds: float | None
     deleting: bool
     created_at_ms: int
 
@@ -26,8 +26,13 @@ class NamespaceSettings:
 def settings_of(*, tenant: str, namespace: str) -> NamespaceSettings:
     """Read what a namespace sets; raises NamespaceNotFound."""
     row = metadata.settings_of(tenant, namespace)
-    lifetimes = Lifetimes(row.retention_seconds, row.session_grace_seconds)
-    return NamespaceSettings(row.auto_scale_policy, lifetimes, row.deleting, row.created_at_ms)
+    return NamespaceSettings(
+        row.auto_scale_policy,
+        row.retention_seconds,
+        row.session_grace_seconds,
+        row.deleting,
+        row.created_at_ms,
+    )
 
 
 def effective_policy(*, tenant: str, namespace: str) -> EffectivePolicy:

@@ -1,4 +1,4 @@
-"""How long messages and sessions are kept: settings of topics and namespaces, and which of them hold."""
+"""Retention and session grace. A topic overrides its namespace, which overrides the server default."""
 
 from dataclasses import dataclass
 from math import isfinite
@@ -14,102 +14,96 @@ from scalable.metadata.topics import retention as metadata
 from scalable.metadata.topics import topics
 from scalable.services.audit import log as audit_log
 
-LONGEST_SECONDS = 100 * 366 * 24 * 3600
+MAX_SECONDS = 100 * 366 * 24 * 3600
 
 
 @dataclass(frozen=True, slots=True)
-class Lifetimes:
-    """What a topic or a namespace sets itself, in seconds; None inherits.
+class InheritedSetting:
+    """The override of a topic or namespace (None if it inherits) and the value in effect, in seconds."""
 
-    `retention_seconds`: 0 keeps messages until every subscription is done with them, -1 for ever, others as
-    long after that. `session_grace_seconds`: how long a consumer that is away keeps its segments.
-    """
-
-    retention_seconds: int | None = None
-    session_grace_seconds: float | None = None
+    override: float | None
+    effective: Resolved[float]
 
 
-@dataclass(frozen=True, slots=True)
-class EffectiveLifetimes:
-    """What a topic or namespace sets itself, what holds for it or its topics, and whose setting that is."""
-
-    own: Lifetimes
-    retention_seconds: Resolved[int]
-    session_grace_seconds: Resolved[float]
+def get_retention(*, name: TopicName) -> InheritedSetting:
+    (own, _), (inherited, _) = metadata.read_overrides(incarnation_of(name))
+    return InheritedSetting(own, resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS))
 
 
-def effective_lifetimes(*, name: TopicName) -> EffectiveLifetimes:
-    """Give what holds for a topic; raises TopicNotFound."""
-    own, inherited = (Lifetimes(*row) for row in metadata.read_lifetimes(incarnation_of(name)))
-    return _effective(own, topic=own, namespace=inherited)
+def get_namespace_retention(*, tenant: str, namespace: str) -> InheritedSetting:
+    own, _ = metadata.read_namespace_overrides(topics.namespace_id(tenant, namespace))
+    return InheritedSetting(own, resolve(None, own, settings.SCALABLE_RETENTION_SECONDS))
 
 
-def effective_namespace_lifetimes(*, tenant: str, namespace: str) -> EffectiveLifetimes:
-    """Give what holds for a namespace's topics that set nothing; raises NamespaceNotFound."""
-    own = Lifetimes(*metadata.read_namespace_lifetimes(topics.namespace_id(tenant, namespace)))
-    return _effective(own, topic=Lifetimes(), namespace=own)
+@transaction.atomic
+def set_retention(*, name: TopicName, seconds: int | None, actor: str) -> None:
+    """Set how long a topic keeps consumed messages: -1 is forever and None inherits."""
+    _validate_retention(seconds)
+    topic = topics.lock(name)
+    (previous, _), _ = metadata.read_overrides(topic.incarnation)
+    before, after = {"retentionSeconds": previous}, {"retentionSeconds": seconds}
+    audit_log.record("topic.retention", name, actor=actor, before=before, after=after)
+    metadata.write_topic_retention(topic.incarnation, seconds)
 
 
-def _effective(own: Lifetimes, *, topic: Lifetimes, namespace: Lifetimes) -> EffectiveLifetimes:
-    return EffectiveLifetimes(
-        own,
-        resolve(topic.retention_seconds, namespace.retention_seconds, settings.SCALABLE_RETENTION_SECONDS),
-        resolve(
-            topic.session_grace_seconds,
-            namespace.session_grace_seconds,
-            settings.SCALABLE_SESSION_GRACE_SECONDS,
-        ),
+@transaction.atomic
+def set_namespace_retention(*, tenant: str, namespace: str, seconds: int | None, actor: str) -> None:
+    """Set the retention that the topics of a namespace inherit. None restores the server default."""
+    _validate_retention(seconds)
+    namespace_id = topics.namespace_id(tenant, namespace)
+    previous, _ = metadata.read_namespace_overrides(namespace_id)
+    before, after = {"retentionSeconds": previous}, {"retentionSeconds": seconds}
+    audit_log.record("namespace.retention", f"{tenant}/{namespace}", actor=actor, before=before, after=after)
+    metadata.write_namespace_retention(namespace_id, seconds)
+
+
+def get_session_grace(*, name: TopicName) -> InheritedSetting:
+    (_, own), (_, inherited) = metadata.read_overrides(incarnation_of(name))
+    return InheritedSetting(own, resolve(own, inherited, settings.SCALABLE_SESSION_GRACE_SECONDS))
+
+
+def get_namespace_session_grace(*, tenant: str, namespace: str) -> InheritedSetting:
+    _, own = metadata.read_namespace_overrides(topics.namespace_id(tenant, namespace))
+    return InheritedSetting(own, resolve(None, own, settings.SCALABLE_SESSION_GRACE_SECONDS))
+
+
+@transaction.atomic
+def set_session_grace(*, name: TopicName, seconds: float | None, actor: str) -> None:
+    """Set how long a disconnected consumer keeps its segments. None inherits."""
+    _validate_session_grace(seconds)
+    topic = topics.lock(name)
+    (_, previous), _ = metadata.read_overrides(topic.incarnation)
+    before, after = {"sessionGraceSeconds": previous}, {"sessionGraceSeconds": seconds}
+    audit_log.record("topic.session_grace", name, actor=actor, before=before, after=after)
+    metadata.write_topic_session_grace(topic.incarnation, seconds)
+
+
+@transaction.atomic
+def set_namespace_session_grace(*, tenant: str, namespace: str, seconds: float | None, actor: str) -> None:
+    """Set the session grace that the topics of a namespace inherit. None restores the server default."""
+    _validate_session_grace(seconds)
+    namespace_id = topics.namespace_id(tenant, namespace)
+    _, previous = metadata.read_namespace_overrides(namespace_id)
+    before, after = {"sessionGraceSeconds": previous}, {"sessionGraceSeconds": seconds}
+    audit_log.record(
+        "namespace.session_grace", f"{tenant}/{namespace}", actor=actor, before=before, after=after
     )
+    metadata.write_namespace_session_grace(namespace_id, seconds)
 
 
-def retention_of(*, incarnation: int) -> Resolved[int]:
-    """Give the retention that holds for a topic; raises TopicNotFound."""
-    (own, _), (inherited, _) = metadata.read_lifetimes(incarnation)
+def resolve_retention(*, incarnation: int) -> Resolved[int]:
+    """Return the retention in effect for a topic. Raises TopicNotFound."""
+    (own, _), (inherited, _) = metadata.read_overrides(incarnation)
     return resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS)
 
 
-def set_topic_lifetimes(*, name: TopicName, lifetimes: Lifetimes, actor: str) -> None:
-    """Replace what a topic sets itself; raises TopicNotFound, InvalidParameter."""
-    _check(lifetimes)
-    with transaction.atomic():
-        topic = topics.lock(name)
-        before = _described(Lifetimes(*metadata.read_lifetimes(topic.incarnation)[0]))
-        audit_log.record("topic.lifetimes", name, actor=actor, before=before, after=_described(lifetimes))
-        metadata.write_topic_lifetimes(
-            topic.incarnation, lifetimes.retention_seconds, lifetimes.session_grace_seconds
-        )
+def _validate_retention(seconds: int | None) -> None:
+    if seconds is not None and not FOR_EVER_SECONDS <= seconds <= MAX_SECONDS:
+        problem = f"it must be -1 (forever) or between 0 and {MAX_SECONDS}"
+        raise InvalidParameter(parameter="retentionSeconds", value=seconds, problem=problem)
 
 
-def set_namespace_lifetimes(*, tenant: str, namespace: str, lifetimes: Lifetimes, actor: str) -> None:
-    """Replace what a namespace sets for its topics; raises NamespaceNotFound, InvalidParameter."""
-    _check(lifetimes)
-    with transaction.atomic():
-        namespace_id = topics.namespace_id(tenant, namespace)
-        before = _described(Lifetimes(*metadata.read_namespace_lifetimes(namespace_id)))
-        audit_log.record(
-            "namespace.lifetimes",
-            f"{tenant}/{namespace}",
-            actor=actor,
-            before=before,
-            after=_described(lifetimes),
-        )
-        metadata.write_namespace_lifetimes(
-            namespace_id, lifetimes.retention_seconds, lifetimes.session_grace_seconds
-        )
-
-
-def _described(lifetimes: Lifetimes) -> dict[str, float | None]:
-    return {
-        "retentionSeconds": lifetimes.retention_seconds,
-        "sessionGraceSeconds": lifetimes.session_grace_seconds,
-    }
-
-
-def _check(lifetimes: Lifetimes) -> None:
-    retention, grace = lifetimes.retention_seconds, lifetimes.session_grace_seconds
-    if retention is not None and not FOR_EVER_SECONDS <= retention <= LONGEST_SECONDS:
-        problem = f"it is -1 (for ever) or 0 to {LONGEST_SECONDS} seconds"
-        raise InvalidParameter(parameter="retentionSeconds", value=retention, problem=problem)
-    if grace is not None and not (isfinite(grace) and 0 <= grace <= LONGEST_SECONDS):
-        problem = f"it is 0 to {LONGEST_SECONDS} seconds"
-        raise InvalidParameter(parameter="sessionGraceSeconds", value=grace, problem=problem)
+def _validate_session_grace(seconds: float | None) -> None:
+    if seconds is not None and not (isfinite(seconds) and 0 <= seconds <= MAX_SECONDS):
+        problem = f"it must be between 0 and {MAX_SECONDS}"
+        raise InvalidParameter(parameter="sessionGraceSeconds", value=seconds, problem=problem)

@@ -5,13 +5,9 @@ there is undone here when a later step fails. What a crash leaves behind belongs
 can find, and is removed before a subscription of that name is made.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from django.db import DatabaseError
-
-from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.cursors import cursor_names
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
@@ -59,80 +55,27 @@ def create_cursors(subscription: SubscriptionRecord, layout: Layout, positions: 
 
     The caller holds the topic's lock. Raises SegmentStoreMissing.
     """
-    port, made = get_storage(), []
-    if not port.transactional:
-        delete_cursors(subscription, layout)
-    try:
-        for cursor in cursors_of(subscription, layout):
-            made.append(cursor)
-            position = positions.get(cursor.key.segment_id)
-            port.create_cursor(cursor.key, subscription=cursor.name, position=position)
-    except BaseException:
-        if not port.transactional:
-            _remove(made)
-        raise
+    for cursor in cursors_of(subscription, layout):
+        position = positions.get(cursor.key.segment_id)
+        get_storage().create_cursor(cursor.key, subscription=cursor.name, position=position)
 
 
 def delete_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
     """Remove all cursors of a subscription; missing ones are fine."""
-    _remove(cursors_of(subscription, layout))
-
-
-def _remove(cursors: list[Cursor]) -> None:
-    for cursor in cursors:
+    for cursor in cursors_of(subscription, layout):
         get_storage().delete_cursor(cursor.key, subscription=cursor.name)
 
 
-@contextmanager
-def moving_cursors(
-    moves: Mapping[Cursor, Move], *, check: Callable[[], None] = lambda: None
-) -> Iterator[None]:
-    """Move cursors, then run a block: if either fails, a port outside the database is put back.
+def move_cursors(moves: Mapping[Cursor, Move]) -> None:
+    """Move cursors in lock order. The caller holds the topic and subscription locks.
 
-    The caller holds the topic's and the subscription's lock; `check` raises when it no longer does, as when
-    its session has ended: then no cursor is moved any more, nor put back. Raises what it raises,
-    PositionInvalid, SubscriptionNotFound, SegmentStoreMissing.
+    Raises PositionInvalid, SubscriptionNotFound or SegmentStoreMissing.
     """
-    transactional = get_storage().transactional
-    before: dict[Cursor, int] = {}
-    try:
-        for cursor in sorted(moves):
-            if not transactional:
-                before |= _position(cursor)
-                check()
-            _move(cursor, moves[cursor])
-        yield
-    except BaseException:
-        _put_back(before, check)
-        raise
-
-
-def _passes(check: Callable[[], None]) -> bool:
-    try:
-        check()
-    except (ScalableError, DatabaseError):
-        return False
-    return True
-
-
-def _position(cursor: Cursor) -> dict[Cursor, int]:
-    state = get_storage().cursor(cursor.key, subscription=cursor.name)
-    return {} if state is None else {cursor: state.position}
-
-
-def _move(cursor: Cursor, move: Move) -> None:
-    port = get_storage()
-    if move.skipped:
-        port.skip(cursor.key, subscription=cursor.name, count=move.skipped)
-    elif move.skips:
-        port.skip_to(cursor.key, subscription=cursor.name, position=move.position)
-    else:
-        port.seek(cursor.key, subscription=cursor.name, position=move.position)
-
-
-def _put_back(before: Mapping[Cursor, int], check: Callable[[], None]) -> None:
-    for cursor, position in before.items():
-        if not _passes(check):
-            return
-        with suppress(ScalableError):  # its topic was deleted meanwhile, or its place was trimmed
-            get_storage().seek(cursor.key, subscription=cursor.name, position=position)
+    storage = get_storage()
+    for cursor, move in sorted(moves.items()):
+        if move.skipped:
+            storage.skip(cursor.key, subscription=cursor.name, count=move.skipped)
+        elif move.skips:
+            storage.skip_to(cursor.key, subscription=cursor.name, position=move.position)
+        else:
+            storage.seek(cursor.key, subscription=cursor.name, position=move.position)

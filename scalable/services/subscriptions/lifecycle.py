@@ -1,6 +1,5 @@
 """Subscriptions: made with a cursor in every segment or not at all, listed, deleted, read."""
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
@@ -30,8 +29,6 @@ from scalable.services.subscriptions.positions import Start, extents_of, positio
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_of
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-
-logger = logging.getLogger(__name__)
 
 InitialPosition = Literal["earliest", "latest"]
 Owned = Mapping[BucketKey, Ownership]
@@ -151,7 +148,6 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
     they go after the commit: until then the subscription is whole.
     """
     validate_part(subscription, "subscription")
-    transactional = get_storage().transactional
     with transaction.atomic():
         topic = topics.lock(name)
         found = metadata.find(topic.incarnation, subscription)
@@ -163,23 +159,8 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
             f"{name}/subscriptions/{subscription}",
             before={"type": found.type.value, "keyShared": found.key_shared},
         )
-        if transactional:
-            delete_cursors(found, topic.layout)
+        delete_cursors(found, topic.layout)
         events.publish(events.AssignmentChanged(found.subscription_id, topic.incarnation))
-    if not transactional:
-        _delete_orphans(found)
-
-
-def _delete_orphans(deleted: SubscriptionRecord) -> None:
-    """Remove the cursors of a deleted subscription, unless its name was taken again meanwhile."""
-    try:
-        with transaction.atomic():
-            topic = topics.lock_incarnation(deleted.incarnation)
-            if metadata.find(deleted.incarnation, deleted.name) is None:
-                delete_cursors(deleted, topic.layout)
-    except Exception:
-        # The subscription is gone as asked; what is left is removed before its name is used again.
-        logger.exception("Cursors of the deleted subscription %s were left behind", deleted.name)
 
 
 def reading_right(

@@ -8,7 +8,6 @@ other, and the children would stay shut.
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from types import MappingProxyType
 
 from django.conf import settings
 from django.db import transaction
@@ -27,7 +26,6 @@ from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name, cu
 from scalable.domain.subscriptions.ownership import Ownership, rebalance
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment
-from scalable.metadata import moves
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import Ownerships, SubscriptionRecord
@@ -134,12 +132,8 @@ def reconcile_locked(subscription: SubscriptionRecord, *, ended: Collection[int]
     return write_all([_settled(scene, subscription, known, known.owned, known.drained.union(ended))])
 
 
-def sought(
-    subscription: SubscriptionRecord,
-    *,
-    segment_ids: Collection[int],
-    ended: Collection[int] = (),
-    fences: Mapping[BucketKey, int] = MappingProxyType({}),
+def reconcile_after_seek(
+    subscription: SubscriptionRecord, *, segment_ids: Collection[int], ended: Collection[int] = ()
 ) -> None:
     """Follow the cursors of these segments, which the caller moved in its present transaction.
 
@@ -152,10 +146,7 @@ def sought(
     scene = Scene([subscription])
     known = scene.known(subscription)
     moved = set(segment_ids)
-    owned = {
-        key: one.sought(fence=fences.get(key, 0)) if key.segment_id in moved else one
-        for key, one in known.owned.items()
-    }
+    owned = {key: one.sought() if key.segment_id in moved else one for key, one in known.owned.items()}
     write_all([_settled(scene, subscription, known, owned, (known.drained - moved).union(ended))])
 
 
@@ -187,11 +178,6 @@ class Scene:
         owned = {key: rows.owned.get(key, unheld) for key in keys}
         # With `&` it would be a set that `|=` changes in place, as if it were known already.
         return Ownerships(owned, rows.drained.intersection(self.layout.segments))
-
-    def is_moving(self, subscription: SubscriptionRecord) -> bool:
-        """Tell whether a move of its cursors may have come to its end in the middle."""
-        of_cursors = subscription.type is SubscriptionType.STREAM and not get_storage().transactional
-        return of_cursors and moves.is_noted(subscription.subscription_id)
 
     def acknowledged(self, subscription: SubscriptionRecord) -> frozenset[int]:
         """Give the sealed segments all of whose cursors stand at their end."""
@@ -268,8 +254,6 @@ def _settled(
     drained: frozenset[int],
 ) -> Outcome:
     layout = scene.layout
-    if scene.is_moving(subscription):  # a crash may have left cursors in front of what was drained
-        drained = frozenset()
     drained = _with_newly_drained(scene, subscription, drained)
     keys = units_of(layout, assignable(layout, drained), key_shared=subscription.key_shared)
     owners = {key: one.owner for key, one in known.owned.items() if one.owner is not None}

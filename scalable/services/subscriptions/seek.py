@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from django.db import transaction
 
+from scalable import events
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, SubscriptionTypeMismatch
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -20,9 +21,9 @@ from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions.backlog import Backlog, Look, SegmentBacklog, backlog_of, pending_in
-from scalable.services.subscriptions.cursors import Cursor, Move, cursors_in, moving_cursors
-from scalable.services.subscriptions.moves import fence_off, follow_cursors, noted
+from scalable.services.subscriptions.cursors import Cursor, Move, cursors_in, move_cursors
 from scalable.services.subscriptions.positions import AtTime, Extent, Start, positions_of_start
+from scalable.services.subscriptions.reconcile import reconcile_after_seek
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
@@ -138,23 +139,22 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, preview: boo
         found = _movable(metadata.find(topic.incarnation, subscription), subscription)
         backlog = backlog_of(found, topic.layout)
         return _moved(topic, backlog, planner(topic, found, backlog), applied=False)
-    with noted(name, subscription) as note, transaction.atomic():
+    with transaction.atomic():
         topic = topics.lock(name)
         found = _movable(metadata.find(topic.incarnation, subscription), subscription)
         locked = metadata.lock(found.subscription_id)
         backlog = backlog_of(locked, topic.layout)
         plan = planner(topic, locked, backlog)
-        segment_ids = {cursor.key.segment_id for cursor in plan.moves}
-        note.begin(locked.subscription_id)
-        fences = fence_off(locked, segment_ids)
-        with moving_cursors(plan.moves, check=note.check):
-            follow_cursors(locked, segment_ids, fences)
-            audit_log.record(
-                "subscription.seek",
-                f"{name}/subscriptions/{subscription}",
-                before={str(key): one.position for key, one in backlog.segments.items()},
-            )
-            note.done()
+        move_cursors(plan.moves)
+        if locked.type is SubscriptionType.STREAM:
+            reconcile_after_seek(locked, segment_ids={cursor.key.segment_id for cursor in plan.moves})
+        else:
+            events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
+        audit_log.record(
+            "subscription.seek",
+            f"{name}/subscriptions/{subscription}",
+            before={str(key): one.position for key, one in backlog.segments.items()},
+        )
         return _moved(topic, backlog, plan, applied=True)
 
 

@@ -22,7 +22,6 @@ from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
 from scalable.services.policies.autoscale import resolve
 from scalable.services.topics.provisioning import create_stores, delete_stores
-from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
 __all__ = [
@@ -36,7 +35,6 @@ __all__ = [
     "ensure_topic",
     "get_auto_scale_policy",
     "get_topic",
-    "heal_topic",
     "list_summaries",
     "list_topics",
     "remove_auto_scale_policy",
@@ -58,15 +56,13 @@ def create_topic(
     the metadata database the topic exists from the moment its row does: if making its stores fails,
     `heal_topic` makes the rest.
     """
-    port = get_storage()
     with transaction.atomic():
         now = database_now()
         layout = Layout.initial(
             initial_segments, milliseconds(now), bucket_budget=settings.SCALABLE_ENTRY_BUCKET_BUDGET
         )
         topic = metadata.insert(name=name, layout=layout, properties=properties or {}, created_at=now)
-        if port.transactional:
-            create_stores(topic, layout.active)
+        create_stores(topic, layout.active)
         audit_log.record(
             "topic.create",
             name,
@@ -74,8 +70,6 @@ def create_topic(
             after={"segments": initial_segments, "properties": dict(properties or {})},
         )
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
-    if not port.transactional:
-        create_stores(topic, layout.active)
     return topic
 
 
@@ -88,23 +82,6 @@ def ensure_topic(*, name: TopicName, actor: str) -> int:
         return create_topic(name=name, actor=actor).incarnation
     except TopicExists:
         return metadata.read(name).incarnation
-
-
-def heal_topic(*, incarnation: int) -> tuple[int, ...]:
-    """Make the missing stores of a topic's active segments and give their ids; raises TopicNotFound.
-
-    A sealed segment's store is never made again: its messages are gone.
-    """
-    with transaction.atomic():
-        topic = metadata.lock_incarnation(incarnation)
-        present = set(get_storage().keys(incarnation=incarnation))
-        missing = [
-            segment
-            for segment in topic.layout.active
-            if SegmentKey(incarnation, segment.segment_id) not in present
-        ]
-        create_stores(topic, missing)
-    return tuple(segment.segment_id for segment in missing)
 
 
 def get_topic(*, name: TopicName) -> TopicRecord:

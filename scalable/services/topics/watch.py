@@ -25,7 +25,7 @@ from scalable.metadata.topics.watch import Change, Changes, Position, TopicHead,
 from scalable.services.load import reports as load_reports
 from scalable.services.policies.autoscale import resolve
 from scalable.services.topics.lifecycle import ensure_topic
-from scalable.wire.frames.control import Delta, SegmentFrame, Snapshot, TopicDetail
+from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
 LOOK_UP = "look-up"
 RECENT_OPERATIONS = 20

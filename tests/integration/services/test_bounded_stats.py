@@ -50,17 +50,17 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
 def test_the_number_of_statements_does_not_grow(call: str) -> None:
     costs = []
     for segments, subscriptions, messages in ((1, 1, 1), (40, 6, 5)):
-        with override_storage(_Counted()) as port:
-            assert isinstance(port, _Counted)
+        with override_storage(_Counted()) as storage:
+            assert isinstance(storage, _Counted)
             topic = make_topic(f"of-{segments}", segments=segments)
             for number in range(subscriptions):
                 create(topic, f"s{number}", key_shared=number % 2 == 1)
             for number in range(messages):
                 append_everywhere(topic, str(number))
-            port.statements = 0
+            storage.statements = 0
             with CaptureQueriesContext(connection) as seen:
                 CALLS[call](topic.name)
-            costs.append((port.statements, len(seen)))
+            costs.append((storage.statements, len(seen)))
     assert costs[0] == costs[1]
 
 
@@ -68,14 +68,14 @@ def test_the_number_of_statements_does_not_grow(call: str) -> None:
 def test_what_is_acknowledged_is_read_at_once_and_only_where_something_is_sealed(
     sealed: int, reads: int
 ) -> None:
-    with override_storage(_Counted()) as port:
-        assert isinstance(port, _Counted)
+    with override_storage(_Counted()) as storage:
+        assert isinstance(storage, _Counted)
         topic = make_topic("settled", segments=8)
         group = Group(topic, key_shared=True)
         append_everywhere(topic, "unread")
         group.join("a")
         for segment_id in range(sealed):
             drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
-        port.statements = 0
+        storage.statements = 0
         assert not reconcile.reconcile_subscription(subscription_id=group.subscription_id)
-        assert port.statements == reads
+        assert storage.statements == reads

@@ -9,7 +9,6 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.models import PrunedSegment, Segment
 from scalable.services.operations import requests as operation_requests
 from scalable.services.policies import retention as retention_policies
-from scalable.services.policies.retention import Lifetimes
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
@@ -35,7 +34,7 @@ def split(topic: TopicRecord, segment_id: int) -> None:
 
 def keep(topic: TopicRecord, seconds: int | None) -> None:
     """Set the topic's own retention."""
-    retention_policies.set_topic_lifetimes(name=topic.name, lifetimes=Lifetimes(seconds), actor=ACTOR)
+    retention_policies.set_retention(name=topic.name, seconds=seconds, actor=ACTOR)
 
 
 def age(topic: TopicRecord, *, seconds: float, segment_id: int = 0) -> None:

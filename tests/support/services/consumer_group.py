@@ -153,7 +153,7 @@ class Group:
                 for bucket in range(layout.segments[segment_id].bucket_count if locked.key_shared else 1):
                     name = reconcile.cursors_of(locked, layout.segments[segment_id])[bucket]
                     get_storage().seek(self.key(segment_id), subscription=name, position=position)
-            reconcile.sought(locked, segment_ids=set(positions))
+            reconcile.reconcile_after_seek(locked, segment_ids=set(positions))
 
     def generation(self, segment_id: int, bucket: int = 0) -> int:
         known = metadata.ownership(self.subscription_id, BucketKey(segment_id, bucket))

@@ -7,8 +7,11 @@ from scalable.models import Operation
 from scalable.services.operations.executor import Moment, Probe, drive_operation
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.services.mortal import Crash
 from tests.support.topology import append_everywhere, layout_of, read_all, store_ids
+
+
+class Crash(BaseException):
+    """A simulated process crash. It bypasses `except Exception` handlers."""
 
 
 def at(phase: Phase, moment: Moment, act: Callable[[], object]) -> Probe:

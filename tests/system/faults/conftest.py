@@ -2,38 +2,13 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from urllib.parse import urlsplit, urlunsplit
 
 import pytest
 import redis
 
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.services import worker_spec
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import override_storage
 from tests.support.processes import ProcessFactory
-
-
-@dataclass(frozen=True)
-class Plane:
-    """A data plane as this process and the workers see it."""
-
-    port: PostgresStorage
-    environment: dict[str, str]
-
-
-@pytest.fixture(params=["embedded", "external"])
-def plane(request: pytest.FixtureRequest, service_environment: dict[str, str]) -> Iterator[Plane]:
-    """The data plane inside the metadata database, then one in a database of its own."""
-    if request.param == "embedded":
-        port, environment = PostgresStorage(), {}
-    else:
-        port = request.getfixturevalue("external_port")
-        name = request.getfixturevalue("external_database")
-        url = urlsplit(service_environment["DATABASE_URL"])._replace(path=f"/{name}")
-        environment = {"SCALABLE_SEGMENTS_DATABASE_URL": urlunsplit(url)}
-    with override_storage(port):
-        yield Plane(port, environment)
 
 
 @pytest.fixture
@@ -71,6 +46,6 @@ class Workers:
 
 
 @pytest.fixture
-def workers(processes: ProcessFactory, plane: Plane, service_environment: dict[str, str]) -> Workers:
+def workers(processes: ProcessFactory, service_environment: dict[str, str]) -> Workers:
     """Start workers on the test database and the data plane under test."""
-    return Workers(processes, {**service_environment, **plane.environment})
+    return Workers(processes, service_environment)

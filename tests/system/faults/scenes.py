@@ -2,8 +2,7 @@
 
 from collections.abc import Iterable
 
-from scalable.domain.errors import SegmentTerminated
-from scalable.domain.topics.operations import TRANSACTIONAL_NEXT, TRANSITIONS, OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
 from scalable.services.operations import recovery
 from scalable.services.operations.requests import OperationRecord
@@ -17,8 +16,9 @@ from tests.support.topology import (
     request,
     store_ids,
 )
-from tests.system.faults.conftest import Plane
 from tests.system.faults.strikes import Strike
+
+PHASES = [Phase.COMMITTED, Phase.NOTIFIED]
 
 
 class Scene:
@@ -38,10 +38,7 @@ class Scene:
         assert active in ({0, 1}, {0, 1} - set(plan.parent_ids) | set(plan.child_ids))
         for segment_id in active:
             value = f"half way in {segment_id}"
-            try:
-                append(self.topic, segment_id, value)
-            except SegmentTerminated:
-                continue
+            append(self.topic, segment_id, value)
             self.messages.add(value)
 
     def check_end(self) -> None:
@@ -60,13 +57,6 @@ def set_scenes(strikes: Iterable[tuple[OperationKind, Strike]]) -> dict[str, Sce
     recovery.sweep_stores()
     scenes = [Scene(kind, strike) for kind, strike in strikes]
     return {scene.operation.operation_id: scene for scene in scenes}
-
-
-def phases_of(plane: Plane) -> list[Phase]:
-    """Give the phases that an operation walks on this data plane."""
-    if plane.port.transactional:
-        return list(TRANSACTIONAL_NEXT.values())
-    return [phase for phase, _ in TRANSITIONS.values()]
 
 
 def finished(operation: OperationRecord) -> bool:

@@ -15,19 +15,17 @@ from scalable.metadata.topics.operations import read
 from scalable.models import Operation
 from scalable.services.operations import recovery
 from scalable.services.operations.executor import Moment
-from tests.system.faults.conftest import Plane, Workers
-from tests.system.faults.scenes import Scene, finished, phases_of, set_scenes
+from tests.system.faults.conftest import Workers
+from tests.system.faults.scenes import PHASES, Scene, finished, set_scenes
 from tests.system.faults.strikes import Blow, Strike, hear
 from tests.system.faults.waiting import until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 
-def test_a_driver_killed_anywhere_is_succeeded_by_another(
-    plane: Plane, workers: Workers, broker: redis.Redis
-) -> None:
+def test_a_driver_killed_anywhere_is_succeeded_by_another(workers: Workers, broker: redis.Redis) -> None:
     workers.prefork(children=3, SCALABLE_OPERATION_LEASE_SECONDS="600")
-    points = product(OperationKind, phases_of(plane), Moment)
+    points = product(OperationKind, PHASES, Moment)
     scenes = set_scenes((kind, Strike(Blow.KILL, phase, moment)) for kind, phase, moment in points)
     waiting = set(scenes)
     while waiting:
@@ -39,16 +37,15 @@ def test_a_driver_killed_anywhere_is_succeeded_by_another(
     for scene in scenes.values():
         until(partial(finished, scene.operation), what=scene.title)
         scene.check_end()
-    assert recovery.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == []
 
 
 @pytest.mark.parametrize("kind", OperationKind)
 def test_a_whole_worker_that_dies_is_succeeded_when_its_lease_ran_out(
-    plane: Plane, workers: Workers, broker: redis.Redis, kind: OperationKind
+    workers: Workers, broker: redis.Redis, kind: OperationKind
 ) -> None:
-    phase = Phase.COMMITTED if plane.port.transactional else Phase.PARENTS_TERMINATED
     worker = workers.threads(SCALABLE_OPERATION_LEASE_SECONDS="1")
-    scene = Scene(kind, Strike(Blow.KILL, phase, Moment.AFTER_EFFECT))
+    scene = Scene(kind, Strike(Blow.KILL, Phase.COMMITTED, Moment.AFTER_EFFECT))
     assert hear(broker, "struck").pid == worker.pid
     until(lambda: worker.returncode is not None, what="the worker's death")
     scene.check_half_way()

@@ -15,8 +15,7 @@ from scalable.services.operations import recovery
 from scalable.services.operations.executor import Moment, drive_operation
 from tests.support.services.interruptions import assert_sound
 from tests.support.topology import append_everywhere, drive, make_topic, request
-from tests.system.faults.conftest import Plane
-from tests.system.faults.scenes import phases_of
+from tests.system.faults.scenes import PHASES
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -40,10 +39,10 @@ def drive_until_cut(operation_id: str, url: str, phase: Phase, moment: Moment) -
 
 @pytest.mark.parametrize("kind", OperationKind)
 def test_a_driver_that_loses_its_connection_is_succeeded_by_another(
-    plane: Plane, service_environment: dict[str, str], kind: OperationKind
+    service_environment: dict[str, str], kind: OperationKind
 ) -> None:
     recovery.sweep_stores()
-    for phase, moment in product(phases_of(plane), Moment):
+    for phase, moment in product(PHASES, Moment):
         topic = make_topic(f"{phase} {moment}")
         messages = append_everywhere(topic, "before")
         operation = request(kind, topic)
@@ -55,4 +54,4 @@ def test_a_driver_that_loses_its_connection_is_succeeded_by_another(
         Operation.objects.filter(pk=operation.operation_id).update(lease_expires_at="2000-01-01T00:00:00Z")
         assert drive(operation).outcome is Outcome.SUCCEEDED
         assert_sound(topic, messages)
-    assert recovery.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == []

@@ -11,7 +11,6 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import layout_of, make_topic, read_all
-from tests.system.faults.conftest import Plane
 from tests.system.faults.test_races import ROUNDS, publish, reshape, side_by_side
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -38,7 +37,7 @@ def drain_about(group: Group) -> None:
                 continue
 
 
-def test_moves_beside_splits_and_acknowledgements_leave_true_positions(plane: Plane) -> None:
+def test_moves_beside_splits_and_acknowledgements_leave_true_positions() -> None:
     recovery.sweep_stores()
     topic = make_topic("moved", segments=2)
     group = Group(topic)
@@ -61,8 +60,8 @@ def test_moves_beside_splits_and_acknowledgements_leave_true_positions(plane: Pl
 
 def drain_in_order(group: Group) -> None:
     """Acknowledge what is owned until nothing of the topic is left, parents before children."""
-    layout, port = layout_of(group.topic), get_storage()
-    ends = {key: port.stats(group.key(key)).end_offset for key in layout.segments}
+    layout, storage = layout_of(group.topic), get_storage()
+    ends = {key: storage.stats(group.key(key)).end_offset for key in layout.segments}
     holding = {key for key, end in ends.items() if end}  # an empty one that is sealed is drained by itself
     seen: set[int] = set()
     while found := group.owners().keys() - seen:

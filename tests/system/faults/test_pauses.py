@@ -15,8 +15,8 @@ from scalable.metadata.topics.operations import read
 from scalable.services.operations import recovery
 from scalable.services.operations.executor import Moment
 from scalable.services.topics import lifecycle as topics
-from tests.system.faults.conftest import Plane, Workers
-from tests.system.faults.scenes import finished, phases_of, set_scenes
+from tests.system.faults.conftest import Workers
+from tests.system.faults.scenes import PHASES, finished, set_scenes
 from tests.system.faults.strikes import Blow, Event, Strike, hear
 from tests.system.faults.waiting import until
 
@@ -37,9 +37,9 @@ def asleep(events: list[Event]) -> Iterator[None]:
 
 @pytest.mark.parametrize("kind", [OperationKind.SPLIT, OperationKind.MERGE])
 def test_a_driver_that_slept_past_its_lease_changes_nothing(
-    plane: Plane, workers: Workers, broker: redis.Redis, kind: OperationKind
+    workers: Workers, broker: redis.Redis, kind: OperationKind
 ) -> None:
-    points = list(product(phases_of(plane), Moment))
+    points = list(product(PHASES, Moment))
     workers.prefork(children=len(points) + 1, **PATIENCE)
     scenes = set_scenes((kind, Strike(Blow.STOP, phase, moment)) for phase, moment in points)
     sleepers = [hear(broker, "struck") for _ in points]
@@ -55,4 +55,4 @@ def test_a_driver_that_slept_past_its_lease_changes_nothing(
     for key, scene in scenes.items():
         assert (topics.get_topic(name=scene.topic.name), read(key)) == before[key]
         scene.check_end()
-    assert recovery.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == []

@@ -23,7 +23,6 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, drive, layout_of, make_topic, read_all, store_ids
-from tests.system.faults.conftest import Plane
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -105,7 +104,7 @@ def side_by_side() -> Iterator[Callable[..., Future[object]]]:
         future.set_result(done.result())
 
 
-def test_nothing_is_lost_and_every_cursor_is_where_it_must_be(plane: Plane) -> None:
+def test_nothing_is_lost_and_every_cursor_is_where_it_must_be() -> None:
     recovery.sweep_stores()
     topic = make_topic("raced", segments=2)
     with side_by_side() as run:
@@ -123,10 +122,10 @@ def test_nothing_is_lost_and_every_cursor_is_where_it_must_be(plane: Plane) -> N
     accepted = [value for future in published for value in future.result()]  # type: ignore[attr-defined]
     assert len(accepted) == 3 * 4 * ROUNDS
     assert sorted(read_all(topic)) == sorted(accepted)
-    assert recovery.sweep_stores() == ([], [])
+    assert recovery.sweep_stores() == []
 
 
-def test_a_topic_deleted_in_the_middle_of_a_split_leaves_nothing(plane: Plane) -> None:
+def test_a_topic_deleted_in_the_middle_of_a_split_leaves_nothing() -> None:
     recovery.sweep_stores()
     for _ in range(ROUNDS):
         topic = make_topic("deleted")
@@ -138,7 +137,7 @@ def test_a_topic_deleted_in_the_middle_of_a_split_leaves_nothing(plane: Plane) -
         assert store_ids(topic) == set()
 
 
-def test_children_open_when_the_last_acknowledgement_and_the_seal_race(plane: Plane) -> None:
+def test_children_open_when_the_last_acknowledgement_and_the_seal_race() -> None:
     """Neither sees the other before it commits; no sweep comes to the rescue of the second."""
     topic = make_topic("settled", segments=1)
     group = Group(topic)
@@ -195,7 +194,7 @@ def delete_subscription(topic: TopicRecord) -> None:
             continue
 
 
-def test_a_subscription_is_deleted_among_its_consumers(plane: Plane) -> None:
+def test_a_subscription_is_deleted_among_its_consumers() -> None:
     topic = make_topic("left", segments=4)
     group = Group(topic)
     with side_by_side() as run:
@@ -205,7 +204,7 @@ def test_a_subscription_is_deleted_among_its_consumers(plane: Plane) -> None:
         run(delete_subscription, topic)
 
 
-def test_a_topic_is_deleted_among_its_consumers_and_reporters(plane: Plane) -> None:
+def test_a_topic_is_deleted_among_its_consumers_and_reporters() -> None:
     for _ in range(ROUNDS):
         topic = make_topic("doomed", segments=4)
         group = Group(topic)

@@ -40,8 +40,8 @@ def give(scope: Scope, *actions: str, role: str = "worker") -> None:
     grants.grant(scope=scope, role=role, actions=actions, actor=ACTOR)
 
 
-def has(right: Permission, scope: Scope, *, role: str = "worker") -> bool:
-    return authorization.may(subject=Subject(role), right=right, scope=scope)
+def has(permission: Permission, scope: Scope, *, role: str = "worker") -> bool:
+    return authorization.may(subject=Subject(role), permission=permission, scope=scope)
 
 
 @pytest.mark.parametrize("scope", [TENANT, NAMESPACE, TOPIC])
@@ -49,11 +49,13 @@ def has(right: Permission, scope: Scope, *, role: str = "worker") -> bool:
 def test_a_grant_holds_in_its_scope_and_below(scope: Scope, action: Permission) -> None:
     give(scope, action)
     for each in (TENANT, NAMESPACE, TOPIC):
-        rights = {right for right in GRANTABLE if has(right, each)}
+        rights = {permission for permission in GRANTABLE if has(permission, each)}
         assert rights == (implied(frozenset({action})) if scope in each.around else set())
     for each in (other for other in OTHERS if scope not in other.around):
-        assert not any(has(right, each) for right in Permission if right is not Permission.KNOWN)
-    assert not any(has(right, TOPIC, role="other") for right in GRANTABLE)
+        assert not any(
+            has(permission, each) for permission in Permission if permission is not Permission.KNOWN
+        )
+    assert not any(has(permission, TOPIC, role="other") for permission in GRANTABLE)
 
 
 def test_grants_of_several_scopes_add_up_and_go_one_by_one() -> None:
@@ -164,7 +166,7 @@ def test_grants_and_tokens_are_bounded(settings: Settings, monkeypatch: pytest.M
 def test_the_admin_roles_of_a_tenant_administer_all_of_it() -> None:
     tenants.update_tenant(tenant="public", admin_roles=["boss", "boss"], actor=ACTOR)
     assert tenants.get_tenant(tenant="public").admin_roles == ("boss",)
-    assert all(has(right, TOPIC, role="boss") for right in GRANTABLE)
+    assert all(has(permission, TOPIC, role="boss") for permission in GRANTABLE)
     assert not has(Permission.ADMIN, Scope("elsewhere"), role="boss")
     give(TENANT, "lookup", role="boss")
     assert has(Permission.ADMIN, TOPIC, role="boss")

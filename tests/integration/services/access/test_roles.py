@@ -115,7 +115,7 @@ def test_a_new_name_has_what_the_former_one_had_beside_its_own() -> None:
     rename()
     assert has(HEIR) == {**had, TOPIC: {Permission.PRODUCE, Permission.CONSUME}}
     assert tenants.get_tenant(tenant="acme").admin_roles == tuple(sorted((HEIR, OTHER)))
-    assert authorization.may(subject=Subject(HEIR), right=Permission.ADMIN, scope=Scope("bolt"))
+    assert authorization.may(subject=Subject(HEIR), permission=Permission.ADMIN, scope=Scope("bolt"))
 
 
 @pytest.mark.parametrize("leave", [forget, rename])

@@ -29,7 +29,7 @@ from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group, leader_of
 from tests.support.topology import append, drive, make_topic, request
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("port")]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class CheckpointGroup(Group):

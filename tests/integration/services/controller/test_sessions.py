@@ -99,8 +99,8 @@ def test_the_seal_sees_an_acknowledgement_that_was_in_flight() -> None:
     group = Group(topic)
     group.join("a")
     append(topic, 0, "only")
-    port, generation = get_storage(), group.generation(0)
-    port.acknowledge(group.key(0), subscription="s", generation=generation, position=1)
+    storage, generation = get_storage(), group.generation(0)
+    storage.acknowledge(group.key(0), subscription="s", generation=generation, position=1)
     split(topic, 0)
     assert set(group.owners()) == {1, 2}
 
@@ -299,15 +299,15 @@ def test_a_subscription_keeps_its_type() -> None:
 
 def test_a_subscription_whose_cursor_fails_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
     topic = make_topic(segments=3)
-    port = get_storage()
-    create_cursor = port.create_cursor
+    storage = get_storage()
+    create_cursor = storage.create_cursor
 
     def fail_at_the_last(key, *, subscription, position):  # type: ignore[no-untyped-def]
         if key.segment_id == 2:
             raise ConnectionError("no more")
         create_cursor(key, subscription=subscription, position=position)
 
-    monkeypatch.setattr(port, "create_cursor", fail_at_the_last)
+    monkeypatch.setattr(storage, "create_cursor", fail_at_the_last)
     with pytest.raises(ConnectionError):
         subscriptions.create_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
     assert subscriptions.list_subscriptions(name=topic.name) == []

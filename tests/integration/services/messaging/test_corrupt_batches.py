@@ -33,12 +33,12 @@ def unreadable() -> bytes:
     return batch
 
 
-def topic_with_one(port: SegmentStorage, segment_id: int, topic: TopicRecord) -> SegmentKey:
+def topic_with_one(storage: SegmentStorage, segment_id: int, topic: TopicRecord) -> SegmentKey:
     """Append it between two messages that can be read."""
     key = SegmentKey(topic.incarnation, segment_id)
-    append(topic, segment_id, "before", port)
-    port.append(key, [unreadable()], producer=None)
-    append(topic, segment_id, "behind", port)
+    append(topic, segment_id, "before", storage)
+    storage.append(key, [unreadable()], producer=None)
+    append(topic, segment_id, "behind", storage)
     return key
 
 
@@ -48,10 +48,10 @@ def peeked(topic: TopicRecord) -> list[str]:
     return [each.value.decode() for each in found.messages]
 
 
-def test_a_look_passes_over_it_and_a_skip_counts_it(port: SegmentStorage) -> None:
+def test_a_look_passes_over_it_and_a_skip_counts_it(storage: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
-    topic_with_one(port, 0, topic)
+    topic_with_one(storage, 0, topic)
     assert backlog(topic) == {0: MESSAGES + 2}
     assert peeked(topic) == ["before", "behind"]
     seek.skip(name=topic.name, subscription="s", count=2)
@@ -59,15 +59,15 @@ def test_a_look_passes_over_it_and_a_skip_counts_it(port: SegmentStorage) -> Non
     assert peeked(topic) == ["behind"]
 
 
-def test_entry_buckets_count_it_until_the_last_of_them_has_acknowledged_it(port: SegmentStorage) -> None:
+def test_entry_buckets_count_it_until_the_last_of_them_has_acknowledged_it(storage: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     drive(request(OperationKind.REBUCKET, topic))
     (segment,) = layout_of(topic).active
     create(topic, key_shared=True)
-    key = topic_with_one(port, segment.segment_id, topic)
+    key = topic_with_one(storage, segment.segment_id, topic)
     names = [cursor_name("s", each) for each in bucket_ranges(segment.entry_bucket_splits)]
     for name in names[1:]:
-        port.acknowledge(key, subscription=name, generation=0, position=MESSAGES + 2)
+        storage.acknowledge(key, subscription=name, generation=0, position=MESSAGES + 2)
     assert MESSAGES <= backlog(topic)[segment.segment_id] <= MESSAGES + 2
     seek.skip(name=topic.name, subscription="s", count=100)
     assert backlog(topic)[segment.segment_id] == 0

@@ -26,7 +26,7 @@ from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.positions import AtTime
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey, SegmentStorage
+from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.integration.storage.samples import incarnation_of
@@ -125,7 +125,7 @@ def noticing() -> Iterator[list[events.Event]]:
         events.silence(heard.append)
 
 
-def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentStorage) -> None:
+def test_a_new_subscription_gets_every_kept_segment_exactly_once() -> None:
     topic = make_topic(segments=1)
     subscriptions.create_subscription(name=topic.name, subscription="keeps", kind=SubscriptionType.STREAM)
     expected = {"before"}
@@ -142,9 +142,7 @@ def test_a_new_subscription_gets_every_kept_segment_exactly_once(port: SegmentSt
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_when_it_never_was(
-    port: SegmentStorage,
-) -> None:
+def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_when_it_never_was() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     append(topic, 0, "only")
@@ -162,7 +160,7 @@ def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_w
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned(port: SegmentStorage) -> None:
+def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     due_ms = time.time_ns() // 1_000_000 + 1_500
@@ -191,7 +189,7 @@ def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned(port: Segm
         worker.claim()
 
 
-def test_delivered_is_not_acknowledged(port: SegmentStorage) -> None:
+def test_delivered_is_not_acknowledged() -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     for number in range(100):
@@ -209,7 +207,7 @@ def test_delivered_is_not_acknowledged(port: SegmentStorage) -> None:
     assert get_storage().backlog(key, subscription="q") == 49
 
 
-def test_one_unacknowledged_message_stops_nothing_behind_it(port: SegmentStorage) -> None:
+def test_one_unacknowledged_message_stops_nothing_behind_it() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
@@ -229,7 +227,7 @@ def test_one_unacknowledged_message_stops_nothing_behind_it(port: SegmentStorage
     assert get_storage().backlog(key, subscription="q") == 0
 
 
-def test_nothing_is_acknowledged_far_above_what_was_delivered(port: SegmentStorage) -> None:
+def test_nothing_is_acknowledged_far_above_what_was_delivered() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
@@ -241,7 +239,7 @@ def test_nothing_is_acknowledged_far_above_what_was_delivered(port: SegmentStora
     assert get_storage().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 2_000
 
 
-def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: SegmentStorage) -> None:
+def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements() -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker = Worker(topic, subscription)
@@ -263,9 +261,7 @@ def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements(port: Seg
 
 
 @pytest.mark.parametrize("what", ["topic", "subscription"])
-def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(
-    port: SegmentStorage, what: str
-) -> None:
+def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(what: str) -> None:
     topic = make_topic(segments=2)
     append_everywhere(topic, "former")
     former = Worker(topic, queue_of(topic))
@@ -285,7 +281,7 @@ def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_is_given_back_wakes_the_others(port: SegmentStorage) -> None:
+def test_what_is_given_back_wakes_the_others() -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker = Worker(topic, subscription)
@@ -298,7 +294,7 @@ def test_what_is_given_back_wakes_the_others(port: SegmentStorage) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_nobody_is_woken_when_nothing_comes_back(port: SegmentStorage) -> None:
+def test_nobody_is_woken_when_nothing_comes_back() -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker, idle = Worker(topic, subscription), Worker(topic, subscription, "idle")
@@ -312,7 +308,7 @@ def test_nobody_is_woken_when_nothing_comes_back(port: SegmentStorage) -> None:
     assert heard == []
 
 
-def test_what_is_gone_is_named(port: SegmentStorage) -> None:
+def test_what_is_gone_is_named() -> None:
     topic = make_topic(segments=1)
     subscription = queue_of(topic)
     worker = Worker(topic, subscription)
@@ -332,7 +328,7 @@ def test_what_is_gone_is_named(port: SegmentStorage) -> None:
     worker.give_back()
 
 
-def test_a_message_that_is_never_due_waits_for_ever_and_in_nobodys_way(port: SegmentStorage) -> None:
+def test_a_message_that_is_never_due_waits_for_ever_and_in_nobodys_way() -> None:
     topic = make_topic(segments=1)
     worker = Worker(topic, queue_of(topic))
     never = encode_batch([Record(None, b"never")], published_at_ms=0, deliver_at_ms=2**63 - 1)

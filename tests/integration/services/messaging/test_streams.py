@@ -22,8 +22,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendResult
-from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import override_storage
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, drive, make_topic, request, topic_name
@@ -108,11 +107,10 @@ def test_a_refusal_names_successors_up_to_its_bound_and_no_crowd(more: int, told
 
 
 def test_a_segment_that_is_terminated_before_its_layout_names_the_next_epoch() -> None:
-    with override_storage(MemorySegments()) as port:
-        topic = make_topic(segments=1)
-        port.terminate(Group(topic).key(0), fence=None)
-        with pytest.raises(SegmentTerminated) as refused:
-            append(topic, 0, batch())
+    topic = make_topic(segments=1)
+    get_storage().terminate(Group(topic).key(0), fence=None)
+    with pytest.raises(SegmentTerminated) as refused:
+        append(topic, 0, batch())
     assert (refused.value.epoch, refused.value.successors) == (topic.epoch + 1, [])
 
 

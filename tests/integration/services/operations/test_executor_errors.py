@@ -1,6 +1,7 @@
 """The driver in trouble: errors are kept, attempts bounded before the point of no return, leases renewed."""
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from pytest_django import Settings
@@ -13,12 +14,10 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import Moment
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import Fence, SegmentKey
-from scalable.storage.memory import MemorySegments
+from scalable.storage.base import Fence, SegmentKey, SegmentStorage
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
-from tests.support.services.interruptions import assert_sound, crash, expire_lease, interrupted
-from tests.support.services.mortal import Crash
+from tests.support.services.interruptions import Crash, assert_sound, crash, expire_lease, interrupted
 from tests.support.topology import (
     ACTOR,
     append_everywhere,
@@ -35,24 +34,13 @@ class Unreachable(Exception):
     """What a data plane outside the metadata database answers at times."""
 
 
-class UnreachableSegments(MemorySegments):
-    """A data plane whose `effect` fails as long as `broken`."""
-
-    def __init__(self, effect: str) -> None:
-        super().__init__()
-        self.effect, self.broken = effect, False
-
-    def _reach(self, effect: str) -> None:
-        if self.broken and effect == self.effect:
-            raise Unreachable(effect)
+class FailingStorage(PostgresStorage):
+    broken = False
 
     def create(self, key: SegmentKey, **arguments: Any) -> None:
-        self._reach("create")
+        if self.broken:
+            raise Unreachable("create")
         super().create(key, **arguments)
-
-    def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
-        self._reach("terminate")
-        return super().terminate(key, fence=fence)
 
 
 def _exhaust(operation: OperationRecord) -> OperationRecord:
@@ -63,11 +51,11 @@ def _exhaust(operation: OperationRecord) -> OperationRecord:
 
 
 def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings: Settings) -> None:
-    port = UnreachableSegments("create")
-    with override_storage(port):
+    storage = FailingStorage()
+    with override_storage(storage):
         topic = make_topic()
         operation = request(OperationKind.SPLIT, topic)
-        port.broken = True
+        storage.broken = True
         failed = drive(operation)
         assert (failed.outcome, failed.phase, failed.attempts) == (None, Phase.PLANNED, 1)
         assert failed.error is not None
@@ -76,22 +64,22 @@ def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings:
         assert recovery.sweep_operations() == []
         expire_lease(operation)
         assert recovery.sweep_operations() == [operation.operation_id]
-        port.broken = False
+        storage.broken = False
         done = drive(operation)
         assert (done.outcome, done.error, done.attempts) == (Outcome.SUCCEEDED, None, 2)
 
 
 def test_before_the_point_of_no_return_attempts_are_bounded_and_leave_nothing() -> None:
-    port = UnreachableSegments("create")
-    with override_storage(port):
+    storage = FailingStorage()
+    with override_storage(storage):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(OperationKind.SPLIT, topic)
-        port.broken = True
+        storage.broken = True
         failed = _exhaust(operation)
         assert (failed.outcome, failed.attempts) == (Outcome.FAILED, executor.MAX_ATTEMPTS)
         assert failed.error is not None
-        port.broken = False
+        storage.broken = False
         assert drive(request(OperationKind.SPLIT, topic)).outcome is Outcome.SUCCEEDED
         assert_sound(topic, messages)
 
@@ -108,8 +96,8 @@ class UnsealableSegments(PostgresStorage):
 
 
 def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
-    port = UnsealableSegments()
-    with override_storage(port):
+    storage = UnsealableSegments()
+    with override_storage(storage):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
         operation = request(OperationKind.SPLIT, topic)
@@ -118,33 +106,30 @@ def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
         failed = _exhaust(operation)
         assert (failed.outcome, failed.phase) == (Outcome.FAILED, Phase.PLANNED)
         assert topics.get_topic(name=topic.name).epoch == topic.epoch
-        port.broken = False
+        storage.broken = False
         assert drive(request(OperationKind.SPLIT, topic)).outcome is Outcome.SUCCEEDED
         assert_sound(topic, messages)
 
 
-def test_behind_the_point_of_no_return_it_goes_on_for_ever() -> None:
-    port = UnreachableSegments("terminate")
-    with override_storage(port):
-        topic = make_topic()
-        messages = append_everywhere(topic, "before")
-        operation = request(OperationKind.MERGE, topic)
-        port.broken = True
+def test_committed_operation_is_retried_indefinitely() -> None:
+    topic = make_topic()
+    messages = append_everywhere(topic, "before")
+    operation = request(OperationKind.MERGE, topic)
+    with patch.object(executor, "reconcile_subscriptions", side_effect=Unreachable):
         stuck = _exhaust(_exhaust(operation))
-        assert (stuck.outcome, stuck.phase) == (None, Phase.TERMINATING)
-        port.broken = False
-        expire_lease(operation)
-        assert drive(operation).outcome is Outcome.SUCCEEDED
-        assert_sound(topic, messages)
+    assert (stuck.outcome, stuck.phase) == (None, Phase.COMMITTED)
+    expire_lease(operation)
+    assert drive(operation).outcome is Outcome.SUCCEEDED
+    assert_sound(topic, messages)
 
 
-def test_runners_that_die_without_a_word_are_counted_too(external: MemorySegments) -> None:
+def test_runners_that_die_without_a_word_are_counted_too() -> None:
     topic = make_topic()
     operation = request(OperationKind.SPLIT, topic)
     for _ in range(executor.MAX_ATTEMPTS):
         expire_lease(operation)
         with pytest.raises(Crash):
-            interrupted(operation, Phase.CHILDREN_CREATED, Moment.AFTER_EFFECT, crash)
+            interrupted(operation, Phase.COMMITTED, Moment.AFTER_EFFECT, crash)
     expire_lease(operation)
     assert drive(operation).outcome is Outcome.FAILED
     assert_sound(topic, set())
@@ -164,13 +149,14 @@ def test_a_plan_that_no_longer_fits_fails_and_frees_its_segments() -> None:
     assert operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True) == []
 
 
-def test_a_topic_deleted_by_force_ends_its_operation_quietly(external: MemorySegments) -> None:
+@pytest.mark.parametrize("moment", [Moment.BEFORE_EFFECT, Moment.AFTER_RECORDING])
+def test_a_topic_deleted_by_force_ends_its_operation_quietly(moment: Moment) -> None:
     topic = make_topic()
     operation = request(OperationKind.SPLIT, topic)
     interrupted(
         operation,
-        Phase.CHILDREN_CREATED,
-        Moment.AFTER_RECORDING,
+        Phase.COMMITTED,
+        moment,
         lambda: topics.delete_topic(name=topic.name, force=True, actor=ACTOR),
     )
     assert store_ids(topic) == set()
@@ -193,20 +179,20 @@ def test_the_sweep_finds_what_waits_and_nothing_else(settings: Settings) -> None
     assert read(fresh.operation_id).attempts == 0
 
 
-def test_a_long_effect_renews_its_lease(external: MemorySegments, settings: Settings) -> None:
+def test_a_long_effect_renews_its_lease(storage: SegmentStorage, settings: Settings) -> None:
     settings.SCALABLE_OPERATION_LEASE_SECONDS = 0
     topic = make_topic(segments=1)
     operation = operation_requests.request_split(
         name=topic.name, segment_id=0, boundaries=range(1, 20), actor=ACTOR
     )
     expiries: list[Any] = []
-    original = external.create
+    original = storage.create
 
     def create(key: SegmentKey, **arguments: Any) -> None:
         expiries.append(Operation.objects.values_list("lease_expires_at", flat=True).get())
         original(key, **arguments)
 
-    external.create = create  # type: ignore[method-assign]
-    assert drive(operation).outcome is Outcome.SUCCEEDED
+    with patch.object(storage, "create", create):
+        assert drive(operation).outcome is Outcome.SUCCEEDED
     assert len(expiries) == 20
     assert expiries == sorted(set(expiries)), "each one later than the one before"

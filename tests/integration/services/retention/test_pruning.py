@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
+from unittest.mock import patch
 
 import pytest
 from django.db import connections
@@ -22,7 +23,7 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
 from scalable.storage.base import CursorBacklog, SegmentKey, SegmentStorage
-from scalable.storage.memory import MemorySegments
+from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
 from tests.support.services.aged_topics import (
     FOR_EVER,
@@ -36,8 +37,7 @@ from tests.support.services.aged_topics import (
     subscribe,
 )
 from tests.support.services.consumer_group import Group
-from tests.support.services.interruptions import crash, expire_lease, interrupted
-from tests.support.services.mortal import Crash
+from tests.support.services.interruptions import Crash, crash, expire_lease, interrupted
 from tests.support.topology import ACTOR, append, drive, make_topic, read_all, request, store_ids
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -50,7 +50,7 @@ def prune(topic: topics.TopicRecord) -> tuple[int, ...]:
 # Age
 
 
-def test_vector_81_a_retention_of_a_minute_counts_from_sealing(port: SegmentStorage) -> None:
+def test_vector_81_a_retention_of_a_minute_counts_from_sealing() -> None:
     topic = split_topic()
     keep(topic, 60)
     load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
@@ -71,7 +71,7 @@ def test_vector_81_a_retention_of_a_minute_counts_from_sealing(port: SegmentStor
     assert remembered(topic) == [(0, [], [1, 2])]
 
 
-def test_vector_81_a_retention_of_minus_one_is_for_ever(port: SegmentStorage) -> None:
+def test_vector_81_a_retention_of_minus_one_is_for_ever() -> None:
     topic = split_topic()
     keep(topic, FOR_EVER)
     age(topic, seconds=10**8)
@@ -96,7 +96,7 @@ def test_the_namespace_rules_where_the_topic_says_nothing(own: int | None, prune
 # Who needs it
 
 
-def test_three_unread_messages_of_one_subscription_hold_a_segment(port: SegmentStorage) -> None:
+def test_three_unread_messages_of_one_subscription_hold_a_segment() -> None:
     topic = split_topic(messages=3)
     subscribe(topic, "done")
     acknowledge(topic, 3, cursor="done")
@@ -108,7 +108,7 @@ def test_three_unread_messages_of_one_subscription_hold_a_segment(port: SegmentS
     assert prune(topic) == (0,)
 
 
-def test_a_deleted_subscription_holds_nothing(port: SegmentStorage) -> None:
+def test_a_deleted_subscription_holds_nothing() -> None:
     topic = split_topic()
     subscribe(topic)
     assert prune(topic) == ()
@@ -116,11 +116,11 @@ def test_a_deleted_subscription_holds_nothing(port: SegmentStorage) -> None:
     assert prune(topic) == (0,)
 
 
-def test_every_entry_bucket_holds_its_segment(port: SegmentStorage) -> None:
+def test_every_entry_bucket_holds_its_segment(storage: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, key_shared=True)
     key = SegmentKey(topic.incarnation, 0)
-    names = sorted(cursor.subscription for cursor in port.cursors(key))
+    names = sorted(cursor.subscription for cursor in storage.cursors(key))
     assert len(names) > 1
     for name in names:
         assert prune(topic) == ()
@@ -128,19 +128,19 @@ def test_every_entry_bucket_holds_its_segment(port: SegmentStorage) -> None:
     assert prune(topic) == (0,)
 
 
-def test_a_hole_of_a_queue_holds_its_segment(port: SegmentStorage) -> None:
+def test_a_hole_of_a_queue_holds_its_segment(storage: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, kind=SubscriptionType.QUEUE)
     key = SegmentKey(topic.incarnation, 0)
-    port.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(0, 1), (2, 3)])
+    storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(0, 1), (2, 3)])
     assert prune(topic) == ()
-    port.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2)])
+    storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2)])
     assert prune(topic) == (0,)
 
 
 @pytest.mark.parametrize(("holds", "before"), [(True, ()), (False, (0,))])
 def test_a_checkpoint_group_holds_by_its_floor_unless_it_was_made_not_to(
-    port: SegmentStorage, holds: bool, before: tuple[int, ...]
+    holds: bool, before: tuple[int, ...]
 ) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, kind=SubscriptionType.CHECKPOINT, holds_pruning=holds)
@@ -153,7 +153,7 @@ def test_a_checkpoint_group_holds_by_its_floor_unless_it_was_made_not_to(
 # Which, and in which order
 
 
-def test_a_chain_goes_at_once_and_leaves_its_history(port: SegmentStorage) -> None:
+def test_a_chain_goes_at_once_and_leaves_its_history() -> None:
     topic = split_topic()
     split(topic, 1)
     split(topic, 3)
@@ -172,7 +172,7 @@ def test_the_parents_of_what_is_pruned_later_are_remembered() -> None:
     assert remembered(topic) == [(0, [], [1, 2]), (1, [0], [3, 4])]
 
 
-def test_a_kept_ancestor_keeps_its_descendants(port: SegmentStorage) -> None:
+def test_a_kept_ancestor_keeps_its_descendants() -> None:
     topic = split_topic(messages=3)
     split(topic, 1)
     subscribe(topic)
@@ -181,7 +181,7 @@ def test_a_kept_ancestor_keeps_its_descendants(port: SegmentStorage) -> None:
     assert prune(topic) == (0, 1)
 
 
-def test_a_segment_of_an_unfinished_operation_waits(external: MemorySegments) -> None:
+def test_a_segment_of_an_unfinished_operation_waits() -> None:
     topic = make_topic("busy", segments=1)
     operation = request(OperationKind.SPLIT, topic)
     with pytest.raises(Crash):
@@ -205,7 +205,7 @@ def test_a_sweep_is_bounded_and_comes_back_at_once(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
-    class Failing(MemorySegments):
+    class Failing(PostgresStorage):
         broken = 0
 
         def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
@@ -213,10 +213,10 @@ def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> 
                 raise OSError("out of reach")
             return super().backlogs(incarnation=incarnation, subscription=subscription)
 
-    port = Failing()
-    with override_storage(port):
+    storage = Failing()
+    with override_storage(storage):
         broken, fine = split_topic("broken"), split_topic("fine")
-        port.broken = broken.incarnation
+        storage.broken = broken.incarnation
         swept = pruning.sweep_due_topics()
     assert {broken.incarnation, fine.incarnation} <= set(swept)
     assert (kept(broken), kept(fine)) == ({0, 1, 2}, {1, 2})
@@ -226,13 +226,13 @@ def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> 
 # At the same time
 
 
-def test_a_subscription_made_between_check_and_prune_is_not_robbed(port: SegmentStorage) -> None:
+def test_a_subscription_made_between_check_and_prune_is_not_robbed() -> None:
     topic = split_topic()
     pruned = pruning.prune_topic(incarnation=topic.incarnation, probe=lambda: subscribe(topic))
     assert (pruned, kept(topic), len(read_all(topic))) == ((), {0, 1, 2}, 3)
 
 
-def test_a_seek_back_between_check_and_prune_stops_it(port: SegmentStorage) -> None:
+def test_a_seek_back_between_check_and_prune_stops_it() -> None:
     topic = split_topic()
     subscribe(topic)
     group = Group(topic)
@@ -241,7 +241,7 @@ def test_a_seek_back_between_check_and_prune_stops_it(port: SegmentStorage) -> N
     assert (pruned, kept(topic)) == ((), {0, 1, 2})
 
 
-def test_of_two_sweepers_one_prunes_and_none_fails(port: SegmentStorage) -> None:
+def test_of_two_sweepers_one_prunes_and_none_fails() -> None:
     topic = split_topic()
     barrier = Barrier(2, timeout=60)
 
@@ -257,30 +257,20 @@ def test_of_two_sweepers_one_prunes_and_none_fails(port: SegmentStorage) -> None
     assert topics.get_topic(name=topic.name).epoch == 2
 
 
-def test_a_store_that_outlives_its_segment_is_swept(external: MemorySegments) -> None:
-    class Stubborn(MemorySegments):
-        def delete(self, key: SegmentKey) -> None:
-            raise OSError("died before the store was deleted")
-
-    stubborn = Stubborn()
-    with override_storage(stubborn):
-        topic = split_topic()
-        with pytest.raises(OSError, match="died"):
-            prune(topic)
-        assert kept(topic) == {1, 2}
-        assert store_ids(topic) == {0, 1, 2}
-    swept = MemorySegments()
-    swept._stores = stubborn._stores
-    with override_storage(swept):
-        orphans, _ = recovery.sweep_stores()
-        assert SegmentKey(topic.incarnation, 0) in orphans
-        assert store_ids(topic) == {1, 2}
+def test_a_store_that_outlives_its_segment_is_swept() -> None:
+    topic = split_topic()
+    with patch.object(pruning, "delete_stores", side_effect=Crash), pytest.raises(Crash):
+        prune(topic)
+    assert kept(topic) == {1, 2}
+    assert store_ids(topic) == {0, 1, 2}
+    assert SegmentKey(topic.incarnation, 0) in recovery.sweep_stores()
+    assert store_ids(topic) == {1, 2}
 
 
 # What is left
 
 
-def test_watchers_are_told_what_was_removed(port: SegmentStorage) -> None:
+def test_watchers_are_told_what_was_removed() -> None:
     topic = split_topic()
     before = watch.topology(incarnation=topic.incarnation)
     assert before is not None
@@ -294,7 +284,7 @@ def test_watchers_are_told_what_was_removed(port: SegmentStorage) -> None:
     assert after.epoch == before.epoch + 1
 
 
-def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on(port: SegmentStorage) -> None:
+def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on() -> None:
     topic = make_topic("owned", segments=1)
     group = Group(topic)
     group.join("consumer")
@@ -310,7 +300,7 @@ def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on(port: Segme
     assert set(assigned.values_list("segment_id", flat=True)) == {1, 2}
 
 
-def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens(port: SegmentStorage) -> None:
+def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens() -> None:
     topic = split_topic()
     subscribe(topic, kind=SubscriptionType.STREAM, holds_pruning=False)
     group = Group(topic)
@@ -322,7 +312,7 @@ def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens(port: Segment
     assert group.subscription.generation > generation
 
 
-def test_tiles_are_the_past_and_stay(port: SegmentStorage) -> None:
+def test_tiles_are_the_past_and_stay() -> None:
     topic = split_topic()
     minute = topic.created_at_ms // 60_000 * 60_000
     tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
@@ -337,7 +327,7 @@ def test_tiles_are_the_past_and_stay(port: SegmentStorage) -> None:
     assert not LoadTile.objects.filter(topic_id=topic.incarnation).exists()
 
 
-def test_a_new_subscription_begins_at_the_oldest_that_is_kept(port: SegmentStorage) -> None:
+def test_a_new_subscription_begins_at_the_oldest_that_is_kept() -> None:
     topic = split_topic()
     append(topic, 1, "kept")
     prune(topic)
@@ -357,7 +347,7 @@ def test_a_new_subscription_begins_at_the_oldest_that_is_kept(port: SegmentStora
     assert read_all(topic) == ["kept"]
 
 
-def test_a_late_acknowledgement_of_a_pruned_segment_is_refused(port: SegmentStorage) -> None:
+def test_a_late_acknowledgement_of_a_pruned_segment_is_refused() -> None:
     topic = split_topic()
     subscribe(topic)
     group = Group(topic)

@@ -10,7 +10,7 @@ from scalable.metadata.topics import retention
 from scalable.models import Topic
 from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.support.services.aged_topics import acknowledge, keep, split, subscribe
 from tests.support.topology import append, append_everywhere, make_topic
@@ -37,9 +37,7 @@ def doubling(pauses_seconds: list[int], first: int) -> bool:
     return all(0 <= pause - due <= 5 for pause, due in zip(pauses_seconds, expected, strict=True))
 
 
-def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(
-    settings: Settings, port: SegmentStorage
-) -> None:
+def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(settings: Settings) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("quiet", segments=1)
     subscribe(topic)
@@ -52,7 +50,7 @@ def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(
 
 
 def test_a_topic_with_sealed_segments_is_never_quiet_and_swept_at_once_when_one_is_sealed(
-    settings: Settings, port: SegmentStorage
+    settings: Settings,
 ) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("sealed", segments=1)
@@ -65,9 +63,7 @@ def test_a_topic_with_sealed_segments_is_never_quiet_and_swept_at_once_when_one_
     assert all(pause in range(30, 36) for pause in pauses(topic, 3))
 
 
-def test_messages_that_go_by_age_wait_little_longer_than_that(
-    settings: Settings, port: SegmentStorage
-) -> None:
+def test_messages_that_go_by_age_wait_little_longer_than_that(settings: Settings) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("aged", segments=1)
     subscribe(topic)
@@ -75,7 +71,7 @@ def test_messages_that_go_by_age_wait_little_longer_than_that(
     assert max(pauses(topic, 5)) in range(90, 96)
 
 
-def test_an_idle_topic_costs_a_sweep_the_same_few_statements(port: SegmentStorage) -> None:
+def test_an_idle_topic_costs_a_sweep_the_same_few_statements() -> None:
     topic = make_topic("idle", segments=8)
     subscribe(topic)
     append_everywhere(topic, "first")

@@ -1,7 +1,5 @@
 """Messages that every cursor and the retention have passed go from the front of segments, active ones too."""
 
-import time
-
 import pytest
 from django.db import connection
 
@@ -15,8 +13,7 @@ from scalable.services.policies import retention as retention_policies
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
-from scalable.storage.memory import MemorySegments
-from scalable.storage.registry import get_storage, override_storage
+from scalable.storage.registry import get_storage
 from tests.support.services.aged_topics import FOR_EVER, acknowledge, keep, kept, split_topic, subscribe
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, make_topic
@@ -40,7 +37,7 @@ def start_of(topic: TopicRecord, segment_id: int = 0) -> int:
     return get_storage().stats(SegmentKey(topic.incarnation, segment_id)).start_offset
 
 
-def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(port: SegmentStorage) -> None:
+def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(storage: SegmentStorage) -> None:
     topic = filled()
     subscribe(topic, "fast")
     subscribe(topic, "slow")
@@ -49,20 +46,20 @@ def test_an_active_segment_is_trimmed_up_to_its_slowest_cursor(port: SegmentStor
     assert start_of(topic) == 0
     acknowledge(topic, 4, cursor="slow")
     assert start_of(topic) == 4
-    page = port.read(SegmentKey(topic.incarnation, 0), offset=0, max_bytes=10_000, max_batches=99)
+    page = storage.read(SegmentKey(topic.incarnation, 0), offset=0, max_bytes=10_000, max_batches=99)
     assert [batch.base_offset for batch in page.batches] == [4, 5, 6, 7, 8, 9]
     append(topic, 0, "later")
-    assert port.stats(SegmentKey(topic.incarnation, 0)).end_offset == 11
+    assert storage.stats(SegmentKey(topic.incarnation, 0)).end_offset == 11
 
 
-def test_every_entry_bucket_and_every_floor_counts(port: SegmentStorage) -> None:
+def test_every_entry_bucket_and_every_floor_counts(storage: SegmentStorage) -> None:
     topic = filled()
     subscribe(topic, "shared", key_shared=True)
     subscribe(topic, "group", kind=SubscriptionType.CHECKPOINT)
     subscribe(topic, "loose", kind=SubscriptionType.CHECKPOINT, holds_pruning=False)
     key = SegmentKey(topic.incarnation, 0)
     buckets = [
-        cursor.subscription for cursor in port.cursors(key) if cursor.subscription.startswith("shared/")
+        cursor.subscription for cursor in storage.cursors(key) if cursor.subscription.startswith("shared/")
     ]
     for number, cursor in enumerate(sorted(buckets)):
         assert start_of(topic) == 0
@@ -74,7 +71,7 @@ def test_every_entry_bucket_and_every_floor_counts(port: SegmentStorage) -> None
     assert start_of(topic) == 5
 
 
-def test_what_nobody_has_subscribed_to_yet_is_kept_for_the_first_who_does(port: SegmentStorage) -> None:
+def test_what_nobody_has_subscribed_to_yet_is_kept_for_the_first_who_does() -> None:
     topic = filled()
     assert start_of(topic) == 0
     subscribe(topic, "loose", holds_pruning=False)
@@ -95,22 +92,20 @@ def test_a_time_lets_go_without_any_subscription() -> None:
 
 
 def test_a_time_and_a_cursor_both_hold() -> None:
-    now_ms = time.time_ns() // 1_000_000
-    clock_ms = [now_ms - 2 * HOUR * 1_000]
-    with override_storage(MemorySegments(now_ms=lambda: clock_ms[0])):
-        topic = filled(batches=4)
-        clock_ms[0] = now_ms
-        for number in range(3):
-            append(topic, 0, f"recent {number}")
-        keep(topic, HOUR)
-        subscribe(topic)
-        acknowledge(topic, 2)
-        assert start_of(topic) == 2
-        acknowledge(topic, 6)
-        assert start_of(topic) == 4
+    topic = filled(batches=4)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '2 hours'")
+    for number in range(3):
+        append(topic, 0, f"recent {number}")
+    keep(topic, HOUR)
+    subscribe(topic)
+    acknowledge(topic, 2)
+    assert start_of(topic) == 2
+    acknowledge(topic, 6)
+    assert start_of(topic) == 4
 
 
-def test_a_sealed_segment_is_trimmed_before_it_goes(port: SegmentStorage) -> None:
+def test_a_sealed_segment_is_trimmed_before_it_goes() -> None:
     topic = split_topic(messages=3)
     subscribe(topic)
     acknowledge(topic, 2)
@@ -120,7 +115,7 @@ def test_a_sealed_segment_is_trimmed_before_it_goes(port: SegmentStorage) -> Non
     assert kept(topic) == {1, 2}
 
 
-def test_readers_of_what_was_trimmed_go_on_at_the_start(port: SegmentStorage) -> None:
+def test_readers_of_what_was_trimmed_go_on_at_the_start() -> None:
     topic = filled()
     subscribe(topic, "fast")
     acknowledge(topic, 6, cursor="fast")
@@ -150,7 +145,7 @@ def test_samples_of_the_load_are_kept_for_an_hour() -> None:
     assert get_storage().stats(SegmentKey(samples.incarnation, 0)).start_offset == 3
 
 
-def test_minus_one_keeps_all(port: SegmentStorage) -> None:
+def test_minus_one_keeps_all() -> None:
     topic = filled()
     keep(topic, FOR_EVER)
     subscribe(topic)
@@ -158,7 +153,7 @@ def test_minus_one_keeps_all(port: SegmentStorage) -> None:
     assert start_of(topic) == 0
 
 
-def test_a_time_holds_what_is_acknowledged(port: SegmentStorage) -> None:
+def test_a_time_holds_what_is_acknowledged() -> None:
     topic = filled()
     keep(topic, HOUR)
     subscribe(topic)
@@ -167,7 +162,7 @@ def test_a_time_holds_what_is_acknowledged(port: SegmentStorage) -> None:
 
 
 def test_a_large_backlog_goes_in_bounded_rounds(
-    monkeypatch: pytest.MonkeyPatch, port: SegmentStorage
+    monkeypatch: pytest.MonkeyPatch, storage: SegmentStorage
 ) -> None:
     monkeypatch.setattr(retention, "BATCHES_PER_ROUND", 2)
     monkeypatch.setattr(retention, "ROUNDS_PER_SWEEP", 3)
@@ -175,6 +170,6 @@ def test_a_large_backlog_goes_in_bounded_rounds(
     subscribe(topic)
     acknowledge(topic, 9)
     retention.sweep_topic(incarnation=topic.incarnation)
-    assert port.stats(SegmentKey(topic.incarnation, 0)).start_offset == 6
+    assert storage.stats(SegmentKey(topic.incarnation, 0)).start_offset == 6
     assert topic.incarnation in retention.sweep_due_topics()  # the rest is due at once
-    assert port.stats(SegmentKey(topic.incarnation, 0)).start_offset == 9
+    assert storage.stats(SegmentKey(topic.incarnation, 0)).start_offset == 9

@@ -29,8 +29,8 @@ STEPS = 40
 class History:
     """A topic with one subscription of each kind, and random things that happen to it."""
 
-    def __init__(self, port: SegmentStorage, seed: int) -> None:
-        self.port, self.chance = port, random.Random(seed)
+    def __init__(self, storage: SegmentStorage, seed: int) -> None:
+        self.storage, self.chance = storage, random.Random(seed)
         self.topic: TopicRecord = make_topic(segments=2)
         self.stream = create(self.topic, "stream")
         self.shared = create(self.topic, "shared", key_shared=True)
@@ -65,18 +65,18 @@ class History:
         records = [Record(self.chance.choice(keys), b"value") for _ in range(self.chance.randrange(1, 12))]
         starts = [one.start for one in bucket_ranges(segment.entry_bucket_splits)[1:]]
         batch = encode_batch(records, published_at_ms=0, bucket_starts=starts)
-        self.port.append(self.key(segment), [batch], producer=None)
+        self.storage.append(self.key(segment), [batch], producer=None)
 
     def acknowledge(self) -> None:
         segment = self.any_segment()
-        stats = self.port.stats(self.key(segment))
+        stats = self.storage.stats(self.key(segment))
         for name in ("stream", *self.shared_cursors(segment)):
             if self.chance.random() < 0.5:
-                cursor = self.port.cursor(self.key(segment), subscription=name)
+                cursor = self.storage.cursor(self.key(segment), subscription=name)
                 assert cursor is not None
                 if stats.end_offset > cursor.position:
                     position = self.chance.randint(cursor.position, stats.end_offset)
-                    self.port.acknowledge(
+                    self.storage.acknowledge(
                         self.key(segment), subscription=name, generation=cursor.generation, position=position
                     )
         if stats.end_offset > stats.start_offset:
@@ -84,7 +84,7 @@ class History:
             end = min(stats.end_offset, first + self.chance.randrange(1, 4))
             for name in ("queue", *self.shared_cursors(segment)):
                 if name == "queue" or self.chance.random() < 0.5:
-                    self.port.acknowledge_ranges(
+                    self.storage.acknowledge_ranges(
                         self.key(segment), subscription=name, generation=None, ranges=[(first, end)]
                     )
 
@@ -112,7 +112,7 @@ class History:
     def seek(self) -> None:
         positions = {}
         for segment in self.layout.segments.values():
-            stats = self.port.stats(self.key(segment))
+            stats = self.storage.stats(self.key(segment))
             positions[segment.segment_id] = self.chance.randint(stats.start_offset, stats.end_offset)
         chosen = self.chance.choice(self.subscriptions)
         seek.seek(name=self.topic.name, subscription=chosen.name, start=AtPositions(positions))
@@ -125,8 +125,8 @@ class History:
 
     def trim(self) -> None:
         segment = self.any_segment()
-        end = self.port.stats(self.key(segment)).end_offset
-        self.port.trim(self.key(segment), before_offset=self.chance.randint(0, end), max_batches=2)
+        end = self.storage.stats(self.key(segment)).end_offset
+        self.storage.trim(self.key(segment), before_offset=self.chance.randint(0, end), max_batches=2)
 
     def shared_cursors(self, segment: Segment) -> list[str]:
         return [cursor_name("shared", each) for each in bucket_ranges(segment.entry_bucket_splits)]
@@ -142,7 +142,7 @@ class History:
 
     def messages(self, subscription: SubscriptionRecord, segment: Segment) -> Iterator[int]:
         if not subscription.key_shared:
-            state = self.port.cursor(self.key(segment), subscription=subscription.name)
+            state = self.storage.cursor(self.key(segment), subscription=subscription.name)
             assert state is not None
             acknowledged = {each for first, end in state.acknowledged for each in range(first, end)}
             for base, count, _ in self.batches(segment):
@@ -151,7 +151,7 @@ class History:
                         yield offset
             return
         for bucket in bucket_ranges(segment.entry_bucket_splits):
-            state = self.port.cursor(self.key(segment), subscription=cursor_name("shared", bucket))
+            state = self.storage.cursor(self.key(segment), subscription=cursor_name("shared", bucket))
             assert state is not None
             acknowledged = {each for first, end in state.acknowledged for each in range(first, end)}
             for base, _, payload in self.batches(segment):
@@ -164,7 +164,7 @@ class History:
     def batches(self, segment: Segment) -> Iterator[tuple[int, int, bytes]]:
         offset = 0
         while True:
-            page = self.port.read(self.key(segment), offset=offset, max_bytes=1_000_000, max_batches=1_000)
+            page = self.storage.read(self.key(segment), offset=offset, max_bytes=1_000_000, max_batches=1_000)
             if not page.batches:
                 return
             yield from ((each.base_offset, each.count, each.payload) for each in page.batches)
@@ -173,8 +173,8 @@ class History:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_the_backlog_is_what_a_fresh_reader_receives(port: SegmentStorage, seed: int) -> None:
-    history = History(port, seed)
+def test_the_backlog_is_what_a_fresh_reader_receives(storage: SegmentStorage, seed: int) -> None:
+    history = History(storage, seed)
     for _ in range(STEPS):
         history.chance.choice(history.steps)()
         for subscription in history.subscriptions:

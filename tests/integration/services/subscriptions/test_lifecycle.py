@@ -21,8 +21,7 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek
 from scalable.services.subscriptions.positions import AtPositions, Start
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
-from scalable.storage.memory import MemorySegments
+from scalable.storage.base import SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
 from tests.support.services.consumer_group import Group
@@ -61,9 +60,9 @@ def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]
 
 def cursor_names(topic: TopicRecord) -> dict[int, list[str]]:
     """Name the cursors of each store of the topic."""
-    port = get_storage()
-    keys = port.keys(incarnation=topic.incarnation)
-    return {key.segment_id: [each.subscription for each in port.cursors(key)] for key in keys}
+    storage = get_storage()
+    keys = storage.keys(incarnation=topic.incarnation)
+    return {key.segment_id: [each.subscription for each in storage.cursors(key)] for key in keys}
 
 
 def grow(topic: TopicRecord) -> None:
@@ -79,9 +78,7 @@ def grow(topic: TopicRecord) -> None:
 
 
 @pytest.mark.parametrize(("kind", "key_shared"), KINDS)
-def test_one_made_after_a_split_receives_everything(
-    port: SegmentStorage, kind: SubscriptionType, key_shared: bool
-) -> None:
+def test_one_made_after_a_split_receives_everything(kind: SubscriptionType, key_shared: bool) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, kind=kind, key_shared=key_shared)
@@ -91,7 +88,7 @@ def test_one_made_after_a_split_receives_everything(
     assert len(set(seen)) == 20
 
 
-def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket(port: SegmentStorage) -> None:
+def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket() -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=True)
     assert cursor_names(topic) == {0: ["s/0000-3fff", "s/4000-7fff", "s/8000-bfff", "s/c000-ffff"]}
@@ -99,14 +96,14 @@ def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket(port: SegmentStorag
     assert cursor_names(topic) == {0: []}
 
 
-def test_only_a_stream_shares_keys(port: SegmentStorage) -> None:
+def test_only_a_stream_shares_keys() -> None:
     topic = make_topic()
     with pytest.raises(InvalidParameter):
         create(topic, kind=QUEUE, key_shared=True)
     assert cursor_names(topic) == {0: [], 1: []}
 
 
-def test_one_that_exists_stays_as_it_is(port: SegmentStorage) -> None:
+def test_one_that_exists_stays_as_it_is() -> None:
     topic = make_topic()
     append_everywhere(topic, "before")
     made = create(topic, start="latest")
@@ -118,7 +115,7 @@ def test_one_that_exists_stays_as_it_is(port: SegmentStorage) -> None:
     assert cursor_names(topic) == {0: ["s"], 1: ["s"]}
 
 
-class _Embedded(PostgresStorage):
+class FailingStorage(PostgresStorage):
     """Loses its connection at the cursor of one segment."""
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
@@ -127,21 +124,8 @@ class _Embedded(PostgresStorage):
         super().create_cursor(key, subscription=subscription, position=position)
 
 
-class _Memory(MemorySegments):
-    """Fails at the cursor of one segment, once."""
-
-    failed = False
-
-    def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
-        if key.segment_id == 2 and not self.failed:
-            self.failed = True
-            raise SegmentStoreMissing(segment_id=2)
-        super().create_cursor(key, subscription=subscription, position=position)
-
-
-@pytest.mark.parametrize("adapter", [_Embedded, _Memory])
-def test_when_one_cursor_fails_nothing_half_made_remains(adapter: type[SegmentStorage]) -> None:
-    with override_storage(adapter()):
+def test_when_one_cursor_fails_nothing_half_made_remains() -> None:
+    with override_storage(FailingStorage()):
         topic = make_topic(segments=4)
         with pytest.raises(SegmentStoreMissing):
             create(topic)
@@ -149,15 +133,7 @@ def test_when_one_cursor_fails_nothing_half_made_remains(adapter: type[SegmentSt
         assert cursor_names(topic) == {0: [], 1: [], 2: [], 3: []}
 
 
-def test_after_a_failure_it_is_made_whole(external: MemorySegments) -> None:
-    topic = make_topic(segments=4)
-    append_everywhere(topic, "before")
-    external.create_cursor(SegmentKey(topic.incarnation, 2), subscription="s", position=1)
-    create(topic)  # what a process that died left behind is no position of the new one
-    assert backlog(topic) == {0: 1, 1: 1, 2: 1, 3: 1}
-
-
-def test_an_idle_one_receives_what_comes_during_and_after_a_split(port: SegmentStorage) -> None:
+def test_an_idle_one_receives_what_comes_during_and_after_a_split() -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -167,7 +143,7 @@ def test_an_idle_one_receives_what_comes_during_and_after_a_split(port: SegmentS
 # Where it begins.
 
 
-def test_it_begins_at_the_end(port: SegmentStorage) -> None:
+def test_it_begins_at_the_end() -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start="latest")
@@ -175,7 +151,7 @@ def test_it_begins_at_the_end(port: SegmentStorage) -> None:
     assert backlog(topic) == {0: 0, 1: 1, 2: 1}
 
 
-def test_it_begins_at_positions_and_what_they_do_not_name_is_unread(port: SegmentStorage) -> None:
+def test_it_begins_at_positions_and_what_they_do_not_name_is_unread() -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start=AtPositions({0: 10, 1: 3}, topic.incarnation))
@@ -191,7 +167,7 @@ def test_it_begins_at_positions_and_what_they_do_not_name_is_unread(port: Segmen
     ],
 )
 def test_positions_that_do_not_fit_are_refused_and_nothing_is_made(
-    port: SegmentStorage, start: Start, error: type[Exception]
+    start: Start, error: type[Exception]
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
@@ -204,7 +180,7 @@ def test_positions_that_do_not_fit_are_refused_and_nothing_is_made(
 # Backlog, and what waits for what.
 
 
-def test_delivered_is_not_acknowledged(port: SegmentStorage) -> None:
+def test_delivered_is_not_acknowledged() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -224,7 +200,7 @@ def test_delivered_is_not_acknowledged(port: SegmentStorage) -> None:
     assert backlog(topic) == {0: 0, 1: 1, 2: 1}
 
 
-def test_stats_say_what_keeps_a_child_shut(port: SegmentStorage) -> None:
+def test_stats_say_what_keeps_a_child_shut() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "standby")
@@ -241,7 +217,7 @@ def test_stats_say_what_keeps_a_child_shut(port: SegmentStorage) -> None:
     assert waits(topic) == {}
 
 
-def test_a_child_without_messages_is_shut_and_says_so_too(port: SegmentStorage) -> None:
+def test_a_child_without_messages_is_shut_and_says_so_too() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "standby")
@@ -256,7 +232,7 @@ def test_a_child_without_messages_is_shut_and_says_so_too(port: SegmentStorage) 
     assert waits(topic) == {}
 
 
-def test_sizes_are_those_of_what_is_left(port: SegmentStorage) -> None:
+def test_sizes_are_those_of_what_is_left() -> None:
     topic = make_topic(segments=1)
     create(topic)
     create(topic, "q", kind=QUEUE)
@@ -283,7 +259,7 @@ def test_sizes_are_those_of_what_is_left(port: SegmentStorage) -> None:
     assert left["shared"] == stored
 
 
-def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one(port: SegmentStorage) -> None:
+def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one() -> None:
     topic = make_topic(segments=1)
     create(topic, kind=QUEUE)
     grow(topic)
@@ -295,7 +271,7 @@ def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one(p
     assert [each.offset for each in peeked if each.segment_id == 0] == [0, 1, 4, 5, 6, 7, 8]
 
 
-def test_a_trimmed_beginning_is_no_backlog(port: SegmentStorage) -> None:
+def test_a_trimmed_beginning_is_no_backlog() -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -306,7 +282,7 @@ def test_a_trimmed_beginning_is_no_backlog(port: SegmentStorage) -> None:
 # Peek.
 
 
-def test_a_look_moves_nothing_and_cuts_large_values(port: SegmentStorage) -> None:
+def test_a_look_moves_nothing_and_cuts_large_values() -> None:
     topic = make_topic(segments=1)
     create(topic)
     append(topic, 0, "x" * 100_000)
@@ -325,7 +301,7 @@ def test_a_look_moves_nothing_and_cuts_large_values(port: SegmentStorage) -> Non
 
 @pytest.mark.parametrize(("kind", "key_shared"), KINDS)
 def test_a_deleted_one_leaves_nothing_and_its_name_begins_afresh(
-    port: SegmentStorage, kind: SubscriptionType, key_shared: bool
+    kind: SubscriptionType, key_shared: bool
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
@@ -338,7 +314,7 @@ def test_a_deleted_one_leaves_nothing_and_its_name_begins_afresh(
     assert sum(backlog(topic).values()) == 20
 
 
-def test_acknowledgements_of_a_former_life_are_refused(port: SegmentStorage) -> None:
+def test_acknowledgements_of_a_former_life_are_refused() -> None:
     topic = make_topic(segments=1)
     append(topic, 0, "one")
     group = Group(topic)

@@ -26,8 +26,7 @@ from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import Moved
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import CursorState, SegmentKey, SegmentStorage
-from scalable.storage.memory import MemorySegments
+from scalable.storage.base import CursorState, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create, grow, waits
@@ -62,24 +61,23 @@ def moment() -> int:
 
 
 def test_vector_80_a_time_is_told_apart_three_ways(db: None) -> None:
-    with override_storage(PostgresStorage()):
-        topic = make_topic(segments=2)
-        create(topic)
-        append_everywhere(topic, "early")
-        drive(request(OperationKind.SPLIT, topic))  # 0 is sealed
-        moment()
-        then = moment()
-        append_everywhere(topic, "later")
-        moved = seek(topic, AtTime(then))
-        assert {each.segment_id: each.to_position for each in moved.segments} == {0: 1, 1: 1, 2: 0, 3: 0}
-        assert backlog(topic) == {0: 0, 1: 1, 2: 1, 3: 1}
-        seek(topic, AtTime(0))
-        assert backlog(topic) == {0: 1, 1: 2, 2: 1, 3: 1}
-        seek(topic, AtTime(moment() + 3_600_000))
-        assert backlog(topic) == {0: 0, 1: 0, 2: 0, 3: 0}
+    topic = make_topic(segments=2)
+    create(topic)
+    append_everywhere(topic, "early")
+    drive(request(OperationKind.SPLIT, topic))  # 0 is sealed
+    moment()
+    then = moment()
+    append_everywhere(topic, "later")
+    moved = seek(topic, AtTime(then))
+    assert {each.segment_id: each.to_position for each in moved.segments} == {0: 1, 1: 1, 2: 0, 3: 0}
+    assert backlog(topic) == {0: 0, 1: 1, 2: 1, 3: 1}
+    seek(topic, AtTime(0))
+    assert backlog(topic) == {0: 1, 1: 2, 2: 1, 3: 1}
+    seek(topic, AtTime(moment() + 3_600_000))
+    assert backlog(topic) == {0: 0, 1: 0, 2: 0, 3: 0}
 
 
-def test_what_came_until_the_log_was_sealed_is_not_passed_by(port: SegmentStorage) -> None:
+def test_what_came_until_the_log_was_sealed_is_not_passed_by() -> None:
     """The layout is written a moment before the parents are sealed, so that their producers wait less."""
     topic = make_topic(segments=1)
     create(topic)
@@ -95,7 +93,7 @@ def test_what_came_until_the_log_was_sealed_is_not_passed_by(port: SegmentStorag
 # To positions.
 
 
-def test_positions_are_taken_as_a_checkpoint(port: SegmentStorage) -> None:
+def test_positions_are_taken_as_a_checkpoint() -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     grow(topic)
@@ -115,7 +113,7 @@ def test_positions_are_taken_as_a_checkpoint(port: SegmentStorage) -> None:
 )
 @pytest.mark.parametrize("preview", [True, False])
 def test_positions_that_are_not_there_are_refused_and_nothing_moves(
-    port: SegmentStorage, start: Start, error: type[Exception], preview: bool
+    start: Start, error: type[Exception], preview: bool
 ) -> None:
     topic = make_topic(segments=1)
     grow(topic)
@@ -128,7 +126,7 @@ def test_positions_that_are_not_there_are_refused_and_nothing_moves(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_pruned_position_is_refused(port: SegmentStorage) -> None:
+def test_a_pruned_position_is_refused() -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     drive(request(OperationKind.SPLIT, topic))
@@ -142,7 +140,7 @@ def test_a_pruned_position_is_refused(port: SegmentStorage) -> None:
 
 
 @pytest.mark.parametrize("key_shared", [False, True])
-def test_a_preview_changes_nothing_and_comes_true(port: SegmentStorage, key_shared: bool) -> None:
+def test_a_preview_changes_nothing_and_comes_true(key_shared: bool) -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=key_shared)
     grow(topic)
@@ -168,7 +166,7 @@ def test_a_preview_changes_nothing_and_comes_true(port: SegmentStorage, key_shar
 # Owners.
 
 
-def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements(port: SegmentStorage) -> None:
+def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "b")
@@ -190,7 +188,7 @@ def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements(
     assert set(group.owners()) == {1, 2}
 
 
-def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation(port: SegmentStorage) -> None:
+def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation() -> None:
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a", "b")
@@ -206,7 +204,7 @@ def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation(port: Se
     assert backlog(topic) == {0: 0, 1: 1}
 
 
-def test_clearing_the_backlog_opens_the_children(port: SegmentStorage) -> None:
+def test_clearing_the_backlog_opens_the_children() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -222,7 +220,7 @@ def test_clearing_the_backlog_opens_the_children(port: SegmentStorage) -> None:
 # Skip.
 
 
-def test_ancestors_are_skipped_first_and_no_more_than_there_is(port: SegmentStorage) -> None:
+def test_ancestors_are_skipped_first_and_no_more_than_there_is() -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -236,7 +234,7 @@ def test_ancestors_are_skipped_first_and_no_more_than_there_is(port: SegmentStor
     assert (done.backlog_before, done.backlog_after) == (0, 0)
 
 
-def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again(port: SegmentStorage) -> None:
+def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again() -> None:
     topic = make_topic(segments=1)
     create(topic, kind=SubscriptionType.QUEUE)
     for number in range(10):
@@ -252,7 +250,7 @@ def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again(port: Segment
 # All or none.
 
 
-class _Interrupted(MemorySegments):
+class _Interrupted(PostgresStorage):
     """Loses its connection at one segment, when told to."""
 
     at: int | None = None
@@ -274,14 +272,14 @@ class _Interrupted(MemorySegments):
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("at", [0, 1, 2])
 def test_a_seek_that_fails_in_one_segment_moves_none(at: int, start: Literal["earliest", "latest"]) -> None:
-    with override_storage(_Interrupted()) as port:
-        assert isinstance(port, _Interrupted)
+    with override_storage(_Interrupted()) as storage:
+        assert isinstance(storage, _Interrupted)
         topic = make_topic(segments=1)
         create(topic)
         grow(topic)
         seek(topic, AtPositions({0: 4, 1: 2, 2: 1}))
         before = positions(topic)
-        port.at = at
+        storage.at = at
         with pytest.raises(Unavailable):
             seek(topic, start)
         assert positions(topic) == before
@@ -292,7 +290,7 @@ def test_a_seek_that_fails_in_one_segment_moves_none(at: int, start: Literal["ea
 # Refusals.
 
 
-def test_a_checkpoint_group_is_not_moved_from_outside(port: SegmentStorage) -> None:
+def test_a_checkpoint_group_is_not_moved_from_outside() -> None:
     topic = make_topic()
     create(topic, kind=SubscriptionType.CHECKPOINT)
     with pytest.raises(SubscriptionTypeMismatch):
@@ -303,7 +301,7 @@ def test_a_checkpoint_group_is_not_moved_from_outside(port: SegmentStorage) -> N
         seeking.skip(name=topic.name, subscription="s", count=1, preview=True)
 
 
-def test_an_unknown_subscription_is_refused(port: SegmentStorage) -> None:
+def test_an_unknown_subscription_is_refused() -> None:
     topic = make_topic()
     with pytest.raises(SubscriptionNotFound):
         seek(topic, "latest")

@@ -11,7 +11,7 @@ from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.backlog import Backlog, backlog_of
 from scalable.services.subscriptions.positions import AtTime
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.integration.services.subscriptions.test_seek import positions
@@ -43,10 +43,10 @@ KINDS = {"stream": (STREAM, False), "shared by key": (STREAM, True), "queue": (Q
 
 def acknowledge_all(topic: TopicRecord) -> None:
     """Acknowledge what there is, as consumers do."""
-    port, key = get_storage(), SegmentKey(topic.incarnation, 0)
-    end_offset = port.stats(key).end_offset
-    for cursor in port.cursors(key):
-        port.acknowledge(
+    storage, key = get_storage(), SegmentKey(topic.incarnation, 0)
+    end_offset = storage.stats(key).end_offset
+    for cursor in storage.cursors(key):
+        storage.acknowledge(
             key, subscription=cursor.subscription, generation=cursor.generation, position=end_offset
         )
 
@@ -54,7 +54,6 @@ def acknowledge_all(topic: TopicRecord) -> None:
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("skip", SKIPS.values(), ids=SKIPS)
 def test_no_acknowledgement_is_taken_back(
-    port: SegmentStorage,
     monkeypatch: pytest.MonkeyPatch,
     skip: Callable[[TopicRecord], object],
     kind: tuple[SubscriptionType, bool],
@@ -82,7 +81,6 @@ def test_no_acknowledgement_is_taken_back(
     "skip", [SKIPS[each] for each in ("all", "to the latest", "to a time to come", "one segment")]
 )
 def test_what_comes_meanwhile_is_not_skipped(
-    port: SegmentStorage,
     monkeypatch: pytest.MonkeyPatch,
     skip: Callable[[TopicRecord], object],
     kind: tuple[SubscriptionType, bool],

@@ -1,12 +1,12 @@
 """Deletion leaves nothing behind: the rows of every table of every database are counted."""
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from django.db import IntegrityError, connections, transaction
+from django.db import IntegrityError, connection, connections, transaction
 
 from scalable import events
 from scalable.domain.access import Scope
@@ -34,10 +34,8 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import SegmentKey, SegmentStorage
-from scalable.storage.memory import MemorySegments
-from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.registry import get_storage, override_storage
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, leader_of, new_node
@@ -45,36 +43,17 @@ from tests.support.topology import ACTOR, append_everywhere, drive, layout_of
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-WITHOUT_MIGRATIONS = "SELECT tablename FROM pg_tables WHERE schemaname = current_schema() ORDER BY tablename"
 KEPT = {"scalable_auditevent", "scalable_topicchange", "scalable_retiredcount"}
 """What tells of what is gone: the audit, what it counted, and for an hour what watchers may have missed."""
 
 
-@pytest.fixture(params=["embedded", "second database", "memory"])
-def plane(request: pytest.FixtureRequest) -> Iterator[SegmentStorage]:
-    """Each data plane there is."""
-    chosen: dict[str, Callable[[], SegmentStorage]] = {
-        "embedded": PostgresStorage,
-        "second database": lambda: request.getfixturevalue("external_port"),
-        "memory": MemorySegments,
-    }
-    with override_storage(chosen[request.param]()) as port:
-        yield port
-
-
-def counts() -> dict[tuple[str, str], int]:
-    """Count the rows of every table of every database, and the stores."""
-    found: dict[tuple[str, str], int] = {}
-    for alias in connections.settings:
-        with connections[alias].cursor() as cursor:
-            cursor.execute(WITHOUT_MIGRATIONS)
-            for (table,) in cursor.fetchall():
-                if table in KEPT:
-                    continue
-                cursor.execute(f"SELECT count(*) FROM {table}")
-                found[alias, table] = cursor.fetchone()[0]
-    found["port", "stores"] = len(get_storage().keys(incarnation=None))
-    return found
+def counts() -> dict[str, int]:
+    rows = {}
+    with connection.cursor() as cursor:
+        for table in set(connection.introspection.table_names()) - KEPT:
+            cursor.execute(f"SELECT count(*) FROM {table}")
+            rows[table] = cursor.fetchone()[0]
+    return rows
 
 
 def make(name: str, namespace: str = "default") -> TopicRecord:
@@ -159,14 +138,14 @@ def report(topic: TopicRecord) -> None:
     assert load_reports.report_load_history(tiles=[{**about, **minute}]).written
 
 
-def test_a_topic_leaves_no_row_in_no_table(plane: SegmentStorage) -> None:
+def test_a_topic_leaves_no_row_in_no_table() -> None:
     node_id = new_node()
     load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
     before = counts()
     topic = make("short-lived")
     live_a_life(topic, node_id)
     grown = {table for table, count in counts().items() if count > before.get(table, 0)}
-    of_topics = {name for _, name in grown if name.startswith("scalable_")}
+    of_topics = {name for name in grown if name.startswith("scalable_")}
     assert of_topics >= {
         f"scalable_{name}"
         for name in (
@@ -182,13 +161,10 @@ def test_every_table_of_a_topic_is_filled_by_the_life_that_is_deleted() -> None:
     """A table that is added to the metadata is added to the life above as well, or to these few."""
     of_others = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
     of_nobody = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
-    of_nobody.add(
-        "scalable_cursormove"
-    )  # goes with its subscription: tests/integration/services/subscriptions/test_torn_moves.py
-    before = {table for (_, table), count in counts().items() if table.startswith("scalable_") and count}
+    before = {table for table, count in counts().items() if table.startswith("scalable_") and count}
     live_a_life(make("full"), new_node())
-    filled = {table for (_, table), count in counts().items() if table.startswith("scalable_") and count}
-    every = {table for _, table in counts() if table.startswith("scalable_")}
+    filled = {table for table, count in counts().items() if table.startswith("scalable_") and count}
+    every = {table for table in counts() if table.startswith("scalable_")}
     assert every - filled == of_nobody
     assert of_others <= filled | before
 
@@ -236,7 +212,7 @@ def delete(namespace: str = "doomed", *, force: bool = False) -> bool:
     return namespaces.delete_namespace(tenant="public", namespace=namespace, force=force, actor=ACTOR)
 
 
-def test_a_namespace_with_topics_goes_by_force_only(plane: SegmentStorage) -> None:
+def test_a_namespace_with_topics_goes_by_force_only() -> None:
     before = counts()
     create(count=3)
     with pytest.raises(NamespaceNotEmpty) as refusal:
@@ -261,9 +237,7 @@ def test_the_namespaces_of_the_system_stay() -> None:
         namespaces.delete_namespace(tenant="system", namespace="load", force=True, actor=ACTOR)
 
 
-def test_a_deletion_that_a_process_died_over_is_finished_by_another(
-    monkeypatch: pytest.MonkeyPatch, plane: SegmentStorage
-) -> None:
+def test_a_deletion_that_a_process_died_over_is_finished_by_another(monkeypatch: pytest.MonkeyPatch) -> None:
     before = counts()
     create(count=6)
     monkeypatch.setattr(namespaces, "TOPICS_PER_PAGE", 1)
@@ -280,9 +254,7 @@ def test_a_deletion_that_a_process_died_over_is_finished_by_another(
     assert counts() == before
 
 
-def test_a_deletion_takes_no_longer_than_whoever_asked_waits(
-    monkeypatch: pytest.MonkeyPatch, plane: SegmentStorage
-) -> None:
+def test_a_deletion_takes_no_longer_than_whoever_asked_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     before = counts()
     create(count=3)
     with monkeypatch.context() as hurried:

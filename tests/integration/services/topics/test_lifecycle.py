@@ -1,6 +1,6 @@
 """Topics: created whole or healed, listed by the page, deleted with everything that belongs to them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -23,15 +23,12 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
-from scalable.services.messaging import streams
 from scalable.services.operations import recovery
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
-from scalable.storage.base import Fence, NewStore, SegmentKey
-from scalable.storage.memory import MemorySegments
+from scalable.storage.base import NewStore, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
-from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import (
     ACTOR,
     append_everywhere,
@@ -51,36 +48,12 @@ class BrokenDisk(Exception):
     """What a store answers when it cannot be made."""
 
 
-class FailingSegments(MemorySegments):
-    """A data plane outside the metadata database that makes `allowed` stores and then fails."""
-
-    def __init__(self, *, allowed: int) -> None:
-        super().__init__()
-        self.allowed = allowed
-
-    def create(
-        self, key: SegmentKey, *, hash_range: HashRange, subscriptions: object, fence: Fence | None
-    ) -> None:
-        if not self.allowed:
-            raise BrokenDisk
-        self.allowed -= 1
-        super().create(key, hash_range=hash_range, subscriptions=subscriptions, fence=fence)  # type: ignore[arg-type]
-
-
-class FailingEmbedded(PostgresStorage):
+class FailingStorage(PostgresStorage):
     """The embedded data plane, failing behind the first stores of a topic."""
 
     def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
         super().create_all(incarnation=incarnation, stores=stores[:1])
         raise BrokenDisk
-
-
-@pytest.fixture
-def memory() -> Iterator[MemorySegments]:
-    """A data plane outside the metadata database."""
-    port = MemorySegments()
-    with override_storage(port):
-        yield port
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 64])
@@ -114,50 +87,21 @@ def test_a_topic_needs_its_namespace() -> None:
 
 
 def test_a_store_that_fails_leaves_nothing_behind() -> None:
-    with override_storage(FailingEmbedded()), pytest.raises(BrokenDisk):
+    with override_storage(FailingStorage()), pytest.raises(BrokenDisk):
         make_topic("half")
     with pytest.raises(TopicNotFound):
         topics.get_topic(name=topic_name("half"))
     assert make_topic("half").epoch == 0
 
 
-def test_a_half_created_topic_is_healed_by_the_sweep() -> None:
-    port = FailingSegments(allowed=1)
-    with override_storage(port):
-        with pytest.raises(BrokenDisk):
-            make_topic("half", segments=3)
-        topic = topics.get_topic(name=topic_name("half"))
-        assert store_ids(topic) == {0}
-        port.allowed = 100
-        orphans, healed = recovery.sweep_stores()
-        assert (orphans, store_ids(topic)) == ([], {0, 1, 2})
-        assert {key.segment_id for key in healed if key.incarnation == topic.incarnation} == {1, 2}
-        append_everywhere(topic, "written after healing")
-
-
-def test_a_sealed_segment_is_not_made_again(memory: MemorySegments) -> None:
-    topic = make_topic("sealed")
-    drive(request(OperationKind.SPLIT, topic))
-    memory.delete(SegmentKey(topic.incarnation, 0))
-    memory.delete(SegmentKey(topic.incarnation, 2))
-    assert topics.heal_topic(incarnation=topic.incarnation) == (2,)
-    assert store_ids(topic) == {1, 2, 3}
-
-
-def test_an_orphaned_store_is_swept_and_a_planned_one_is_not(memory: MemorySegments) -> None:
+def test_an_orphaned_store_is_swept_and_a_planned_one_is_not() -> None:
+    recovery.sweep_stores()
     topic = make_topic("swept")
-    operation = request(OperationKind.SPLIT, topic)
-    for segment_id in (*operation.plan.child_ids, 77):
-        memory.create(
-            SegmentKey(topic.incarnation, segment_id),
-            hash_range=HashRange(0, 1),
-            subscriptions=[],
-            fence=None,
-        )
-    gone = SegmentKey(topic.incarnation + 1_000, 0)
-    memory.create(gone, hash_range=HashRange(0, 1), subscriptions=[], fence=None)
-    orphans, _ = recovery.sweep_stores()
-    assert orphans == [SegmentKey(topic.incarnation, 77), gone]
+    operation = drive(request(OperationKind.SPLIT, topic))
+    orphans = [SegmentKey(topic.incarnation, 77), SegmentKey(topic.incarnation + 1_000, 0)]
+    for key in orphans:
+        get_storage().create(key, hash_range=HashRange(0, 1), subscriptions=[], fence=None)
+    assert recovery.sweep_stores() == orphans
     assert store_ids(topic) == {0, 1, *operation.plan.child_ids}
 
 
@@ -289,23 +233,6 @@ def test_of_twenty_who_create_the_same_topic_one_does() -> None:
     assert sorted(outcomes)[1:] == ["exists"] * 19
     topic = topics.get_topic(name=topic_name("raced"))
     assert (store_ids(topic), read_all(topic)) == ({0, 1, 2}, [])
-
-
-def test_a_half_created_topic_is_healed_by_its_first_producer() -> None:
-    port = FailingSegments(allowed=1)
-    with override_storage(port):
-        with pytest.raises(BrokenDisk):
-            make_topic("half", segments=3)
-        topic = topics.get_topic(name=topic_name("half"))
-        port.allowed = 100
-        assert streams.producer_state(name=topic.name, producer="p").last_sequence == -1
-        assert store_ids(topic) == {0, 1, 2}
-        port.delete(SegmentKey(topic.incarnation, 1))
-        batch = encode_batch([Record(None, b"healed", 0, 0)], published_at_ms=0)
-        streams.append(
-            name=topic.name, incarnation=topic.incarnation, segment_id=1, batches=[batch], producer=None
-        )
-        assert read_all(topic) == ["healed"]
 
 
 def test_topics_are_made_on_demand_where_that_is_wanted(settings: Settings) -> None:

@@ -11,13 +11,12 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.errors import TopicNotFound
 from scalable.services.operations import recovery
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import STORES_AT_ONCE, NewStore
-from scalable.storage.memory import MemorySegments
+from scalable.storage.base import STORES_AT_ONCE
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.postgres.tables import Row
 from scalable.storage.registry import override_storage
-from tests.support.topology import ACTOR, make_topic, store_ids, topic_name
+from tests.support.topology import ACTOR, make_topic, store_ids
 
 pytestmark = pytest.mark.django_db
 
@@ -36,15 +35,10 @@ class CountingSegments(PostgresStorage):
         return super()._execute(statement, values)
 
 
-class DyingSegments(MemorySegments):
+class DyingSegments(PostgresStorage):
     """A data plane outside the metadata database that ends after the first stores as long as it is to."""
 
     dies = True
-
-    def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
-        super().create_all(incarnation=incarnation, stores=stores)
-        if self.dies:
-            raise ConnectionError
 
     def delete_all(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
         super().delete_all(incarnation=incarnation, segment_ids=segment_ids)
@@ -54,16 +48,16 @@ class DyingSegments(MemorySegments):
 
 @pytest.fixture
 def counting() -> Iterator[CountingSegments]:
-    with override_storage(CountingSegments()) as port:
-        assert isinstance(port, CountingSegments)
-        yield port
+    with override_storage(CountingSegments()) as storage:
+        assert isinstance(storage, CountingSegments)
+        yield storage
 
 
 @pytest.fixture
 def dying() -> Iterator[DyingSegments]:
-    with override_storage(DyingSegments()) as port:
-        assert isinstance(port, DyingSegments)
-        yield port
+    with override_storage(DyingSegments()) as storage:
+        assert isinstance(storage, DyingSegments)
+        yield storage
 
 
 def lines_of(topic: topics.TopicRecord, caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
@@ -100,25 +94,11 @@ def test_a_topic_has_a_segment_for_each_hash_at_the_most() -> None:
     assert store_ids(topic) == set()
 
 
-def test_a_half_made_topic_is_healed_with_one_line(
-    dying: DyingSegments, caplog: pytest.LogCaptureFixture
-) -> None:
-    with pytest.raises(ConnectionError):
-        make_topic("half", segments=MANY)
-    topic = topics.get_topic(name=topic_name("half"))
-    assert store_ids(topic) == set(range(STORES_AT_ONCE))
-    dying.dies = False
-    _, healed = recovery.sweep_stores()
-    assert sum(key.incarnation == topic.incarnation for key in healed) == MANY - STORES_AT_ONCE
-    assert store_ids(topic) == set(range(MANY))
-    (line,) = lines_of(topic, caplog)
-    assert line.getMessage() == f"Made {MANY - STORES_AT_ONCE} missing stores of topic {topic.incarnation}"
-
-
 def test_a_half_deleted_topic_is_finished_with_one_line_and_no_warning(
     dying: DyingSegments, caplog: pytest.LogCaptureFixture
 ) -> None:
     dying.dies = False
+    recovery.sweep_stores()
     topic, kept = make_topic("half", segments=MANY), make_topic("kept", segments=3)
     dying.dies = True
     with pytest.raises(ConnectionError):
@@ -128,7 +108,7 @@ def test_a_half_deleted_topic_is_finished_with_one_line_and_no_warning(
     assert store_ids(topic) == set(range(STORES_AT_ONCE, MANY))
     dying.dies = False
     with caplog.at_level(logging.INFO):
-        orphans, _ = recovery.sweep_stores()
+        orphans = recovery.sweep_stores()
     assert [key.segment_id for key in orphans] == list(range(STORES_AT_ONCE, MANY))
     assert (store_ids(topic), store_ids(kept)) == (set(), {0, 1, 2})
     (line,) = lines_of(topic, caplog)

@@ -10,8 +10,7 @@ import { active, loadKnown, loadOf, policyOf } from "./model.js";
 import { renew } from "./renew.js";
 
 const NO_REPORT = "There is no recent load report";
-const PHASES = ["PLANNED", "CHILDREN_CREATED", "TERMINATING", "PARENTS_TERMINATED", "COMMITTED", "NOTIFIED"];
-const SOME_PORTS = ["CHILDREN_CREATED", "TERMINATING", "PARENTS_TERMINATED"];
+const PHASES = ["PLANNED", "COMMITTED", "NOTIFIED"];
 
 /** @param {import("./model.js").Topic} topic @param {import("./model.js").Segment[]} segments */
 export function figures(topic, segments) {
@@ -184,12 +183,11 @@ function gauge(found) {
     element("span", { class: `gauge ${found.share > 1 ? "over" : ""}` }, bar), ` ${percent} %`);
 }
 
-/** The steps that were taken, then those to come: the first of them is under way. One commit takes those of SOME_PORTS. */
+/** The steps that were taken, then those to come: the first of them is under way. */
 function stepsOf(one) {
   const reached = PHASES.indexOf(one.phase);
   const passed = PHASES.filter((phase, index) => index === reached || (index < reached && phase in (one.timings ?? {})));
-  const byPhases = passed.some((phase) => SOME_PORTS.includes(phase));
-  const ahead = one.outcome ? [] : PHASES.slice(reached + 1).filter((phase) => byPhases || !SOME_PORTS.includes(phase));
+  const ahead = one.outcome ? [] : PHASES.slice(reached + 1);
   return [...passed.map((phase) => [phase, "done"]), ...ahead.map((phase, index) => [phase, index ? "" : "now"])];
 }
 
