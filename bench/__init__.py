@@ -1,0 +1,1 @@
+"""Benchmarks that compare the product with baselines on the same machine."""

@@ -1,14 +1,13 @@
-"""Benches compare the product with a floor inside one interleaved run; their result is a ratio.
+"""Compare the product with a baseline in interleaved rounds and report the ratio.
 
-A row is a function in `bench/rows/`, registered with `bench_row`; it gets a `Bench` and yields comparisons:
+Each row of the results table is a function in `bench/rows/`. It runs with Django set up on a temporary
+database:
 
-    @bench_row(number=7, title="durable append over one COPY", unit="messages/s", goal=">= 1.5",
-    higher_is_better=True) def append(bench: Bench) -> Iterator[Comparison]:
-        def floor() -> float: ...      # one round: returns its value in the row's unit
-        def product() -> float: ...
-        yield bench.compare("batches of 1,000", floor=floor, product=product, note="limited by WAL flushes")
+    @bench_row(number=7, title="append vs. COPY", unit="ms", goal="<= 2")
+    def append(bench: Bench) -> Iterator[Comparison]:
+        yield bench.compare("small batches", baseline=time_copy, product=time_append)
 
-Django is set up on a migrated database of the bench's own before a row runs.
+`baseline` and `product` each run one round and return a value in the row's unit.
 """
 
 import statistics
@@ -22,20 +21,17 @@ ROUNDS = 5
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """Values of both arms in the order of their rounds; `label` tells the variants of a row apart.
-
-    A variant with a `goal` of its own is not measured by the row's.
-    """
+    """The per-round values of one variant of a benchmark. `goal` overrides the row's goal."""
 
     label: str
-    floor: Sequence[float]
+    baseline: Sequence[float]
     product: Sequence[float]
     note: str = ""
     goal: str | None = None
 
     @property
-    def floor_median(self) -> float:
-        return statistics.median(self.floor)
+    def baseline_median(self) -> float:
+        return statistics.median(self.baseline)
 
     @property
     def product_median(self) -> float:
@@ -43,12 +39,12 @@ class Comparison:
 
     @property
     def ratio(self) -> float:
-        """Product over floor, median over median."""
-        return self.product_median / self.floor_median if self.floor_median else float("inf")
+        """The product's median divided by the baseline's median."""
+        return self.product_median / self.baseline_median if self.baseline_median else float("inf")
 
 
 class Bench:
-    """What a row works with: the services' addresses, real processes, and the interleaved comparison."""
+    """Gives a benchmark access to the servers and runs its comparisons."""
 
     def __init__(self, sandbox: Sandbox, *, report: Callable[[str], None]) -> None:
         environment = sandbox.environment()
@@ -58,33 +54,33 @@ class Bench:
         self.report = report
 
     def node(self, **environment: str) -> LiveNode:
-        """Start a web node; it ends with the row."""
+        """Start a web node that is stopped when the benchmark ends."""
         return self.processes.node(**environment)
 
     def compare(
         self,
         label: str,
         *,
-        floor: Callable[[], float],
+        baseline: Callable[[], float],
         product: Callable[[], float],
         rounds: int = ROUNDS,
         warm_up_rounds: int = 1,
         note: str = "",
         goal: str | None = None,
     ) -> Comparison:
-        """Run both arms in turn, `rounds` times after the rounds that only warm up."""
+        """Run `baseline` and `product` alternately. Warm-up rounds are discarded."""
         if rounds < ROUNDS:
-            raise ValueError(f"a median wants at least {ROUNDS} rounds")
+            raise ValueError(f"rounds must be at least {ROUNDS}, got {rounds}")
         for _ in range(warm_up_rounds):
-            floor()
+            baseline()
             product()
         pairs = []
         for number in range(1, rounds + 1):
-            pairs.append((floor(), product()))
+            pairs.append((baseline(), product()))
             self.report(f"  {label}: round {number}/{rounds}: {pairs[-1][0]:,.4g} | {pairs[-1][1]:,.4g}")
         return Comparison(
             label=label,
-            floor=[pair[0] for pair in pairs],
+            baseline=[pair[0] for pair in pairs],
             product=[pair[1] for pair in pairs],
             note=note,
             goal=goal,
@@ -96,7 +92,7 @@ Measure = Callable[[Bench], Iterator[Comparison]]
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """One line of the table. `goal` is a comparison with the ratio, such as `<= 4` or `>= 1.5`."""
+    """A registered benchmark. `goal` is a condition on the ratio, such as `<= 4` or `>= 1.5`."""
 
     number: int
     title: str
@@ -105,13 +101,12 @@ class Row:
     higher_is_better: bool
     measure: Measure
 
-    def goal_of(self, comparison: Comparison) -> str:
-        """Return the goal of a variant: its own, or the row's."""
+    def get_goal(self, comparison: Comparison) -> str:
         return comparison.goal or self.goal
 
     def reached(self, comparison: Comparison) -> bool:
-        """Tell whether a variant's ratio is within its goal."""
-        sign, limit = self.goal_of(comparison).split()
+        """Return whether the comparison meets its goal."""
+        sign, limit = self.get_goal(comparison).split()
         return comparison.ratio >= float(limit) if sign == ">=" else comparison.ratio <= float(limit)
 
 
@@ -121,7 +116,7 @@ ROWS: dict[int, Row] = {}
 def bench_row(
     *, number: int, title: str, unit: str, goal: str, higher_is_better: bool = False
 ) -> Callable[[Measure], Measure]:
-    """Register a row; `number` is its place in the table, `goal` is read by `Row.reached`."""
+    """Register the decorated function as row `number` of the results table."""
 
     def register(measure: Measure) -> Measure:
         if number in ROWS:

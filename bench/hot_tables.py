@@ -1,8 +1,6 @@
-"""`python -m bench.hot_tables [--seconds 600]`: does the data plane stay flat under an old snapshot?
+"""Measure append latency and dead rows while a long transaction blocks vacuum.
 
-One client appends and acknowledges while another transaction stays open from before the first append, so that
-nothing can be vacuumed. Beside each append a counter is updated in its own table, as a log with a counter
-column would: that is the floor. The table of results shows latency and dead rows over time.
+The baseline updates a counter row, as a log that stores its next offset in a column would.
 """
 
 import argparse
@@ -32,24 +30,31 @@ APPENDS_PER_ACKNOWLEDGEMENT = 25
 RECORDS_PER_BATCH = 10
 SAMPLES = 10
 RESULTS = Path(__file__).resolve().parent.parent / "docs" / "development/hot-tables.md"
-HEAD = """# Hot tables under an old snapshot
+HEAD = """# Append latency during a long transaction
 
-One client appends, and acknowledges at every {every}th append, while another transaction stays open from
-before the first append. Beside each append a counter row is updated, as a log with a counter column would.
-Latencies are in milliseconds, of one tenth of the run each; dead rows are counted at its end: those of the
-log, its batches, marks and cursors together, then those of cursor positions. On a machine that others use,
-the quotient of append and counter tells more than either. `python -m bench.hot_tables` measures again
-({machine}, {date}).
+A long transaction, such as a backup, stops PostgreSQL from vacuuming dead rows. To measure the effect on
+appends and regenerate this page, run:
+
+```bash
+.venv/bin/python -m bench.hot_tables --seconds 600
+```
+
+One client appends continuously and acknowledges every {every}th append while another transaction stays open.
+As a baseline, the client also updates a counter row after each append. On a busy machine, the ratio of the
+two is more reliable than either latency.
+
+Each row covers a tenth of the run. Latencies are in milliseconds. The last two columns count dead rows in the
+log tables (logs, batches, producer sequences and cursors) and in the table of cursor positions.
+
+Measured on {machine}, {date}.
 
 | seconds | appends/s | append p50 | p99 | ack p50 | counter p50 | append/counter | dead: log | positions |
 |---|---|---|---|---|---|---|---|---|
 """
 FOOT = """
-What it shows: the log, its batches, marks and cursors leave no dead row, so that an old transaction (a dump,
-a report, a session that somebody forgot) does not slow appends down. The quotient does not rise, for it is
-the counter that walks over more and more of its own dead rows. An acknowledgement leaves one dead row, the
-former position of its cursor, which is removed once the old transaction has ended.
-[Decision 0031](decisions/0031-append-updates-no-row.md) tells how.
+Appends leave no dead rows, so a long transaction does not slow them down. The ratio falls because each
+counter update has more dead versions to skip. An acknowledgement leaves one dead row, the previous cursor
+position, which vacuum removes after the transaction ends. See the [storage design](../design/storage.md).
 """
 LOG_TABLES = ("segment_log", "segment_batch", "segment_mark", "segment_cursor")
 WATCHED = (*LOG_TABLES, "segment_position", "bench_counter")
@@ -58,7 +63,7 @@ DEAD_ROWS = "SELECT relname, n_dead_tup FROM pg_stat_user_tables WHERE relname =
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One tenth of the run: medians in milliseconds, appends per second, dead rows at its end."""
+    """The measurements of one interval. Dead rows are counted at its end."""
 
     seconds: float
     appends: int
@@ -76,18 +81,18 @@ def _timed(work: Callable[[], object], into: list[float]) -> None:
 
 
 class HotTables:
-    """The load of one client, and what it does to the tables."""
+    """A single client that appends and acknowledges continuously."""
 
     def __init__(self, url: str) -> None:
-        self._port: SegmentStorage = get_storage()
+        self._storage: SegmentStorage = get_storage()
         self._connection = psycopg.connect(url, autocommit=True)
         self._connection.execute("CREATE TABLE bench_counter (id integer PRIMARY KEY, next_offset bigint)")
         self._connection.execute("INSERT INTO bench_counter VALUES (0, 0)")
-        self._port.create(KEY, hash_range=FULL_RANGE, subscriptions=["s"], fence=None)
+        self._storage.create(KEY, hash_range=FULL_RANGE, subscriptions=["s"], fence=None)
         self._sequence = 0
 
     def run(self, seconds: float) -> Iterator[Sample]:
-        """Append for so long, and give a sample after each tenth."""
+        """Run for `seconds` and yield `SAMPLES` evenly spaced samples."""
         began = time.perf_counter()
         for tenth in range(1, SAMPLES + 1):
             yield self._sample(began, until=began + seconds * tenth / SAMPLES)
@@ -98,7 +103,7 @@ class HotTables:
         updates: list[float] = []
         while time.perf_counter() < until or not acknowledgements:
             _timed(self._append, appends)
-            _timed(self._count, updates)
+            _timed(self._update_counter, updates)
             if len(appends) % APPENDS_PER_ACKNOWLEDGEMENT == 0:
                 _timed(self._acknowledge, acknowledgements)
         return Sample(
@@ -113,13 +118,13 @@ class HotTables:
 
     def _append(self) -> None:
         records = [Record("key", b"value", self._sequence + index) for index in range(RECORDS_PER_BATCH)]
-        self._port.append(KEY, [encode_batch(records, published_at_ms=0)], producer="bench")
+        self._storage.append(KEY, [encode_batch(records, published_at_ms=0)], producer="bench")
         self._sequence += RECORDS_PER_BATCH
 
     def _acknowledge(self) -> None:
-        self._port.acknowledge(KEY, subscription="s", generation=0, position=self._sequence)
+        self._storage.acknowledge(KEY, subscription="s", generation=0, position=self._sequence)
 
-    def _count(self) -> None:
+    def _update_counter(self) -> None:
         self._connection.execute("UPDATE bench_counter SET next_offset = next_offset + 1 WHERE id = 0")
 
     def _dead_rows(self) -> dict[str, int]:
@@ -127,7 +132,7 @@ class HotTables:
 
 
 def _old_snapshot(url: str) -> psycopg.Connection:
-    """Open a transaction that keeps every row version from now on alive."""
+    """Open a transaction whose snapshot prevents vacuum from removing newer dead rows."""
     connection = psycopg.connect(url, options="-c idle_in_transaction_session_timeout=0")
     connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
     connection.execute("SELECT 1")
@@ -135,7 +140,7 @@ def _old_snapshot(url: str) -> psycopg.Connection:
 
 
 def render(samples: Sequence[Sample]) -> str:
-    """Write the samples as a page."""
+    """Render the results page as Markdown."""
     today = datetime.now(tz=UTC).date().isoformat()
     head = HEAD.format(every=APPENDS_PER_ACKNOWLEDGEMENT, machine=machine(), date=today)
     return head + "".join(map(_line, [0.0, *(sample.seconds for sample in samples)], samples)) + FOOT
@@ -158,7 +163,7 @@ def _line(began: float, sample: Sample) -> str:
 
 
 def main(argv: list[str]) -> int:
-    """Run in an embedded PostgreSQL of its own and write `docs/development/hot-tables.md`."""
+    """Run on a temporary database and rewrite `docs/development/hot-tables.md`."""
     parser = argparse.ArgumentParser(prog="python -m bench.hot_tables", description=__doc__)
     parser.add_argument("--seconds", type=float, default=600)
     seconds = parser.parse_args(argv).seconds

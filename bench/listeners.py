@@ -1,22 +1,22 @@
-"""Many WebSocket listeners in one process that cost next to nothing: they count frames and answer pings."""
+"""Minimal WebSocket clients that count frames and reply to pings, using very little CPU."""
 
 import asyncio
 import struct
 from urllib.parse import urlsplit
 
-from scalable.wire.frames.control import SUBPROTOCOL
+from scalable.wire.frames import SUBPROTOCOL
 
-CONNECTING_AT_ONCE = 50
+CONNECT_BATCH_SIZE = 50
 _TEXT, _PING, _PONG = 1, 9, 10
 _ANY_KEY = "AAAAAAAAAAAAAAAAAAAAAA=="
 _ANY_MASK = bytes(4)
 
 
 class Listener(asyncio.Protocol):
-    """One socket; `heard` counts its text frames, `last_bytes` is the size of the newest."""
+    """One connection. It reports its text frames to the group."""
 
-    def __init__(self, crowd: "Crowd", request: bytes, hello: str | None) -> None:
-        self._crowd = crowd
+    def __init__(self, group: "ListenerGroup", request: bytes, hello: str | None) -> None:
+        self._group = group
         self._request = request
         self._hello = hello
         self._buffer = b""
@@ -28,7 +28,7 @@ class Listener(asyncio.Protocol):
         transport.write(self._request)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._crowd.lost += 1
+        self._group.lost += 1
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
@@ -45,11 +45,11 @@ class Listener(asyncio.Protocol):
         self._buffer, self._open = rest, True
         if self._hello is not None:
             self._send(_TEXT, self._hello.encode())
-        self._crowd.let_in()
+        self._group.on_open()
         return True
 
     def _frame(self) -> int | None:
-        """Take the first frame of the buffer and give its size, or None while it is not whole."""
+        """Handle the first buffered frame and return its size, or None if it is incomplete."""
         buffer = self._buffer
         if len(buffer) < 2:
             return None
@@ -63,11 +63,11 @@ class Listener(asyncio.Protocol):
         if buffer[0] & 15 == _PING:
             self._send(_PONG, buffer[start : start + length])
         elif buffer[0] & 15 == _TEXT:
-            self._crowd.hear(length)
+            self._group.on_frame(length)
         return start + length
 
     def _send(self, opcode: int, payload: bytes) -> None:
-        # A client must mask; with a mask of zeros the payload stays as it is.
+        # Clients must mask frames. An all-zero mask leaves the payload unchanged.
         size = len(payload)
         head = (
             bytes([128 | opcode, 128 | size]) if size < 126 else struct.pack(">BBH", 128 | opcode, 254, size)
@@ -78,26 +78,26 @@ class Listener(asyncio.Protocol):
         self._transport.abort()
 
 
-class Crowd:
-    """Listeners of one address, all of which are told the same."""
+class ListenerGroup:
+    """Many connections to one URL, with a shared frame counter."""
 
     def __init__(self) -> None:
         self._listeners: list[Listener] = []
         self._expected = 0
-        self._heard = 0
-        self._enough = asyncio.Event()
+        self._received = 0
+        self._complete = asyncio.Event()
         self._opened = 0
         self._all_open = asyncio.Event()
         self.lost = 0
         self.last_bytes = 0
 
     async def open(self, count: int, url: str, *, token: str, hello: str | None, greetings: int) -> None:
-        """Open so many sockets and hear the frames that greet each of them."""
+        """Open `count` connections and wait for `greetings` initial frames on each."""
         self.expect(greetings * count)
         request = _upgrade(url, token)
         address = urlsplit(url)
         loop = asyncio.get_running_loop()
-        for start in range(0, count, CONNECTING_AT_ONCE):
+        for start in range(0, count, CONNECT_BATCH_SIZE):
             await asyncio.gather(
                 *(
                     loop.create_connection(
@@ -105,40 +105,37 @@ class Crowd:
                         str(address.hostname),
                         address.port or 80,
                     )
-                    for _ in range(min(CONNECTING_AT_ONCE, count - start))
+                    for _ in range(min(CONNECT_BATCH_SIZE, count - start))
                 )
             )
             await self._all_open.wait()
-        await self.enough()
+        await self.wait()
 
     def expect(self, frames: int) -> None:
-        """Begin to count anew, up to so many frames in all."""
-        self._expected, self._heard = frames, 0
-        self._enough.clear()
+        """Reset the counter and set the total number of frames to wait for."""
+        self._expected, self._received = frames, 0
+        self._complete.clear()
 
-    async def enough(self) -> int:
-        """Wait until all that was expected is heard; gives the size of the last frame, in bytes."""
-        if self._heard < self._expected:
-            await self._enough.wait()
+    async def wait(self) -> int:
+        """Wait for the expected frames and return the size of the last one in bytes."""
+        if self._received < self._expected:
+            await self._complete.wait()
         if self.lost:
             raise ConnectionError(f"{self.lost} sockets were lost")
         return self.last_bytes
 
-    def let_in(self) -> None:
-        """Count a handshake; called by the listeners."""
+    def on_open(self) -> None:
         self._opened += 1
         if self._opened == len(self._listeners):
             self._all_open.set()
 
-    def hear(self, size_bytes: int) -> None:
-        """Count a frame; called by the listeners."""
-        self._heard += 1
+    def on_frame(self, size_bytes: int) -> None:
+        self._received += 1
         self.last_bytes = size_bytes
-        if self._heard == self._expected:
-            self._enough.set()
+        if self._received == self._expected:
+            self._complete.set()
 
     async def close(self) -> None:
-        """Leave."""
         for listener in self._listeners:
             listener.close()
 

@@ -1,14 +1,13 @@
-"""A task that does nothing but answer."""
+"""A minimal Celery task for measuring the queue's round-trip time."""
 
 import redis
 from celery import shared_task
 from django.conf import settings
 
-ANSWERS = "bench:no-op"
+REPLY_KEY = "bench:no-op"
 
 
 @shared_task
-def answer() -> None:
-    """Tell that a worker got here."""
+def reply() -> None:
     with redis.Redis.from_url(settings.SCALABLE_REDIS_URL) as client:
-        client.rpush(ANSWERS, "done")
+        client.rpush(REPLY_KEY, "done")

@@ -1,4 +1,4 @@
-"""A produce socket with frames only, for the rows that measure what a producer sees."""
+"""A minimal producer that uses the wire protocol directly, without the SDK."""
 
 from collections.abc import Sequence
 from typing import Self
@@ -8,7 +8,7 @@ from websockets.typing import Subprotocol
 
 from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Hello,
@@ -28,7 +28,7 @@ _decoder = decoder(ServerFrame)
 
 
 class ProduceSocket:
-    """One produce socket; at most as many batches are in flight as the node permits."""
+    """A produce connection that respects the node's limit on batches in flight."""
 
     def __init__(self, node: LiveNode, topic: TopicName, *, producer: str) -> None:
         self._producer = producer
@@ -58,18 +58,18 @@ class ProduceSocket:
         in_flight = 0
         for number, batch in enumerate(batches):
             if in_flight == self._permits:
-                await self._take_receipt()
+                await self._wait_for_receipt()
                 in_flight -= 1
             await self._socket.send(encode_publish(Publish(number, segment_id, False, batch)))
             in_flight += 1
         for _ in range(in_flight):
-            await self._take_receipt()
+            await self._wait_for_receipt()
 
     async def round_trip(self) -> None:
-        """Wait for the node's answer to a ping."""
+        """Send a ping and wait for the pong."""
         await (await self._socket.ping())
 
-    async def _take_receipt(self) -> None:
-        answer = decode(_decoder, await self._socket.recv())
-        if not isinstance(answer, Receipt):
-            raise TypeError(f"expected a receipt, got {answer}")
+    async def _wait_for_receipt(self) -> None:
+        frame = decode(_decoder, await self._socket.recv())
+        if not isinstance(frame, Receipt):
+            raise TypeError(f"expected a receipt, got {frame}")

@@ -1,4 +1,4 @@
-"""Results of benches as a table and as JSON; rows that were not run keep their last result."""
+"""Save benchmark results as JSON and as a Markdown table."""
 
 import json
 import os
@@ -13,30 +13,37 @@ from bench.harness import Comparison, Row
 
 HEAD = """# Benchmarks
 
-Every number is the median of one interleaved run against its floor on the same machine; the **ratio** is what
-counts, and machines are noisy (about 30 %). `./run bench [row ...]` measures again and rewrites this page and
-`benchmarks.json`.
+Run all benchmarks, or select rows by number:
 
-| # | metric | variant | floor | ours | unit | ratio | goal | reached | machine | date |
+```bash
+./run bench
+./run bench 2 9
+```
+
+The command regenerates this page and `docs/benchmarks.json`.
+
+Each row compares Scalable Topics with a baseline on the same machine. Timings are medians of interleaved
+rounds. They vary by about 30% between runs, so compare the **ratio** (result divided by baseline).
+The notes for row 13 list violations / segments relative to the optimum / scaling actions for each policy.
+
+| # | Metric | Variant | Baseline | Result | Unit | Ratio | Goal | Met | Machine | Date |
 |---|---|---|---|---|---|---|---|---|---|---|
 """
 
 
 def machine() -> str:
-    """Describe this machine in a few words."""
     python = platform.python_version()
     return f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores, Python {python}"
 
 
 def record(row: Row, comparison: Comparison) -> dict[str, Any]:
-    """Return one comparison as JSON."""
     return {
         "number": row.number,
         "title": row.title,
         "unit": row.unit,
         "higherIsBetter": row.higher_is_better,
         **asdict(comparison),
-        "goal": row.goal_of(comparison),
+        "goal": row.get_goal(comparison),
         "ratio": comparison.ratio,
         "reached": row.reached(comparison),
         "machine": machine(),
@@ -45,14 +52,15 @@ def record(row: Row, comparison: Comparison) -> dict[str, Any]:
 
 
 def save(records: Sequence[dict[str, Any]], *, folder: Path) -> None:
-    """Replace the records of the rows that ran, keep the others, and write both files."""
+    """Update both result files in the documentation `folder`. Rows that did not run are kept."""
     path = folder / "benchmarks.json"
     measured = {entry["number"] for entry in records}
     kept = [entry for entry in _load(path) if entry["number"] not in measured]
     entries = sorted([*kept, *records], key=lambda entry: (entry["number"], entry["label"]))
-    folder.mkdir(exist_ok=True)
+    page = folder / "reference" / "benchmarks.md"
+    page.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(entries, indent=1) + "\n")
-    (folder / "benchmarks.md").write_text(HEAD + "".join(map(_line, entries)) + _notes(entries))
+    page.write_text(HEAD + "".join(map(_line, entries)) + _notes(entries))
 
 
 def _load(path: Path) -> list[dict[str, Any]]:
@@ -61,15 +69,15 @@ def _load(path: Path) -> list[dict[str, Any]]:
 
 
 def _line(entry: dict[str, Any]) -> str:
-    floor, ours = _median(entry["floor"]), _median(entry["product"])
+    baseline, result = _median(entry["baseline"]), _median(entry["product"])
     cells = (
         *(
             str(entry["number"]),
             entry["title"],
             entry["label"],
-            f"{floor:,.4g}",
-            f"{ours:,.4g}",
-            entry["unit"],
+            f"{baseline:,.4g}",
+            f"{result:,.4g}",
+            entry["unit"].replace("|", r"\|"),
         ),
         *(f"{entry['ratio']:.3g}x", f"{entry['goal']}x", "yes" if entry["reached"] else "no"),
         *(entry["machine"], entry["date"]),
@@ -78,7 +86,7 @@ def _line(entry: dict[str, Any]) -> str:
 
 
 def _median(values: Sequence[float]) -> float:
-    return Comparison(label="", floor=values, product=values).floor_median
+    return Comparison(label="", baseline=values, product=values).baseline_median
 
 
 def _notes(entries: Sequence[dict[str, Any]]) -> str:

@@ -1,4 +1,4 @@
-"""The product's Celery application with one more task, for the round trip that a split cannot do without."""
+"""The Celery application, extended with the benchmarks' no-op task."""
 
 from tasks.app import app
 

@@ -1,10 +1,10 @@
-"""`python -m launch <command>`: what `./run` starts in the finished environment."""
+"""Entry point that `./run` executes after it has set up the virtual environment."""
 
 import signal
 import sys
 
-# Nothing runs yet: Ctrl-C just ends this process. Raised amid an import it would show a traceback of it, and
-# where an import takes every exception for its own failure, it would be lost. `./run` holds it till here.
+# During imports, let Ctrl-C terminate the process directly. A KeyboardInterrupt would print a traceback or be
+# swallowed by a library. `./run` blocks SIGINT until this point.
 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})

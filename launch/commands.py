@@ -1,4 +1,4 @@
-"""What `./run` does once the environment stands: `up`, `demo`, `soak`, `replay`, `test`, `check`, `bench`."""
+"""The subcommands of `./run`."""
 
 import argparse
 import os
@@ -11,7 +11,7 @@ from types import FrameType
 from typing import NoReturn, TextIO
 
 from launch import check, demo, soak, testing
-from launch.addresses import HERE, Addresses, addresses_of
+from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
 from launch.data_directory import DataDirectory, RunningServices
 from launch.instance import Instance
 from launch.ports import HOST
@@ -22,23 +22,23 @@ from launch.tls import Tls
 from scalable.replay import command
 
 DEFAULT_DATA = ROOT / ".data"
-MOST_OF_A_KIND = 16
-"""Nodes or workers of one instance: more than that is no matter of one machine."""
+MAX_PROCESS_COUNT = 16
+"""Upper limit of `--nodes` and `--workers`."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def reporter(stream: TextIO) -> Report:
-    """Return a function that prints a line with the seconds since now."""
-    begun = time.monotonic()
+    """Return a function that prints lines prefixed with the elapsed time."""
+    started_at = time.monotonic()
 
     def report(line: str) -> None:
-        print(f"[{time.monotonic() - begun:5.1f} s] {line}", file=stream, flush=True)
+        print(f"[{time.monotonic() - started_at:5.1f} s] {line}", file=stream, flush=True)
 
     return report
 
 
 def interrupt_by_signal() -> None:
-    """Turn the first signal to stop into KeyboardInterrupt; later ones do not disturb the stopping."""
+    """Raise KeyboardInterrupt on the first stop signal. Ignore later ones so that shutdown completes."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         for each in STOP_SIGNALS:
@@ -56,16 +56,16 @@ def _port(text: str) -> int:
     return number
 
 
-def _folder(text: str) -> Path:
+def _directory(text: str) -> Path:
     if not text.strip():
-        raise argparse.ArgumentTypeError("it names no folder")
+        raise argparse.ArgumentTypeError("the path must not be empty")
     return Path(text)
 
 
-def _few(text: str) -> int:
+def _process_count(text: str) -> int:
     number = int(text) if text.isascii() and text.isdigit() else 0
-    if not 1 <= number <= MOST_OF_A_KIND:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number between 1 and {MOST_OF_A_KIND}")
+    if not 1 <= number <= MAX_PROCESS_COUNT:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number between 1 and {MAX_PROCESS_COUNT}")
     return number
 
 
@@ -73,38 +73,41 @@ def _instance_options() -> argparse.ArgumentParser:
     options = argparse.ArgumentParser(add_help=False)
     data = Path(os.environ.get("SCALABLE_DATA_DIR") or DEFAULT_DATA)
     options.add_argument(
-        "--data-dir", type=_folder, metavar="D", default=data, help="default: SCALABLE_DATA_DIR, or .data"
+        "--data-dir", type=_directory, metavar="D", default=data, help="default: SCALABLE_DATA_DIR, or .data"
     )
     options.add_argument(
-        "--port", type=_port, metavar="N", help="port of the (first) web node; default: 8080, or free"
+        "--port", type=_port, metavar="N", help="port of the first web node (default: 8080 or a free port)"
     )
-    options.add_argument("--verbose", action="store_true", help="show the processes' logs too")
+    options.add_argument("--verbose", action="store_true", help="also print the process logs")
     return options
 
 
 def up(argv: Sequence[str]) -> int:
-    """Start all services, run the demo unless told not to, and stay until Ctrl-C."""
+    """Start all services and run the demo. The services keep running until Ctrl-C."""
     parser = argparse.ArgumentParser(
         prog="./run up", parents=[_instance_options()], description=up.__doc__, allow_abbrev=False
     )
     parser.add_argument(
-        "--nodes", type=_few, metavar="N", default=1, help="web nodes, each at a port of its own; default: 1"
+        "--nodes", type=_process_count, metavar="N", default=1, help="number of web nodes (default: 1)"
     )
-    parser.add_argument("--workers", type=_few, metavar="N", default=1, help="Celery workers; default: 1")
-    parser.add_argument("--no-demo", action="store_true", help="only start the services")
     parser.add_argument(
-        "--no-spark", action="store_true", help="without the load reporter; implies --no-demo"
+        "--workers", type=_process_count, metavar="N", default=1, help="number of Celery workers (default: 1)"
+    )
+    parser.add_argument("--no-demo", action="store_true", help="do not run the demo")
+    parser.add_argument(
+        "--no-spark", action="store_true", help="do not start the Spark load reporter; implies --no-demo"
     )
     _add_address_options(parser)
     _add_tls_options(parser)
     options = parser.parse_args(argv)
-    addresses = addresses_of(options.host, options.url)
-    tls = _tls_of(options, addresses)
+    addresses = resolve_addresses(options.host, options.url)
+    tls = _load_tls(options, addresses)
     interrupt_by_signal()
     report = reporter(sys.stdout)
-    if addresses.are_open(tls):
+    if addresses.is_exposed(tls):
         report(
-            f"warning: on {addresses.host} tokens and passwords can be read on their way (docs/how-to/access-control.md)"
+            f"warning: listening on {addresses.host} without TLS exposes tokens and passwords "
+            "(see docs/how-to/access-control.md)"
         )
     with Instance(
         options.data_dir,
@@ -126,58 +129,55 @@ def up(argv: Sequence[str]) -> int:
 
 
 def _add_tls_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("encryption", "PEM files; the key must be this account's alone")
-    group.add_argument("--tls-cert", type=Path, metavar="F", help="certificate of the nodes, with its chain")
-    group.add_argument("--tls-key", type=Path, metavar="F", help="its key")
+    group = parser.add_argument_group("TLS", "All files use the PEM format.")
+    group.add_argument("--tls-cert", type=Path, metavar="F", help="node certificate, including its chain")
+    group.add_argument("--tls-key", type=Path, metavar="F", help="private key, readable only by its owner")
     group.add_argument(
         "--tls-client-ca",
         type=Path,
         metavar="F",
-        help="let in only whom these authorities signed (the certificate of the nodes among them)",
+        help="require client certificates signed by these CAs; they must also sign the node certificate",
     )
 
 
 def _add_address_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("addresses")
-    group.add_argument(
-        "--host", metavar="H", default=HOST, help=f"what nodes listen on; default: {HOST}, this machine alone"
-    )
+    group.add_argument("--host", metavar="H", default=HOST, help=f"address to listen on (default: {HOST})")
     group.add_argument(
         "--url",
         metavar="URL",
         action="append",
         default=[],
-        help="under which others reach the node, as https://topics.example.com; once for each of several",
+        help="public URL of a node, such as https://topics.example.com; repeat for each node",
     )
 
 
-def _tls_of(options: argparse.Namespace, addresses: Addresses = HERE) -> Tls | None:
-    """The encryption that was asked for, checked; raises LaunchError."""
-    given = (options.tls_cert, options.tls_key)
-    if not any((*given, options.tls_client_ca)):
+def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) -> Tls | None:
+    files = (options.tls_cert, options.tls_key)
+    if not any((*files, options.tls_client_ca)):
         return None
-    if not all(given):
-        raise LaunchError("encryption wants both --tls-cert and --tls-key")
+    if not all(files):
+        raise LaunchError("TLS requires both --tls-cert and --tls-key")
     client_ca: Path | None = options.tls_client_ca
-    tls = Tls(given[0].resolve(), given[1].resolve(), client_ca.resolve() if client_ca else None)
-    tls.check(addresses.near)
+    tls = Tls(files[0].resolve(), files[1].resolve(), client_ca.resolve() if client_ca else None)
+    tls.check(addresses.local_host)
     return tls
 
 
 def _serve(instance: Instance, *, with_demo: bool) -> NoReturn:
-    _greet(instance.running, new_password=instance.new_password)
+    _print_banner(instance.running, new_password=instance.new_password)
     if with_demo:
         demo.main([], instance.running)
-        _greet(instance.running, new_password=None)
+        _print_banner(instance.running, new_password=None)
     while True:
         signal.pause()
 
 
-def _greet(services: RunningServices, *, new_password: str | None) -> None:
+def _print_banner(services: RunningServices, *, new_password: str | None) -> None:
     directory = services.data_directory
     password = new_password or f"(in {directory / PASSWORD_FILE}, unless you changed it)"
-    url, *more = services.shown
-    others = "".join(f"  and at      {each}/\n" for each in more)
+    url, *more = services.display_urls
+    others = "".join(f"              {each}/\n" for each in more)
     print(
         f"\n  Dashboard   {url}/\n{others}"
         f"  Login       {SUPERUSER}   password {password}\n"
@@ -189,7 +189,7 @@ def _greet(services: RunningServices, *, new_password: str | None) -> None:
 
 
 def run_demo(argv: Sequence[str]) -> int:
-    """Run the demo in the instance of the data directory; start one for its time where none runs."""
+    """Run the demo against the data directory's instance, starting it temporarily if necessary."""
     parser = argparse.ArgumentParser(
         prog="./run demo",
         usage=demo.USAGE,
@@ -199,8 +199,8 @@ def run_demo(argv: Sequence[str]) -> int:
     )
     _add_tls_options(parser)
     options, rest = parser.parse_known_args(argv)
-    demo.parse(rest)  # before anything is started for it
-    tls = _tls_of(options)
+    demo.parse(rest)  # Reject invalid options before starting an instance.
+    tls = _load_tls(options)
     running = DataDirectory(options.data_dir).running()
     if running is not None:
         return demo.main(rest, running)
@@ -213,14 +213,12 @@ def run_demo(argv: Sequence[str]) -> int:
 
 
 def run_soak(argv: Sequence[str]) -> int:
-    """Kill everything at random while clients work, in an instance of its own."""
     options = soak.parse(argv)
     interrupt_by_signal()
     return soak.run(options, reporter(sys.stderr))
 
 
 def bench(argv: Sequence[str]) -> NoReturn:
-    """Measure the rows of the table of benchmarks; without numbers all of them."""
     _become("bench", argv)
 
 
@@ -241,10 +239,10 @@ COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run one command; a failure that the user can do something about is one line and a hint."""
+    """Run a subcommand and return its exit status. A LaunchError is printed without a traceback."""
     name, *rest = argv or ["up"]
     try:
-        if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # as while this was imported
+        if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo the change made in __main__.
             signal.signal(signal.SIGINT, signal.default_int_handler)
         return COMMANDS[name](rest)
     except LaunchError as error:

@@ -1,4 +1,4 @@
-"""The settings that the caller's environment gives, read and tried before anything starts."""
+"""Validate the settings and check external servers before starting any process."""
 
 import os
 import runpy
@@ -13,57 +13,59 @@ from django.core.exceptions import ImproperlyConfigured
 from launch.processes.process import ROOT, LaunchError
 from scalable.domain.errors import ScalableError
 
-HINT = "docs/reference/settings.md has all settings"
+HINT = "see docs/reference/settings.md"
 REDIS_TIMEOUT_SECONDS = 5
-NAMED_DATABASES = {"default": "DATABASE_URL", "segments": "SCALABLE_SEGMENTS_DATABASE_URL"}
-NOT_OF_THE_DRIVER = {"pool", "isolation_level", "assume_role", "server_side_binding"}
-"""Options of a database that Django keeps to itself."""
-PARTS_OF_ADDRESS = {"host": "HOST", "port": "PORT", "dbname": "NAME", "user": "USER", "password": "PASSWORD"}
-"""As Django has them; what is left out may stand among the options, as in `?host=/run/postgresql`."""
-OF_OPTIONS = (TypeError, ValueError, AttributeError, LookupError, ArithmeticError)
-"""What libraries raise for names and options of an address that make no sense to them."""
+DJANGO_ONLY_OPTIONS = {"pool", "isolation_level", "assume_role", "server_side_binding"}
+"""Database options that psycopg does not accept."""
+CONNECTION_PARAMETERS = {
+    "host": "HOST",
+    "port": "PORT",
+    "dbname": "NAME",
+    "user": "USER",
+    "password": "PASSWORD",
+}
+"""Maps psycopg parameters to Django's keys. They can also be options, as in `?host=/run/postgresql`."""
+INVALID_URL_ERRORS = (TypeError, ValueError, AttributeError, LookupError, ArithmeticError)
+"""Exceptions that the drivers raise for invalid host names or URL options."""
 
 
-def given_settings() -> Mapping[str, Any]:
-    """Read all settings as the processes will do. Raises LaunchError that names the first unreadable one."""
+def load_settings() -> Mapping[str, Any]:
+    """Evaluate the settings module. Raise LaunchError for the first invalid setting."""
     try:
         return runpy.run_path(str(ROOT / "scalable" / "settings.py"))
     except (ImproperlyConfigured, ScalableError) as error:
         raise LaunchError(str(error), HINT) from None
 
 
-def reach_databases(databases: Mapping[str, Mapping[str, Any]]) -> None:
-    """Connect once to each database that the caller names. Raises LaunchError with setting and address."""
-    for alias, setting in NAMED_DATABASES.items():
-        if os.environ.get(setting):
-            _reach(setting, databases[alias])
+def check_database(database: Mapping[str, Any]) -> None:
+    """Raise LaunchError if DATABASE_URL is set and connecting fails."""
+    if not os.environ.get("DATABASE_URL"):
+        return
+    parameters = {
+        name: value for name, value in database["OPTIONS"].items() if name not in DJANGO_ONLY_OPTIONS
+    }
+    parameters |= {name: database[key] for name, key in CONNECTION_PARAMETERS.items() if database[key]}
+    try:
+        psycopg.connect(**parameters).close()
+    except (psycopg.Error, OSError, *INVALID_URL_ERRORS) as error:
+        address = f"{parameters.get('host', 'localhost')}:{parameters.get('port', 5432)}"
+        raise _unreachable("PostgreSQL", address, "DATABASE_URL", error) from None
 
 
-def reach_redis(url: str) -> None:
-    """Ask the Redis that the caller names for a sign of life, once. Raises LaunchError with its address."""
+def check_redis(url: str) -> None:
+    """Raise LaunchError if REDIS_URL is set and the server does not respond."""
     if not os.environ.get("REDIS_URL"):
         return
     timeouts = {"socket_connect_timeout": REDIS_TIMEOUT_SECONDS, "socket_timeout": REDIS_TIMEOUT_SECONDS}
     try:
         with redis.Redis.from_url(url, **timeouts) as client:
             client.ping()
-    except (redis.RedisError, OSError, *OF_OPTIONS) as error:
-        given = urlsplit(url)
-        where = f"{given.hostname or 'this machine'}:{given.port or 6379}"
-        raise _unreachable("Redis", where, "REDIS_URL", error) from None
+    except (redis.RedisError, OSError, *INVALID_URL_ERRORS) as error:
+        parsed = urlsplit(url)
+        address = f"{parsed.hostname or 'localhost'}:{parsed.port or 6379}"
+        raise _unreachable("Redis", address, "REDIS_URL", error) from None
 
 
-def _reach(setting: str, database: Mapping[str, Any]) -> None:
-    options = {name: value for name, value in database["OPTIONS"].items() if name not in NOT_OF_THE_DRIVER}
-    parts = {name: database[part] for name, part in PARTS_OF_ADDRESS.items() if database[part]}
-    address = {**options, **parts}
-    try:
-        psycopg.connect(**address).close()
-    except (psycopg.Error, OSError, *OF_OPTIONS) as error:
-        where = f"{address.get('host', 'this machine')}:{address.get('port', 5432)}"
-        raise _unreachable("database", where, setting, error) from None
-
-
-def _unreachable(kind: str, where: str, setting: str, error: Exception) -> LaunchError:
+def _unreachable(kind: str, address: str, setting: str, error: Exception) -> LaunchError:
     reason = " ".join(str(error).split())
-    return LaunchError(f"no {kind} can be reached at {where}, which {setting} names", reason)
+    return LaunchError(f"cannot connect to {kind} at {address}; check {setting}", reason)

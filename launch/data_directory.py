@@ -1,4 +1,4 @@
-"""The data directory of one instance: its lock, secrets, ports, logs, and what other commands read of it."""
+"""The data directory of an instance: lock, secrets, ports, logs and service discovery file."""
 
 import fcntl
 import json
@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from launch.embedded.service import kept_secret, private_file
+from launch.embedded.service import get_or_create_secret, write_private_file
 from launch.processes.process import LaunchError
-from launch.processes.watchdog import has_ended
+from launch.processes.watchdog import has_exited
 
 CLEAN_UP_SECONDS = 90
 LOCK_POLL_SECONDS = 0.1
@@ -20,28 +20,28 @@ LOCK_POLL_SECONDS = 0.1
 
 @dataclass(frozen=True)
 class RunningServices:
-    """What a program of this machine needs to talk to a running instance through its public doors."""
+    """URLs and tokens that a local program needs to use a running instance."""
 
     urls: tuple[str, ...]
     data_directory: Path
     admin_token: str
     system_token: str
     public_urls: tuple[str, ...] = ()
-    """Where others reach the web nodes; none: where this machine does."""
+    """URLs for other machines. Empty means the same as `urls`."""
 
     @property
     def url(self) -> str:
-        """The first web node, for programs of this machine."""
+        """The local URL of the first web node."""
         return self.urls[0]
 
     @property
-    def shown(self) -> tuple[str, ...]:
-        """The web nodes, as prints and links name them."""
+    def display_urls(self) -> tuple[str, ...]:
+        """The node URLs to show to the user."""
         return self.public_urls or self.urls
 
 
 class DataDirectory:
-    """Paths and small files of one instance; `acquire` makes this process its only owner."""
+    """Access to the state files of one instance. `acquire` takes exclusive ownership."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.resolve()
@@ -53,30 +53,30 @@ class DataDirectory:
 
     @property
     def lock_descriptor(self) -> int:
-        """Descriptor of the held lock: whoever inherits it keeps the directory locked."""
+        """The lock's file descriptor. A child that inherits it keeps the directory locked."""
         if self._lock_descriptor is None:
             raise LaunchError(f"{self.path} is not locked")
         return self._lock_descriptor
 
     def acquire(self, report: Callable[[str], None]) -> None:
-        """Lock the directory. Raises LaunchError when another instance runs in it, or it cannot be written.
+        """Lock the directory. Raise LaunchError if it is in use or not writable.
 
-        The guard of a killed supervisor holds the lock until it has stopped what was left, so it is waited
-        for.
+        If the previous supervisor was killed, wait for its watchdog to stop the remaining processes and
+        release the lock.
         """
         descriptor = self._open_lock()
-        deadline, told = time.monotonic() + CLEAN_UP_SECONDS, False
+        deadline, reported = time.monotonic() + CLEAN_UP_SECONDS, False
         while not _try_lock(descriptor):
             owner = os.pread(descriptor, 32, 0).decode().strip()
             if _alive(owner) or time.monotonic() > deadline:
                 os.close(descriptor)
                 raise LaunchError(
-                    f"an instance runs in {self.path} already (process {owner or 'unknown'})",
-                    "stop it with Ctrl-C or SIGTERM, or choose another folder with --data-dir",
+                    f"{self.path} is in use by another instance (process {owner or 'unknown'})",
+                    "stop it with Ctrl-C or SIGTERM, or choose another directory with --data-dir",
                 )
-            if not told:
-                report("waiting for the guard of a killed instance to finish its cleaning")
-                told = True
+            if not reported:
+                report("waiting for the previous instance's processes to stop")
+                reported = True
             time.sleep(LOCK_POLL_SECONDS)
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
@@ -89,7 +89,7 @@ class DataDirectory:
         except OSError as error:
             raise LaunchError(
                 f"the data directory {self.path} cannot be used ({error.strerror})",
-                "choose another folder with --data-dir, or the account that made this one",
+                "run as the directory's owner, or choose another directory with --data-dir",
             ) from None
 
     def release(self) -> None:
@@ -98,23 +98,23 @@ class DataDirectory:
             self._lock_descriptor = None
 
     def secret(self, name: str) -> str:
-        """Return a secret that is made once per directory."""
-        return kept_secret(self.path / name)
+        """Return the named secret, generating it on first use."""
+        return get_or_create_secret(self.path / name)
 
     def read_json(self, name: str) -> Any:
-        """Return the content of a small file, or None."""
+        """Return the parsed file, or None if it is missing or invalid."""
         try:
             return json.loads((self.path / name).read_text())
         except (OSError, ValueError):
             return None
 
     def write_json(self, name: str, value: Any) -> None:
-        private_file(self.path / name, json.dumps(value) + "\n")
+        write_private_file(self.path / name, json.dumps(value) + "\n")
 
     def ports(self) -> dict[str, int]:
-        """Return the ports of the last start, by name of the service; they are taken again where free."""
-        known = self.read_json("ports.json")
-        return {str(name): int(port) for name, port in known.items()} if isinstance(known, dict) else {}
+        """Return the ports used by the previous start, by service name."""
+        saved = self.read_json("ports.json")
+        return {str(name): int(port) for name, port in saved.items()} if isinstance(saved, dict) else {}
 
     def publish(
         self,
@@ -123,30 +123,30 @@ class DataDirectory:
         *,
         public_urls: Sequence[str] = (),
     ) -> RunningServices:
-        """Tell other commands where the web nodes of the instance that runs here can be reached.
+        """Write `services.json` so that other commands can find this instance.
 
-        `environment` is what a process needs that calls them.
+        `environment` holds the variables that clients need to connect, such as TLS settings.
         """
-        told = {
+        services = {
             "url": urls[0],
             "urls": list(urls),
             "publicUrls": list(public_urls),
             "environment": dict(environment or {}),
             "pid": os.getpid(),
         }
-        self.write_json("services.json", told)
+        self.write_json("services.json", services)
         return self._services(urls, public_urls)
 
-    def withdraw(self) -> None:
+    def unpublish(self) -> None:
         (self.path / "services.json").unlink(missing_ok=True)
 
     def running(self) -> RunningServices | None:
-        """Return the services of the instance that runs in this directory, or None."""
-        known = self.read_json("services.json")
-        if not isinstance(known, dict) or not self._locked_by_another():
+        """Return the running instance's services, or None. Adds its client settings to `os.environ`."""
+        saved = self.read_json("services.json")
+        if not isinstance(saved, dict) or not self._locked_by_another():
             return None
-        os.environ.update(known.get("environment") or {})
-        return self._services(known.get("urls") or [str(known["url"])], known.get("publicUrls") or [])
+        os.environ.update(saved["environment"])
+        return self._services(saved["urls"], saved["publicUrls"])
 
     def _services(self, urls: Sequence[str], public_urls: Sequence[str]) -> RunningServices:
         admin, system = ((self.path / f"{role}-token").read_text().strip() for role in ("admin", "system"))
@@ -164,11 +164,11 @@ class DataDirectory:
 
 
 @contextmanager
-def alone(path: Path, what: str, hint: str) -> Iterator[None]:
-    """Do something that one process at a time does; the lock goes with the process. Raises LaunchError."""
+def exclusive_lock(path: Path, description: str, hint: str) -> Iterator[None]:
+    """Hold an exclusive file lock for the block. Raise LaunchError if it is already held."""
     with path.open("w") as lock:
         if not _try_lock(lock.fileno()):
-            raise LaunchError(f"{what} goes on already", hint)
+            raise LaunchError(f"{description} is already running", hint)
         yield
 
 
@@ -181,4 +181,4 @@ def _try_lock(descriptor: int) -> bool:
 
 
 def _alive(pid: str) -> bool:
-    return pid.isdigit() and not has_ended(int(pid))
+    return pid.isdigit() and not has_exited(int(pid))

@@ -1,4 +1,4 @@
-"""One whole instance: which processes it has, in which order, and what they are told."""
+"""Configure and start all processes of a local instance."""
 
 import os
 import signal
@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Self
 
 from launch import prepare
-from launch.addresses import HERE, Addresses
-from launch.config import given_settings, reach_databases, reach_redis
+from launch.addresses import LOCAL_ONLY, Addresses
+from launch.config import check_database, check_redis, load_settings
 from launch.data_directory import DataDirectory, RunningServices
 from launch.embedded import embedded_postgres, embedded_valkey
 from launch.java import java_environment
-from launch.ports import HeldPorts, free_port
+from launch.ports import PortReservations, free_port
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
 from launch.services import SETTINGS, beat_spec, reporter_spec, web_spec, worker_spec
 from launch.supervisor import Report, Supervisor
@@ -21,21 +21,20 @@ from launch.tls import Tls
 
 DEFAULT_PORT = 8080
 SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
-"""Signing keys, and the files of the data directory that keep them unless they are given."""
-FILES = (
+"""Maps each signing key setting to the file that stores its generated default."""
+FILE_SETTINGS = (
     *(f"{name}_FILE" for name in (*SECRETS, "SCALABLE_TOKEN_PUBLIC_KEY")),
     *("SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"),
 )
-"""Settings that name files, in the caller's folder if they are relative; processes work in another one."""
+"""These paths are made absolute because child processes use a different working directory."""
 
 
 class Instance:
-    """The services of one data directory; as a context manager they run inside the block.
+    """A context manager that runs the services of one data directory.
 
-    `port` is the first web node's: one that was asked for must be free, else the last one or 8080 is
-    preferred. Further nodes have their last ports again, or free ones. `addresses` tell where they listen
-    and how others reach them; with addresses for others ports are the first one and those behind it.
-    `settings` are added to the environment of the product's processes.
+    `port` is the first web node's port and must be free. By default, nodes prefer their previous ports,
+    and the first node initially prefers 8080. With public URLs, nodes use consecutive ports. `settings` is
+    added to the environment of the nodes, workers and beat.
     """
 
     def __init__(
@@ -50,46 +49,51 @@ class Instance:
         echo: bool = False,
         settings: Mapping[str, str] | None = None,
         tls: Tls | None = None,
-        addresses: Addresses = HERE,
+        addresses: Addresses = LOCAL_ONLY,
     ) -> None:
         addresses.check(nodes=nodes)
-        given = given_settings()
+        configured = load_settings()
         self._tls = tls
-        self._place = addresses
-        self._held = HeldPorts(addresses.host)
-        for said in given["SCALABLE_IGNORED_NAMES"]:
-            report(f"warning: {said}")
-        self._settings = {**_files(), **(settings or {}), **(tls.environment() if tls else {})}
+        self._addresses = addresses
+        self._reservations = PortReservations(addresses.host)
+        for warning in configured["SCALABLE_IGNORED_NAMES"]:
+            report(f"warning: {warning}")
+        self._settings = {
+            **_resolve_file_settings(),
+            **(settings or {}),
+            **(tls.environment() if tls else {}),
+        }
         self._nodes, self._workers = nodes, workers
-        self._with_spark = with_spark and given["SCALABLE_TOPICS_ENABLED"]
-        self._databases, self._redis_url = given["DATABASES"], given["SCALABLE_REDIS_URL"]
+        self._with_spark = with_spark and configured["SCALABLE_TOPICS_ENABLED"]
+        self._database, self._redis_url = configured["DATABASES"]["default"], configured["SCALABLE_REDIS_URL"]
         self._directory = DataDirectory(data_directory)
-        self._wanted_port = port
+        self._requested_port = port
         self._report = report
         self._echo = echo
         self._services: RunningServices | None = None
         self.new_password: str | None = None
-        self.can_change_topics: bool = given["SCALABLE_TOPICS_ENABLED"] and not given["SCALABLE_READ_ONLY"]
+        self.can_change_topics: bool = (
+            configured["SCALABLE_TOPICS_ENABLED"] and not configured["SCALABLE_READ_ONLY"]
+        )
 
     @property
     def running(self) -> RunningServices:
-        """Return where the services are, once they run."""
         if self._services is None:
-            raise LaunchError("the instance does not run")
+            raise LaunchError("the instance is not running")
         return self._services
 
     @property
     def nodes(self) -> list[str]:
-        """Return the names of the web nodes."""
+        """The process names of the web nodes."""
         return _numbered("web", self._nodes)
 
     @property
     def workers(self) -> list[str]:
-        """Return the names of the Celery workers."""
+        """The process names of the Celery workers."""
         return _numbered("worker", self._workers)
 
     def kill(self, name: str) -> bool:
-        """Kill a process as a crash would; False when it does not run just now. It is started again."""
+        """Kill a process, which the supervisor then restarts. Return False if it is not running."""
         process = self._supervisor.running(name)
         if process is None:
             return False
@@ -97,7 +101,7 @@ class Instance:
         return True
 
     def signal(self, name: str, number: signal.Signals) -> bool:
-        """Send a signal to a process and its children; False when it does not run just now."""
+        """Signal a process and its children. Return False if it is not running."""
         process = self._supervisor.running(name)
         if process is None:
             return False
@@ -106,7 +110,6 @@ class Instance:
 
     @property
     def database_url(self) -> str:
-        """Return where the database is, once the instance runs."""
         return self._database_url
 
     def __enter__(self) -> Self:
@@ -124,38 +127,43 @@ class Instance:
 
     def _stop(self) -> None:
         self._supervisor.stop()
-        self._held.release()
+        self._reservations.release()
 
     def _start(self) -> None:
-        reach_databases(self._databases)
-        reach_redis(self._redis_url)
-        known = self._directory.ports()
-        ports = self._web_ports(known)
-        environment = {**self._settings, **self._addresses(known), **self._secrets(), **self._proxied()}
-        urls = [self._place.local_url(port, self._tls) for port in ports.values()]
-        public_urls = self._place.public_urls(urls)
-        os.environ.update(self._tls.environment() if self._tls else {})  # this process calls the nodes, too
-        self._directory.write_json("ports.json", {**known, **ports})
+        check_database(self._database)
+        check_redis(self._redis_url)
+        saved_ports = self._directory.ports()
+        ports = self._web_ports(saved_ports)
+        environment = {
+            **self._settings,
+            **self._start_servers(saved_ports),
+            **self._secrets(),
+            **self._proxy_settings(),
+        }
+        urls = [self._addresses.local_url(port, self._tls) for port in ports.values()]
+        public_urls = self._addresses.public_urls(urls)
+        os.environ.update(self._tls.environment() if self._tls else {})  # The launcher is also a client.
+        self._directory.write_json("ports.json", {**saved_ports, **ports})
         self._database_url = environment["DATABASE_URL"]
-        named = {**environment, "SCALABLE_NODE_URL": public_urls[0]}
-        self._prepare(named)
-        self._start_product(dict(zip(ports, public_urls, strict=True)), ports, named)
+        node_environment = {**environment, "SCALABLE_NODE_URL": public_urls[0]}
+        self._prepare(node_environment)
+        self._start_application(dict(zip(ports, public_urls, strict=True)), ports, node_environment)
         if self._with_spark:
             self._start_reporter(urls if _is_local(os.environ.get("SPARK_MASTER", "")) else public_urls)
         self._supervisor.watch()
-        for_callers = self._tls.environment() if self._tls else {}
-        self._services = self._directory.publish(urls, for_callers, public_urls=public_urls)
+        client_environment = self._tls.environment() if self._tls else {}
+        self._services = self._directory.publish(urls, client_environment, public_urls=public_urls)
 
-    def _start_product(
+    def _start_application(
         self, urls: Mapping[str, str], ports: Mapping[str, int], environment: dict[str, str]
     ) -> None:
-        """Start nodes and workers side by side, then beat; workers start batch jobs, with this Java."""
-        for_workers = {**environment, **((java_environment() or {}) if self._with_spark else {})}
+        """Start the nodes and workers concurrently, then beat. Workers need Java for batch jobs."""
+        worker_environment = {**environment, **((java_environment() or {}) if self._with_spark else {})}
         launched = [
             (name, self._launch_node(name, ports[name], url, environment)) for name, url in urls.items()
         ]
         launched += [
-            (name, self._supervisor.launch(worker_spec(environment=for_workers, name=name)))
+            (name, self._supervisor.launch(worker_spec(environment=worker_environment, name=name)))
             for name in _numbered("worker", self._workers)
         ]
         for name, process in launched:
@@ -164,63 +172,65 @@ class Instance:
         self._supervisor.start(beat_spec(environment=environment, schedule=schedule), label="beat")
 
     def _launch_node(self, name: str, port: int, url: str, environment: dict[str, str]) -> ManagedProcess:
-        named = {**environment, "SCALABLE_NODE_URL": url}
-        spec = web_spec(port=port, environment=named, name=name, tls=self._tls, addresses=self._place)
+        node_environment = {**environment, "SCALABLE_NODE_URL": url}
+        spec = web_spec(
+            port=port, environment=node_environment, name=name, tls=self._tls, addresses=self._addresses
+        )
         return self._supervisor.launch(spec)
 
-    def _web_ports(self, known: dict[str, int]) -> dict[str, int]:
-        if self._place.urls:  # others know where the nodes are, a proxy say: ports do not move
-            begin = self._wanted_port or DEFAULT_PORT
-            return {name: self._this_port(begin + number) for number, name in enumerate(self.nodes)}
+    def _web_ports(self, saved_ports: dict[str, int]) -> dict[str, int]:
+        if self._addresses.urls:  # A proxy or client expects these exact ports.
+            base = self._requested_port or DEFAULT_PORT
+            return {name: self._require_port(base + number) for number, name in enumerate(self.nodes)}
         first, *others = self.nodes
-        ports = {first: self._first_port(known.get(first, DEFAULT_PORT))}
-        return ports | {name: self._held.take_free(known.get(name, 0)) for name in others}
+        ports = {first: self._first_port(saved_ports.get(first, DEFAULT_PORT))}
+        return ports | {name: self._reservations.reserve_free(saved_ports.get(name, 0)) for name in others}
 
     def _first_port(self, preferred: int) -> int:
-        if self._wanted_port is None:
-            return self._held.take_free(preferred)
-        return self._this_port(self._wanted_port)
+        if self._requested_port is None:
+            return self._reservations.reserve_free(preferred)
+        return self._require_port(self._requested_port)
 
-    def _this_port(self, port: int) -> int:
-        if not self._held.take(port):
-            problem = f"port {port} is taken, or this account may not use it"
-            raise LaunchError(problem, "choose another one with --port")
+    def _require_port(self, port: int) -> int:
+        if not self._reservations.reserve(port):
+            problem = f"port {port} is in use or requires privileges"
+            raise LaunchError(problem, "choose another port with --port")
         return port
 
-    def _addresses(self, known: dict[str, int]) -> dict[str, str]:
-        """Start the embedded servers that no address in the environment replaces."""
+    def _start_servers(self, saved_ports: dict[str, int]) -> dict[str, str]:
+        """Return the database and Redis URLs, starting an embedded server for each one that is unset."""
         addresses = {}
-        for variable, name, describe in (
+        for variable, name, make_service in (
             ("DATABASE_URL", "postgres", embedded_postgres),
             ("REDIS_URL", "valkey", embedded_valkey),
         ):
-            if given := os.environ.get(variable):
-                addresses[variable] = given
+            if configured := os.environ.get(variable):
+                addresses[variable] = configured
                 continue
-            known[name] = free_port(known.get(name, 0))
-            service = describe(directory=self._directory.path / name, port=known[name])
+            saved_ports[name] = free_port(saved_ports.get(name, 0))
+            service = make_service(directory=self._directory.path / name, port=saved_ports[name])
             self._supervisor.start(service.spec, label=name)
             addresses[variable] = service.url
         return addresses
 
     def _secrets(self) -> dict[str, str]:
-        """Return the signing keys that are kept in the data directory: those that the caller did not give."""
-        kept = {
+        """Return the data directory setting and generated keys for the secrets that are not configured."""
+        generated = {
             name: self._directory.secret(file)
             for name, file in SECRETS.items()
             if not (os.environ.get(name) or os.environ.get(f"{name}_FILE"))
         }
-        return {"SCALABLE_DATA_DIR": str(self._directory.path), **kept}
+        return {"SCALABLE_DATA_DIR": str(self._directory.path), **generated}
 
-    def _proxied(self) -> dict[str, str]:
-        """What nodes are told that a proxy encrypts: to believe it, and to leave sending people on to it.
+    def _proxy_settings(self) -> dict[str, str]:
+        """Return the default settings for nodes behind a TLS proxy.
 
-        The instance's own processes come past the proxy, unencrypted.
+        HTTPS redirects are left to the proxy because local processes connect directly over HTTP.
         """
-        if not self._place.ends_encryption_before(self._tls):
+        if not self._addresses.is_behind_tls_proxy(self._tls):
             return {}
-        told = {"SCALABLE_BEHIND_PROXY": "true", "SCALABLE_REDIRECT_TO_HTTPS": "false"}
-        return {name: os.environ.get(name) or value for name, value in told.items()}
+        defaults = {"SCALABLE_BEHIND_PROXY": "true", "SCALABLE_REDIRECT_TO_HTTPS": "false"}
+        return {name: os.environ.get(name) or value for name, value in defaults.items()}
 
     def _prepare(self, environment: dict[str, str]) -> None:
         password_file = self._directory.path / prepare.PASSWORD_FILE
@@ -237,7 +247,7 @@ class Instance:
     def _start_reporter(self, urls: Sequence[str]) -> None:
         java = java_environment()
         if java is None:
-            self._report("no Java 17 or newer found: load is not reported, topics scale by consumers alone")
+            self._report("Java 17 or newer not found: topics will scale by consumer count only, not by load")
             return
         self._supervisor.launch(
             reporter_spec(urls=urls, directory=self._directory.path, java=java, tls=self._tls)
@@ -246,14 +256,14 @@ class Instance:
 
 
 def _numbered(name: str, count: int) -> list[str]:
-    """Name several processes of a kind: `web`, `web-2`, `web-3`."""
+    """Return names such as `web`, `web-2`, `web-3`."""
     return [name, *(f"{name}-{number}" for number in range(2, count + 1))]
 
 
 def _is_local(master: str) -> bool:
-    """Tell whether Spark's executors are on this machine, also where none is named."""
+    """Return whether Spark runs its executors on this machine."""
     return not master or master.startswith("local")
 
 
-def _files() -> dict[str, str]:
-    return {name: str(Path(os.environ[name]).resolve()) for name in FILES if os.environ.get(name)}
+def _resolve_file_settings() -> dict[str, str]:
+    return {name: str(Path(os.environ[name]).resolve()) for name in FILE_SETTINGS if os.environ.get(name)}

@@ -1,4 +1,4 @@
-"""TCP ports, on the loopback interface unless another address of this machine is named."""
+"""Find and reserve TCP ports."""
 
 import errno
 import socket
@@ -8,7 +8,7 @@ HOST = "127.0.0.1"
 
 
 def is_free(port: int, host: str = HOST) -> bool:
-    """Tell whether nobody listens on `port` now; another process may take it at once."""
+    """Return whether `port` can be bound. This does not reserve it."""
     with socket.socket(_family(host)) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -19,7 +19,7 @@ def is_free(port: int, host: str = HOST) -> bool:
 
 
 def free_port(preferred: int = 0, host: str = HOST) -> int:
-    """Return `preferred` when it is free, else a free port of the system's choice."""
+    """Return `preferred` if it is free, otherwise a port chosen by the operating system."""
     if preferred and is_free(preferred, host):
         return preferred
     with socket.socket(_family(host)) as probe:
@@ -28,42 +28,41 @@ def free_port(preferred: int = 0, host: str = HOST) -> int:
     return port
 
 
-class HeldPorts:
-    """Ports of one instance, held against others on this machine until `release`: nobody listens on them yet.
+class PortReservations:
+    """Reserves ports against other instances on this machine.
 
-    Else two that start at once would choose the same one, and each would take the node of the first for its
-    own; and one that starts while a node restarts would take its port. They are held by names that end with
-    this process, which Linux alone has: elsewhere a port is only looked at.
+    This stops another instance from choosing a port while its node is starting or restarting. A
+    reservation is an abstract Unix socket, which disappears with the process. Only Linux has these, so
+    other systems only check that the port is free.
     """
 
     def __init__(self, host: str) -> None:
         self._host = host
-        self._names: list[socket.socket] = []
+        self._locks: list[socket.socket] = []
 
-    def take(self, port: int) -> bool:
-        """Hold a port if it is free and no other instance holds it."""
-        return is_free(port, self._host) and (sys.platform != "linux" or self._hold(port))
+    def reserve(self, port: int) -> bool:
+        """Reserve `port`. Return False if it is in use or reserved."""
+        return is_free(port, self._host) and (sys.platform != "linux" or self._bind_lock(port))
 
-    def take_free(self, preferred: int) -> int:
-        """Hold `preferred` when it can be had, else a free port of the system's choice."""
+    def reserve_free(self, preferred: int) -> int:
+        """Reserve and return `preferred` if possible, otherwise any free port."""
         port = preferred
-        while not port or not self.take(port):
+        while not port or not self.reserve(port):
             port = free_port(host=self._host)
         return port
 
     def release(self) -> None:
-        """Let others have the ports; safe to repeat."""
-        while self._names:
-            self._names.pop().close()
+        while self._locks:
+            self._locks.pop().close()
 
-    def _hold(self, port: int) -> bool:
-        name = socket.socket(socket.AF_UNIX)
+    def _bind_lock(self, port: int) -> bool:
+        lock = socket.socket(socket.AF_UNIX)
         try:
-            name.bind(f"\0scalable-topics {self._host}:{port}")
+            lock.bind(f"\0scalable-topics {self._host}:{port}")
         except OSError as error:
-            name.close()
-            return error.errno != errno.EADDRINUSE  # where there are no such names nothing is held
-        self._names.append(name)
+            lock.close()
+            return error.errno != errno.EADDRINUSE  # Proceed if abstract sockets are unsupported.
+        self._locks.append(lock)
         return True
 
 

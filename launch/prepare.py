@@ -1,4 +1,7 @@
-"""`python -m launch.prepare <data-dir>`: migrate, write the service tokens, make the first superuser."""
+"""Apply migrations, write the service tokens and create the first superuser.
+
+Usage: python -m launch.prepare DATA_DIR
+"""
 
 import secrets
 import sys
@@ -8,7 +11,7 @@ import django
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 
-from launch.embedded.service import private_file
+from launch.embedded.service import write_private_file
 
 SUPERUSER = "admin"
 PASSWORD_FILE = "admin-password"
@@ -16,38 +19,33 @@ ACTOR = "./run"
 
 
 def write_tokens(directory: Path) -> None:
-    """Write a token for each role that works on this machine, readable by this account alone.
-
-    One that still holds stays; one that was revoked, or is unknown to the database, is replaced.
-    """
-    from scalable.services.access import (
-        authorization,
-        tokens,  # whoever only imports this module has not set Django up
-    )
+    """Write the admin and system token files. Valid tokens are kept and invalid ones are replaced."""
+    # These modules can only be imported after django.setup().
+    from scalable.services.access import authorization, tokens
 
     for role in (authorization.ADMIN_ROLE, authorization.SYSTEM_ROLE):
         file = directory / f"{role}-token"
         subject = tokens.listed(token=file.read_text().strip()) if file.exists() else None
         if subject is None or subject.role != role:
             issued = tokens.issue_token(role=role, actor=ACTOR, is_limited=False)
-            private_file(file, issued.token + "\n")
+            write_private_file(file, issued.token + "\n")
 
 
-def make_superuser(directory: Path) -> None:
-    """Make the user of the dashboard in a database that has none, with a password kept beside the tokens."""
+def ensure_superuser(directory: Path) -> None:
+    """Create a superuser if none exists, and save its password in `directory`."""
     users = get_user_model()._default_manager
     if users.filter(is_superuser=True).exists():
         return
     password = secrets.token_urlsafe(12)
     users.create_superuser(username=SUPERUSER, email="", password=password)
-    private_file(directory / PASSWORD_FILE, password + "\n")
+    write_private_file(directory / PASSWORD_FILE, password + "\n")
 
 
 def main(directory: Path) -> None:
     django.setup()
     call_command("migrate", interactive=False, verbosity=1)
     write_tokens(directory)
-    make_superuser(directory)
+    ensure_superuser(directory)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import redis
 from launch.embedded import embedded_postgres, embedded_valkey, postgres_url, remove_postgres, valkey_url
 from launch.ports import free_port
 from launch.processes.logs import RotatingLog
-from launch.processes.process import Guard, LaunchError, ManagedProcess, ProcessSpec
+from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec, Watchdog
 from launch.services import beat_spec, web_spec, worker_spec
 
 LOG_TAIL_LINES = 60
@@ -42,7 +42,7 @@ class Sandbox:
         self._embeds_postgres = "DATABASE_URL" not in os.environ
         self._embeds_valkey = "REDIS_URL" not in os.environ
         self._running: list[ManagedProcess] = []
-        self._guard: Guard | None = None
+        self._watchdog: Watchdog | None = None
         self._log_count = 0
 
     def environment(self) -> dict[str, str]:
@@ -60,9 +60,9 @@ class Sandbox:
 
     def start(self) -> None:
         """Start the embedded servers, unless they are already running."""
-        if self._guard is not None:
+        if self._watchdog is not None:
             return
-        self._guard = Guard()
+        self._watchdog = Watchdog()
         if self._embeds_postgres:
             directory = self.directory / "postgres"
             self.run(
@@ -85,7 +85,7 @@ class Sandbox:
         return process
 
     def _managed(self, spec: ProcessSpec, log: RotatingLog) -> ManagedProcess:
-        return ManagedProcess(spec, log=log, guard=self._guard)
+        return ManagedProcess(spec, log=log, watchdog=self._watchdog)
 
     def clear_redis(self) -> None:
         """Delete all keys from the embedded Valkey. An external server is left unchanged."""
@@ -97,8 +97,8 @@ class Sandbox:
         """Stop all processes in reverse order and delete their data."""
         for process in reversed(self._running):
             process.stop()
-        if self._guard is not None:
-            self._guard.close()
+        if self._watchdog is not None:
+            self._watchdog.close()
         remove_postgres(directory=self.directory / "postgres")
         shutil.rmtree(self.directory, ignore_errors=True)
 

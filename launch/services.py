@@ -1,4 +1,4 @@
-"""How each process of the product is started; the supervisor, the tests and the benches all use these."""
+"""Process specifications shared by the launcher, the tests and the benchmarks."""
 
 import sys
 import urllib.request
@@ -9,7 +9,7 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from redis import RedisError
 
-from launch.addresses import HERE, Addresses
+from launch.addresses import LOCAL_ONLY, Addresses
 from launch.ports import HOST
 from launch.processes.process import ProcessSpec
 from launch.tls import Tls
@@ -17,14 +17,14 @@ from spark.env import WITHHELD
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "scalable.settings", "PYTHONUNBUFFERED": "1"}
 QUIET = ("--quiet",)
-"""Celery greets with a picture, which is no line of a log."""
+"""Keeps Celery's startup banner out of the logs."""
 
 
 def server_argv(application: str, *, port: int, tls: Tls | None = None, host: str = HOST) -> tuple[str, ...]:
-    """Give the command line of the ASGI server for an application.
+    """Return the uvicorn command line for an ASGI application.
 
-    Frames are not compressed: a compressor for each socket costs more memory and processor than small frames
-    are worth. Which address a caller has is what the application says (`scalable/asgi.py`).
+    WebSocket compression is off because a compressor per socket costs too much for small frames. Proxy
+    headers are handled in `scalable/asgi.py`.
     """
     return (
         *(sys.executable, "-m", "uvicorn", application, "--host", host, "--port", str(port)),
@@ -35,7 +35,7 @@ def server_argv(application: str, *, port: int, tls: Tls | None = None, host: st
 
 
 def node_argv(*, port: int, tls: Tls | None = None, host: str = HOST) -> tuple[str, ...]:
-    """Give the command line of a web node, which lets no request be begun without an end."""
+    """Return the command line of a web node, including the HTTP protocol that times out slow requests."""
     server = server_argv("scalable.asgi:application", port=port, tls=tls, host=host)
     return (*server, "--http", "scalable.api.server.http:BoundedHttp")
 
@@ -46,11 +46,11 @@ def web_spec(
     environment: Mapping[str, str],
     name: str = "web",
     tls: Tls | None = None,
-    addresses: Addresses = HERE,
+    addresses: Addresses = LOCAL_ONLY,
 ) -> ProcessSpec:
-    """Describe a web node that listens on `port`, encrypted or not; it is ready when `/livez` answers.
+    """Describe a web node. It is ready when `/livez` responds.
 
-    Others reach it where it listens, unless `environment` names another address (SCALABLE_NODE_URL).
+    The node advertises its local URL unless `environment` sets SCALABLE_NODE_URL.
     """
     url = addresses.local_url(port, tls)
     return ProcessSpec(
@@ -62,15 +62,15 @@ def web_spec(
             **(tls.environment() if tls else {}),
             **environment,
         },
-        ready=lambda: serves(f"{url}/livez", tls),
+        ready=lambda: is_healthy(f"{url}/livez", tls),
     )
 
 
 def worker_spec(*, environment: Mapping[str, str], name: str = "worker", concurrency: int = 4) -> ProcessSpec:
-    """Describe a Celery worker; it is ready when it answers a ping.
+    """Describe a Celery worker. It is ready when it responds to a ping.
 
-    Its work waits for the database, so threads of one process do it: less memory, and a kill or a pause of
-    the process is one of the whole worker.
+    Tasks mostly wait for the database, so the worker uses threads. This saves memory and lets one signal
+    kill or pause the whole worker.
     """
     return ProcessSpec(
         name=name,
@@ -90,12 +90,12 @@ def worker_spec(*, environment: Mapping[str, str], name: str = "worker", concurr
             *("--without-gossip", "--without-mingle", "--without-heartbeat"),
         ),
         environment={**SETTINGS, **environment},
-        ready=lambda: _answers_ping(environment["REDIS_URL"], f"{name}@{HOST}"),
+        ready=lambda: _ping_worker(environment["REDIS_URL"], f"{name}@{HOST}"),
     )
 
 
 def beat_spec(*, environment: Mapping[str, str], schedule: Path) -> ProcessSpec:
-    """Describe Celery beat, which keeps its last runs in the file `schedule`."""
+    """Describe Celery beat, which stores its last run times in the file `schedule`."""
     return ProcessSpec(
         name="beat",
         argv=(
@@ -109,9 +109,9 @@ def beat_spec(*, environment: Mapping[str, str], schedule: Path) -> ProcessSpec:
 def reporter_spec(
     *, urls: Sequence[str], directory: Path, java: Mapping[str, str], tls: Tls | None = None
 ) -> ProcessSpec:
-    """Describe the Spark job that turns load samples into load reports, for any of the nodes.
+    """Describe the Spark job that turns load samples into load reports.
 
-    It works through the public API alone: addresses and secrets of the servers behind it are withheld.
+    The job uses only the public API, so it does not inherit server URLs or signing keys.
     """
     return ProcessSpec(
         name="spark",
@@ -125,13 +125,13 @@ def reporter_spec(
             **java,
             **(tls.environment() if tls else {}),
         },
-        withheld=tuple(WITHHELD),
-        stop_timeout_seconds=5,  # a job that is killed resumes from its checkpoint
+        excluded_env=tuple(WITHHELD),
+        stop_timeout_seconds=5,  # A killed job resumes from its checkpoint.
     )
 
 
-def serves(url: str, tls: Tls | None = None) -> bool:
-    """Tell whether an address answers 200."""
+def is_healthy(url: str, tls: Tls | None = None) -> bool:
+    """Return whether a GET request returns status 200."""
     try:
         with urllib.request.urlopen(url, timeout=2, context=tls.context if tls else None) as response:
             return bool(response.status == 200)
@@ -139,9 +139,8 @@ def serves(url: str, tls: Tls | None = None) -> bool:
         return False
 
 
-def _answers_ping(redis_url: str, hostname: str) -> bool:
-    # The same key prefix as in the product's settings; those are not loaded here, since this process serves
-    # nothing.
+def _ping_worker(redis_url: str, hostname: str) -> bool:
+    # The key prefix must match scalable/settings.py. The launcher does not set up Django.
     with Celery(broker=redis_url, set_as_current=False) as app:
         app.conf.broker_transport_options = {"global_keyprefix": "scalable:celery:"}
         try:

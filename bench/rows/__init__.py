@@ -1,1 +1,1 @@
-"""Rows of the table of benchmarks; each module registers its own."""
+"""The benchmarks. Each module registers its rows of the results table."""

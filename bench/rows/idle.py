@@ -1,4 +1,4 @@
-"""Row 6: what idle server processes cost those that split; hints go to all of them."""
+"""Row 6: the effect of idle pub/sub subscribers on the split rate."""
 
 import sys
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ SPLITS_PER_ROUND = 40
 
 
 def splits_per_second() -> float:
-    """Split a new topic some times, each driven in this process."""
+    """Split a new topic repeatedly in this process and return the rate."""
     topic = SplitTopic()
     started_at = perf_counter()
     for _ in range(SPLITS_PER_ROUND):
@@ -30,11 +30,10 @@ def splits_per_second() -> float:
 
 @contextmanager
 def idle_processes(bench: Bench, count: int) -> Iterator[None]:
-    """Have so many idle listeners."""
     with redis.Redis.from_url(bench.redis_url) as broker:
         spec = ProcessSpec(
             name=f"idle-{count}",
-            argv=(sys.executable, "-m", "bench.idle", str(count), bench.redis_url, channel()),
+            argv=(sys.executable, "-m", "bench.idle_subscribers", str(count), bench.redis_url, channel()),
             ready=lambda: int(broker.pubsub_numsub(channel())[0][1]) >= count,
         )
         process = bench.processes.run(spec)
@@ -44,29 +43,27 @@ def idle_processes(bench: Bench, count: int) -> Iterator[None]:
             process.stop()
 
 
-def rate_beside(bench: Bench, count: int) -> float:
-    """The rate of splits beside so many idle processes."""
+def rate_with_subscribers(bench: Bench, count: int) -> float:
     with idle_processes(bench, count):
         return splits_per_second()
 
 
 @bench_row(
     number=6,
-    title=f"split rate with {PROCESSES} idle server processes over with 1",
+    title=f"split rate with {PROCESSES} idle server processes vs. 1",
     unit="splits/s",
     goal=">= 0.9",
     higher_is_better=True,
 )
 def idle(bench: Bench) -> Iterator[Comparison]:
-    """Splits in one process, while the others hear of each."""
     events.silence(enqueue)
     try:
         yield bench.compare(
-            "listeners of the notices",
-            floor=lambda: rate_beside(bench, 1),
-            product=lambda: rate_beside(bench, PROCESSES),
-            note="the listeners read and drop each notice, all in one process that shares the machine;"
-            " the quicker a split is, the more the hundred wake-ups weigh",
+            "pub/sub subscribers",
+            baseline=lambda: rate_with_subscribers(bench, 1),
+            product=lambda: rate_with_subscribers(bench, PROCESSES),
+            note="The subscribers decode and discard each event in one process on the same machine."
+            " Their relative cost grows as splits get faster.",
         )
     finally:
         events.listen(enqueue)

@@ -1,4 +1,4 @@
-"""Row 9: from a producer's send to the consumer's receipt, over one durable commit and one hint."""
+"""Row 9: end-to-end latency from producer to consumer."""
 
 import asyncio
 import statistics
@@ -12,11 +12,11 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.typing import Subprotocol
 
 from bench.harness import Bench, Comparison, bench_row
-from bench.hint import CommitAndHint
+from bench.notify_baseline import CommitAndNotify
 from launch.sandbox import LiveNode
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Ack,
@@ -43,7 +43,7 @@ _decoder = decoder(ServerFrame)
 
 
 class ProduceAndConsume:
-    """The product: a produce socket and a consume socket of one node, frames only."""
+    """A producer and a consumer on one node, using the wire protocol directly."""
 
     def __init__(self, node: LiveNode) -> None:
         self._node = node
@@ -70,7 +70,7 @@ class ProduceAndConsume:
     async def round(
         self, percentile: Callable[[Sequence[float]], float], *, messages: int = MESSAGES
     ) -> float:
-        """Send and receive some messages, one after the other, then acknowledge them."""
+        """Send and receive messages one at a time, and return the latency percentile in seconds."""
         times = [await self._once() for _ in range(messages)]
         ack = Ack(segment_id=0, generation=self._generation, position=self._next)
         await self._consumer.send(encode(ack))
@@ -121,23 +121,22 @@ def _percentile_99(times: Sequence[float]) -> float:
 
 @bench_row(
     number=9,
-    title="append-to-consumer latency over one commit and one hint",
+    title="producer-to-consumer latency vs. one commit and one pub/sub message",
     unit="s",
     goal="<= 3",
 )
 def latency(bench: Bench) -> Iterator[Comparison]:
-    """Time single messages; the hundredth slowest has a goal of its own, 10 times the floor's."""
     topics.create_topic(name=TOPIC, actor="bench")
-    floor = CommitAndHint(bench)
+    baseline = CommitAndNotify(bench)
     with asyncio.Runner() as runner:
         product = ProduceAndConsume(bench.node())
         runner.run(product.__aenter__())
         for label, percentile, goal in (("p50", statistics.median, None), ("p99", _percentile_99, "<= 10")):
             yield bench.compare(
                 label,
-                floor=partial(floor.round, percentile, times=MESSAGES),
+                baseline=partial(baseline.round, percentile, times=MESSAGES),
                 product=partial(_run, runner, product, percentile),
                 goal=goal,
             )
         runner.run(product.__aexit__())
-    floor.close()
+    baseline.close()

@@ -1,4 +1,4 @@
-"""Row 3: what a split costs the producers of the split range, and those of the others."""
+"""Row 3: producer latency during a split, inside and outside the affected hash range."""
 
 import asyncio
 import statistics
@@ -13,7 +13,7 @@ import psycopg
 
 from bench.harness import Bench, Comparison, bench_row
 from bench.produce import ProduceSocket
-from bench.splitting import Splitter
+from bench.splitter import Splitter
 from launch.sandbox import LiveNode
 from launch.services import worker_spec
 from scalable import events
@@ -24,19 +24,19 @@ from scalable.services.topics import lifecycle as topics
 from tasks.apps import enqueue
 
 SPLITS_PER_ROUND = 10
-FLOORS_PER_ROUND = 50
+BASELINE_SAMPLES_PER_ROUND = 50
 QUIET_SECONDS = 2.0
 PAUSE_SECONDS = 0.1
-"""Between two splits, so that each is measured for itself."""
+"""Separates consecutive splits so that their effects do not overlap."""
 
 
 class SplitUnderLoad:
-    """A topic of two segments of which one is split and split again; one key of each is sent all the time."""
+    """Publishes continuously to one key in each half of the hash space. Only the lower half is split."""
 
     def __init__(self, node: LiveNode) -> None:
         self._node = node
         self.name = TopicName("public", "default", f"bench-{uuid4()}")
-        self._low, self._high = (_key_of(half) for half in (0, 1))
+        self._low, self._high = (_find_key(half) for half in (0, 1))
         self.sends: dict[str, list[tuple[float, float]]] = {self._low: [], self._high: []}
 
     async def __aenter__(self) -> Self:
@@ -64,56 +64,55 @@ class SplitUnderLoad:
             self.sends[key].append((started, time.perf_counter()))
 
     async def split(self) -> float:
-        """Split the segment of the low key; give the longest send that met the split, in seconds."""
+        """Split the low key's segment and return the longest overlapping send in seconds."""
         started = time.perf_counter()
         await asyncio.to_thread(self._splitter.split, segment_hash(key_hash(self._low)))
         split_at = time.perf_counter()
-        while not any(begun >= split_at for begun, _ in self.sends[self._low][-1:]):
+        while not any(started_at >= split_at for started_at, _ in self.sends[self._low][-1:]):
             await asyncio.sleep(PAUSE_SECONDS)
             if self._senders[0].done():
                 await self._senders[0]
-        return max(end - begun for begun, end in self.sends[self._low] if end >= started)
+        return max(end - started_at for started_at, end in self.sends[self._low] if end >= started)
 
-    def others(self, since: float) -> list[float]:
-        """Give the durations of the sends to the other range that began later."""
-        return [end - begun for begun, end in self.sends[self._high] if begun >= since]
+    def unaffected_latencies(self, since: float) -> list[float]:
+        """Return the durations of the high key's sends that started after `since`."""
+        return [end - started_at for started_at, end in self.sends[self._high] if started_at >= since]
 
 
-def _key_of(half: int) -> str:
+def _find_key(half: int) -> str:
     keys = (f"key-{number}" for number in count())
     return next(key for key in keys if segment_hash(key_hash(key)) >> 15 == half)
 
 
 def percentile_99(values: list[float]) -> float:
-    """Give the value that one in a hundred exceeds."""
     return statistics.quantiles(values, n=100, method="inclusive")[98]
 
 
 async def pauses_p99(node: LiveNode) -> float:
-    """Split a range some times and give the 99th percentile of its producers' pauses, in seconds."""
+    """Return the p99 producer pause over a series of splits, in seconds."""
     async with SplitUnderLoad(node) as load:
         return percentile_99([await load.split() for _ in range(SPLITS_PER_ROUND)])
 
 
 async def others_p99(node: LiveNode, *, splitting: bool) -> float:
-    """Give the 99th percentile of sends to a range that is not split."""
+    """Return the p99 send latency of the range that is not split."""
     async with SplitUnderLoad(node) as load:
         since = time.perf_counter()
         while time.perf_counter() < since + QUIET_SECONDS:
             await (load.split() if splitting else asyncio.sleep(PAUSE_SECONDS))
-        return percentile_99(load.others(since))
+        return percentile_99(load.unaffected_latencies(since))
 
 
-async def floor_p99(bench: Bench, node: LiveNode) -> float:
-    """Give the 99th percentile of one durable commit and two round trips on a socket of the node."""
+async def baseline_p99(bench: Bench, node: LiveNode) -> float:
+    """Return the p99 duration of one durable commit plus two WebSocket round trips."""
     topic = TopicName("public", "default", f"bench-{uuid4()}")
     await asyncio.to_thread(topics.create_topic, name=topic, actor="bench")
     async with (
         await psycopg.AsyncConnection.connect(bench.database_url, autocommit=True) as database,
-        ProduceSocket(node, topic, producer="floor") as socket,
+        ProduceSocket(node, topic, producer="baseline") as socket,
     ):
         times = []
-        for _ in range(FLOORS_PER_ROUND):
+        for _ in range(BASELINE_SAMPLES_PER_ROUND):
             started = time.perf_counter()
             await database.execute("UPDATE bench_pause SET value = value + 1")
             for _ in range(2):
@@ -124,12 +123,11 @@ async def floor_p99(bench: Bench, node: LiveNode) -> float:
 
 @bench_row(
     number=3,
-    title="producer pause on the split range over one commit and two WebSocket round trips",
+    title="producer pause during a split vs. one commit and two WebSocket round trips",
     unit="s",
     goal="<= 5",
 )
 def pause(bench: Bench) -> Iterator[Comparison]:
-    """Send one key all the time while its segment is split; then watch a key of another segment."""
     events.silence(enqueue)
     events.listen(enqueue)
     bench.processes.run(worker_spec(environment={"REDIS_URL": bench.redis_url}, name="bench-pause"))
@@ -143,15 +141,15 @@ def pause(bench: Bench) -> Iterator[Comparison]:
 
         yield bench.compare(
             "split range, p99",
-            floor=partial(run, partial(floor_p99, bench, node)),
+            baseline=partial(run, partial(baseline_p99, bench, node)),
             product=partial(run, partial(pauses_p99, node)),
-            note="a pause is the whole of the longest send that met the split",
+            note="The pause is the full duration of the longest send that overlapped the split.",
         )
         yield bench.compare(
-            "other ranges, p99 over the same when nothing is split",
-            floor=partial(run, partial(others_p99, node, splitting=False)),
+            "other ranges, p99 vs. p99 without splits",
+            baseline=partial(run, partial(others_p99, node, splitting=False)),
             product=partial(run, partial(others_p99, node, splitting=True)),
-            note="the split runs on the same two cores",
+            note="The split runs on the same two cores.",
             goal="<= 1.1",
         )
     events.silence(enqueue)

@@ -1,7 +1,6 @@
-"""Rows 10 and 11: what a rebalance costs, and how soon many new segments are read."""
+"""Rows 10 and 11: the cost of a rebalance and the time to assign many new segments."""
 
 import asyncio
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -26,7 +25,7 @@ from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import Moment
 from scalable.services.topics import lifecycle as topics
-from scalable.wire.frames.control import PROTOCOL_VERSION, Assignment, Hello, Register, Released
+from scalable.wire.frames import PROTOCOL_VERSION, Assignment, Hello, Register, Released
 from tasks.apps import enqueue
 
 T = TypeVar("T")
@@ -38,7 +37,7 @@ ALLOWED_SECONDS = 0.5
 
 
 class Rebalance:
-    """Even assignments of all segments, of which a tenth of the consumers leaves and half as many join."""
+    """A balanced assignment in which `CHANGED` consumers join and half as many leave."""
 
     def __init__(self) -> None:
         self.keys = [BucketKey(number) for number in Random(10).sample(range(SEGMENTS), SEGMENTS)]
@@ -49,26 +48,24 @@ class Rebalance:
         self.after: Mapping[BucketKey, str] = {}
 
     def assign_ms(self) -> float:
-        """Assign anew."""
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         self.after = assign(self.keys, self.consumers, self.before)
-        return (time.perf_counter() - begun) * 1000
+        return (time.perf_counter() - started_at) * 1000
 
     def sort_ms(self) -> float:
-        """Sort the segments' order once."""
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         numpy.argsort(self.order)
-        return (time.perf_counter() - begun) * 1000
+        return (time.perf_counter() - started_at) * 1000
 
     @property
     def moves(self) -> int:
-        """Count the segments that were taken from a consumer that stayed."""
-        living = set(self.consumers)
-        return sum(self.before[key] in living and self.before[key] != self.after[key] for key in self.keys)
+        """The number of segments taken from consumers that stayed."""
+        current = set(self.consumers)
+        return sum(self.before[key] in current and self.before[key] != self.after[key] for key in self.keys)
 
     @property
     def fewest_moves(self) -> int:
-        """Count what no even assignment can leave where it is."""
+        """The minimum number of moves that any balanced assignment needs."""
         base, odd = divmod(len(self.keys), len(self.consumers))
         counts = Counter(self.before.values())
         held = sorted((counts[name] for name in self.consumers), reverse=True)
@@ -76,7 +73,7 @@ class Rebalance:
 
     @property
     def spread(self) -> int:
-        """Give the difference between the most and the fewest segments of a consumer."""
+        """The difference between the largest and smallest segment count per consumer."""
         counts = Counter(self.after.values())
         held = [counts[name] for name in self.consumers]
         return max(held) - min(held)
@@ -84,26 +81,27 @@ class Rebalance:
 
 @bench_row(
     number=10,
-    title="assign 65,536 segments to 10,000 consumers, of whom 1,000 are new, over one argsort of numpy",
+    title="assign 65,536 segments to 10,000 consumers (1,000 new) vs. one NumPy argsort",
     unit="ms",
     goal="<= 60",
 )
 def rebalance(bench: Bench) -> Iterator[Comparison]:
-    """Time a rebalance; the row fails when it moves more than it must or is uneven."""
+    """Time a rebalance. Fail if it is unbalanced or moves more segments than necessary."""
     work = Rebalance()
     work.assign_ms()
     if work.moves != work.fewest_moves or work.spread > 1:
-        raise AssertionError(f"{work.moves} moves where {work.fewest_moves} do, spread {work.spread}")
+        raise AssertionError(f"{work.moves} moves, expected {work.fewest_moves}; spread {work.spread}")
     yield bench.compare(
         "pure Python",
-        floor=work.sort_ms,
+        baseline=work.sort_ms,
         product=work.assign_ms,
-        note=f"{work.moves:,} moves, the lower bound is {work.fewest_moves:,} (1.00x); spread {work.spread}",
+        note=f"{work.moves:,} moves with a lower bound of {work.fewest_moves:,} (1.00x)."
+        f" Segment counts differ by at most {work.spread}.",
     )
 
 
-async def beside(work: Callable[[], T]) -> T:
-    """Work with the database in a thread of its own, which gives its connection back."""
+async def run_in_db_thread(work: Callable[[], T]) -> T:
+    """Run database work in a thread, then close that thread's connections."""
 
     def run() -> T:
         try:
@@ -115,7 +113,7 @@ async def beside(work: Callable[[], T]) -> T:
 
 
 class Member:
-    """A consumer's session with the controller, and the newest assignment that it was told."""
+    """A consumer's controller session and its latest assignment."""
 
     def __init__(self, connection: Connection, changed: asyncio.Event) -> None:
         self._connection, self._changed = connection, changed
@@ -123,7 +121,7 @@ class Member:
         self.releasing: list[tuple[int, int]] = []
 
     async def follow(self) -> None:
-        """Take assignments, and give up at once what is asked for, until cancelled."""
+        """Track assignments and release segments immediately when asked, until cancelled."""
         while True:
             frame = await self._connection.receive()
             if isinstance(frame, Assignment):
@@ -136,7 +134,7 @@ class Member:
 
 
 class Group:
-    """Ten members of one subscription of a topic with four wide segments and many narrow ones."""
+    """Ten consumers on a topic with four wide segments and many narrow ones."""
 
     def __init__(self, node: LiveNode) -> None:
         self._endpoint = ServiceAddress(node.url, node.admin_token)
@@ -146,10 +144,10 @@ class Group:
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> "Group":
-        await beside(partial(topics.create_topic, name=self.name, actor="bench"))
+        await run_in_db_thread(partial(topics.create_topic, name=self.name, actor="bench"))
         lower, upper = FULL_RANGE.midpoint_split()
         parts = [*lower.parts(WIDE), *upper.parts(BEFORE - WIDE)]
-        await beside(partial(self.split, 0, [part.start for part in parts[1:]]))
+        await run_in_db_thread(partial(self.split, 0, [part.start for part in parts[1:]]))
         for number in range(MEMBERS):
             await self._join(f"member-{number}")
         return self
@@ -168,7 +166,7 @@ class Group:
         await connection.send(Register())
 
     async def until_stable(self, segments: int) -> None:
-        """Wait until each member has its equal share of so many segments, of which none changes hands."""
+        """Wait until the members share `segments` equally and no handover is in progress."""
         share = segments // MEMBERS
         async with asyncio.timeout(WAIT_SECONDS):
             while any(member.releasing or len(member.generations) != share for member in self.members):
@@ -176,23 +174,20 @@ class Group:
                 await self._changed.wait()
 
     async def grow(self) -> list[float]:
-        """Split the wide segments at once and give the moments of the commits of the layout."""
-        gate = threading.Barrier(WIDE)
+        """Split the wide segments concurrently and return the sorted commit times."""
         wide = FULL_RANGE.midpoint_split()[0].parts(WIDE)
         cuts = [[part.start for part in each.parts(ADDED // WIDE + 1)][1:] for each in wide]
         splits = (
-            beside(partial(self.split, number, boundaries, gate))
+            run_in_db_thread(partial(self.split, number, boundaries))
             for number, boundaries in enumerate(cuts, start=1)
         )
         return sorted(await asyncio.gather(*splits))
 
-    def split(self, segment_id: int, boundaries: list[int], gate: threading.Barrier | None = None) -> float:
-        """Split a segment, its commit together with all at the gate, and give the moment of the commit."""
+    def split(self, segment_id: int, boundaries: list[int]) -> float:
+        """Split a segment and return the time of the commit."""
         committed_at = [0.0]
 
         def probe(phase: Phase, moment: Moment) -> None:
-            if gate is not None and (phase, moment) == (Phase.PARENTS_TERMINATED, Moment.AFTER_RECORDING):
-                gate.wait(WAIT_SECONDS)
             if (phase, moment) == (Phase.COMMITTED, Moment.AFTER_RECORDING):
                 committed_at[0] = time.perf_counter()
 
@@ -204,7 +199,7 @@ class Group:
 
 
 async def seconds_to_stable(node: LiveNode, commit: int) -> float:
-    """Split the wide segments and give the time from one of the commits until all know what they read."""
+    """Return the seconds from the split commit with index `commit` until the assignment is stable."""
     async with Group(node) as group:
         await group.until_stable(BEFORE)
         before = [dict(member.generations) for member in group.members]
@@ -224,23 +219,19 @@ def _measured(node: LiveNode, commit: int) -> float:
 
 @bench_row(
     number=11,
-    title="10 consumers, 900 segments more: from the layout's commit to stable assignments, over 0.5 s",
+    title="time to a stable assignment of 900 new segments to 10 consumers vs. 0.5 s",
     unit="s",
     goal="<= 1",
 )
-def grown(bench: Bench) -> Iterator[Comparison]:
-    """Grow a topic by 900 segments under a group of ten.
-
-    It takes four splits, since one has 256 children at most.
-    """
+def assign_new_segments(bench: Bench) -> Iterator[Comparison]:
+    """Add 900 segments. This takes four splits because a split has at most 256 children."""
     events.silence(enqueue)
     node = bench.node()
     for commit, which in ((0, "first"), (WIDE - 1, "last")):
         yield bench.compare(
-            f"{BEFORE} segments before, from the {which} of four commits",
-            floor=lambda: ALLOWED_SECONDS,
+            f"{BEFORE} initial segments, from the {which} of four commits",
+            baseline=lambda: ALLOWED_SECONDS,
             product=partial(_measured, node, commit),
-            note="the floor is the time allowed; four splits of 226 children are committed one after another;"
-            " what was not split keeps its owner and generation, so that nothing of it is detached or"
-            " delivered again",
+            note="The baseline is a fixed time budget. Four splits of 226 children commit in sequence."
+            " Other segments keep their owner and generation, so their messages are not redelivered.",
         )

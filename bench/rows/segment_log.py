@@ -1,4 +1,4 @@
-"""Rows 7 and 8: the segment log against COPY of the same messages, one row each, in the same database."""
+"""Rows 7 and 8: segment log throughput compared with PostgreSQL COPY of one row per message."""
 
 import asyncio
 import time
@@ -32,7 +32,7 @@ ORDERED = "SELECT * FROM bench_message ORDER BY position"
 
 
 def flight_records() -> list[Record]:
-    """Give real events: flight departures as JSON, by aircraft."""
+    """Return flight departures as JSON records keyed by aircraft."""
     flights = (flight for flight in read_flights(MESSAGES * 2) if flight.key is not None)
     return [
         Record(flight.key, flight.value, index, flight.number)
@@ -50,7 +50,7 @@ def encode(records: Sequence[Record], codec: Codec) -> list[bytes]:
 
 
 class CopiedTable:
-    """The floor: a table with a row for each message and no index, filled by one COPY in one transaction."""
+    """The baseline: an unindexed table with one row per message, filled by a single COPY."""
 
     def __init__(self, url: str, records: Sequence[Record]) -> None:
         self._records = records
@@ -61,17 +61,16 @@ class CopiedTable:
             " (position bigint, key text, value bytea, sequence bigint, event_time_ms bigint)"
         )
 
-    def empty(self) -> None:
-        """Remove the rows of the last round."""
+    def reset(self) -> None:
         self._connection.execute("TRUNCATE bench_message")
 
     def copy_in(self) -> None:
-        """Send lines that were written beforehand."""
+        """Insert pre-encoded rows."""
         with self._connection.cursor().copy(sql.SQL("COPY {} FROM STDIN").format(sql.SQL(COLUMNS))) as copy:
             copy.write(self._lines)
 
     def copy_records_in(self) -> None:
-        """Write and send the rows."""
+        """Encode and insert the rows."""
         statement = sql.SQL("COPY {} FROM STDIN (FORMAT binary)").format(sql.SQL(COLUMNS))
         with self._connection.cursor().copy(statement) as copy:
             copy.set_types(TYPES)
@@ -79,20 +78,19 @@ class CopiedTable:
                 copy.write_row((index, record.key, record.value, record.sequence, record.event_time_ms))
 
     def copy_out(self) -> None:
-        """Receive the lines in order, unread."""
+        """Read the rows in order without decoding them."""
         with self._connection.cursor().copy(f"COPY ({ORDERED}) TO STDOUT") as copy:
             for _ in copy:
                 pass
 
     def copy_records_out(self) -> None:
-        """Receive the rows in order, as Python values."""
+        """Read the rows in order and decode them."""
         with self._connection.cursor().copy(f"COPY ({ORDERED}) TO STDOUT (FORMAT binary)") as copy:
             copy.set_types(TYPES)
             for _ in copy.rows():
                 pass
 
     def drop(self) -> None:
-        """Leave nothing behind."""
         self._connection.execute("DROP TABLE bench_message")
         self._connection.close()
 
@@ -103,38 +101,35 @@ def _line(index: int, record: Record) -> bytes:
 
 
 class Log:
-    """The product: one segment behind the port of the settings."""
+    """One segment in the storage backend."""
 
     def __init__(self) -> None:
-        self._port: SegmentStorage = get_storage()
+        self._storage: SegmentStorage = get_storage()
 
-    def empty(self) -> None:
-        """Begin a new segment."""
-        self._port.delete(KEY)
-        self._port.create(KEY, hash_range=FULL_RANGE, subscriptions=[], fence=None)
+    def reset(self) -> None:
+        self._storage.delete(KEY)
+        self._storage.create(KEY, hash_range=FULL_RANGE, subscriptions=[], fence=None)
 
     def append(self, batches: Sequence[bytes]) -> None:
-        """Append batches, some in each call, each call durable when it returns."""
+        """Append `BATCHES_PER_CALL` batches per commit."""
         for start in range(0, len(batches), BATCHES_PER_CALL):
-            self._port.append(KEY, batches[start : start + BATCHES_PER_CALL], producer=PRODUCER)
+            self._storage.append(KEY, batches[start : start + BATCHES_PER_CALL], producer=PRODUCER)
 
     def read(self, *, decode: bool) -> None:
         """Read the segment from its start in pages, with or without decoding the records."""
         offset = 0
         while offset < MESSAGES:
-            page = self._port.read(KEY, offset=offset, max_bytes=PAGE_BYTES, max_batches=100)
+            page = self._storage.read(KEY, offset=offset, max_bytes=PAGE_BYTES, max_batches=100)
             if decode:
                 for entry in page.batches:
                     decode_batch(entry.payload)
             offset = page.next_offset
 
     def drop(self) -> None:
-        """Leave nothing behind."""
-        self._port.delete(KEY)
+        self._storage.delete(KEY)
 
 
 def messages_per_second(work: Callable[[], None]) -> float:
-    """Time one round."""
     started = time.perf_counter()
     work()
     return MESSAGES / (time.perf_counter() - started)
@@ -142,60 +137,59 @@ def messages_per_second(work: Callable[[], None]) -> float:
 
 @bench_row(
     number=7,
-    title="durable append (gap-free, idempotent) over one COPY of the same messages",
+    title="durable append (gap-free, idempotent) vs. one COPY of the same messages",
     unit="messages/s",
     goal=">= 1.5",
     higher_is_better=True,
 )
 def append(bench: Bench) -> Iterator[Comparison]:
-    """Append through the port, many commits, against one COPY in one commit."""
     records = flight_records()
     table, log = CopiedTable(bench.database_url, records), Log()
 
-    def emptied(work: Callable[[], None]) -> float:
-        table.empty()
-        log.empty()
+    def measure(work: Callable[[], None]) -> float:
+        table.reset()
+        log.reset()
         return messages_per_second(work)
 
     for codec in Codec:
         batches = encode(records, codec)
         yield bench.compare(
-            f"port, batches ready ({codec.name.lower()})",
-            floor=lambda: emptied(table.copy_in),
-            product=lambda batches=batches: emptied(lambda: log.append(batches)),  # type: ignore[misc]
-            note=f"{MESSAGES_PER_BATCH:,} flights in a batch, {BATCHES_PER_CALL} batches in a commit;"
-            " the floor has its lines ready, no index, and one commit",
+            f"storage, pre-encoded batches ({codec.name.lower()})",
+            baseline=lambda: measure(table.copy_in),
+            product=lambda batches=batches: measure(lambda: log.append(batches)),  # type: ignore[misc]
+            note=f"{MESSAGES_PER_BATCH:,} flights per batch and {BATCHES_PER_CALL} batches per commit."
+            " The baseline uses pre-encoded rows, no index and one commit.",
         )
         yield bench.compare(
-            f"port, encoding included ({codec.name.lower()})",
-            floor=lambda: emptied(table.copy_records_in),
-            product=lambda codec=codec: emptied(lambda: log.append(encode(records, codec))),  # type: ignore[misc]
+            f"storage, including encoding ({codec.name.lower()})",
+            baseline=lambda: measure(table.copy_records_in),
+            product=lambda codec=codec: measure(lambda: log.append(encode(records, codec))),  # type: ignore[misc]
         )
     log.drop()
-    yield from _through_the_socket(bench, table, records)
+    yield from _compare_websocket(bench, table, records)
     table.drop()
 
 
-def _through_the_socket(bench: Bench, table: CopiedTable, records: Sequence[Record]) -> Iterator[Comparison]:
+def _compare_websocket(bench: Bench, table: CopiedTable, records: Sequence[Record]) -> Iterator[Comparison]:
     node = bench.node()
     with asyncio.Runner() as runner:
         for codec in Codec:
             batches = encode(records, codec)
 
-            def emptied() -> float:
-                table.empty()
+            def measure() -> float:
+                table.reset()
                 return messages_per_second(table.copy_in)
 
             yield bench.compare(
-                f"WebSocket, batches ready ({codec.name.lower()})",
-                floor=emptied,
+                f"WebSocket, pre-encoded batches ({codec.name.lower()})",
+                baseline=measure,
                 product=lambda batches=batches: runner.run(_socket_rate(node, batches)),  # type: ignore[misc]
                 goal=">= 0.5",
             )
 
 
 async def _socket_rate(node: LiveNode, batches: Sequence[bytes]) -> float:
-    """Send batches to a new topic and give the messages for each second until all are durable."""
+    """Publish the batches to a new topic and return the durable messages per second."""
     topic = TopicName("public", "default", f"bench-{uuid4()}")
     await asyncio.to_thread(topics.create_topic, name=topic, actor="bench")
     async with ProduceSocket(node, topic, producer=PRODUCER) as socket:
@@ -206,28 +200,27 @@ async def _socket_rate(node: LiveNode, batches: Sequence[bytes]) -> float:
 
 @bench_row(
     number=8,
-    title="ordered read over COPY TO of the same messages",
+    title="ordered read vs. COPY TO of the same messages",
     unit="messages/s",
     goal=">= 4",
     higher_is_better=True,
 )
 def read(bench: Bench) -> Iterator[Comparison]:
-    """Read through the port in pages of 1 MiB, against one COPY TO."""
     records = flight_records()
     table, log = CopiedTable(bench.database_url, records), Log()
     table.copy_in()
     for codec in Codec:
-        log.empty()
+        log.reset()
         log.append(encode(records, codec))
         yield bench.compare(
-            f"port, batches as stored ({codec.name.lower()})",
-            floor=lambda: messages_per_second(table.copy_out),
+            f"storage, raw batches ({codec.name.lower()})",
+            baseline=lambda: messages_per_second(table.copy_out),
             product=lambda: messages_per_second(lambda: log.read(decode=False)),
-            note="a node that serves consumers hands batches on as they are stored",
+            note="Nodes forward batches to consumers without decoding them.",
         )
         yield bench.compare(
-            f"port, records decoded ({codec.name.lower()})",
-            floor=lambda: messages_per_second(table.copy_records_out),
+            f"storage, decoded records ({codec.name.lower()})",
+            baseline=lambda: messages_per_second(table.copy_records_out),
             product=lambda: messages_per_second(lambda: log.read(decode=True)),
         )
     table.drop()

@@ -1,4 +1,4 @@
-"""Rows 16 and 17: the load report of a day on Spark beside DuckDB; policy replay on one core and on two."""
+"""Rows 16 and 17: the daily report compared with DuckDB, and the parallel speedup of policy replay."""
 
 import heapq
 import importlib
@@ -20,9 +20,9 @@ from pyspark.sql.functions import spark_partition_id
 
 from bench.harness import Bench, Comparison, bench_row
 from launch.java import java_environment
-from scalable.replay.config import Setup
-from spark.batch.daily_report import SEGMENT_RATE, topic_minutes, topics_of
-from spark.batch.policy_replay import candidates_of, replay_topics
+from scalable.replay.config import ReplayConfig
+from spark.batch.daily_report import SEGMENT_RATE, summarize_topics, topic_minutes
+from spark.batch.policy_replay import build_candidates, replay_topics
 from spark.batch.runner import TASKS_PER_CORE
 from spark.session import make_session
 
@@ -34,14 +34,14 @@ RULES = ("pip-483", "recommended")
 MINUTE_MS = 60_000
 RATE = 4_000.0
 TRIES = 4
-"""How often a part of the report is timed; the first times it warms up."""
-_SAME_IN_SQL = """
+"""Runs per stage of the report. The fastest counts, so the first runs act as warm-up."""
+_DUCKDB_QUERY = """
 WITH minutes AS (
   SELECT topic, incarnation, minute_ms, sum(msg_rate_in * observed_ms / 60000) AS rate,
          sum(msg_rate_out * observed_ms / 60000) AS rate_out, max(msg_rate_in) AS hottest,
          coalesce(max(active_segments), count(*)) AS segments
     FROM read_parquet('{files}') GROUP BY ALL),
-judged AS (
+scored AS (
   SELECT *, greatest(1, ceil(rate / {segment_rate})) AS needed,
          CASE WHEN rate > 0 THEN hottest * segments / rate END AS skew FROM minutes)
 SELECT topic, incarnation, count(*) AS minutes, sum(rate) * 60 AS messages_in, avg(rate) AS mean_rate,
@@ -49,13 +49,13 @@ SELECT topic, incarnation, count(*) AS minutes, sum(rate) * 60 AS messages_in, a
        count(*) FILTER (hottest > {segment_rate}) AS minutes_over_capacity,
        sum(segments) / 60 AS segment_hours, sum(needed) / 60 AS needed_hours,
        sum(segments) / 60 - sum(needed) / 60 AS waste_hours
-  FROM judged GROUP BY topic, incarnation ORDER BY waste_hours DESC, topic, incarnation
+  FROM scored GROUP BY topic, incarnation ORDER BY waste_hours DESC, topic, incarnation
 """
 
 
 @contextmanager
 def spark(**settings: str) -> Iterator[SparkSession]:
-    """Start Spark on two cores, with the compiler that pays for itself on much data."""
+    """Start Spark on two cores with JVM options suited to large jobs."""
     os.environ.update(java_environment() or {})
     large = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": "-XX:+UseParallelGC"}
     configuration = {**large, **settings}
@@ -70,7 +70,7 @@ def spark(**settings: str) -> Iterator[SparkSession]:
 
 
 def history(first_topic: int, topics: int) -> pa.Table:
-    """Make a day of some topics: each goes up and down once, with noise, on its segments."""
+    """Generate one day of load history: a sine wave with noise for each topic."""
     random = np.random.default_rng(first_topic)
     topic, minute, segment = (
         axis.ravel() for axis in np.indices((topics, MINUTES, SEGMENTS), dtype=np.int64)
@@ -92,7 +92,7 @@ def history(first_topic: int, topics: int) -> pa.Table:
 
 
 def write_history(directory: Path, rows: int) -> None:
-    """Write so many rows, in files of a few million."""
+    """Write about `rows` rows of history as Parquet files."""
     per_topic = MINUTES * SEGMENTS
     topics, step = rows // per_topic, ROWS_PER_FILE // per_topic
     for first in range(0, topics, step):
@@ -100,9 +100,9 @@ def write_history(directory: Path, rows: int) -> None:
         pq.write_table(table, directory / f"{first:06d}.parquet", compression="zstd")
 
 
-@bench_row(number=16, title="load report of a day on Spark over DuckDB, same answer", unit="s", goal="<= 2.5")
+@bench_row(number=16, title="daily load report on Spark vs. DuckDB", unit="s", goal="<= 2.5")
 def load_report(bench: Bench) -> Iterator[Comparison]:
-    """Compare the table of topics, warm, from the same Parquet files, on two cores each."""
+    """Compute the per-topic summary from the same Parquet files, with two cores for each engine."""
     duckdb = importlib.import_module("duckdb")
     for rows in SIZES:
         with tempfile.TemporaryDirectory() as name, spark(**{"spark.sql.shuffle.partitions": "4"}) as session:
@@ -113,62 +113,61 @@ def load_report(bench: Bench) -> Iterator[Comparison]:
 def compare_reports(
     bench: Bench, connection: Any, session: SparkSession, directory: Path, rows: int
 ) -> Comparison:
-    """Time both on one set of files; raises AssertionError when their answers differ."""
-    query = _SAME_IN_SQL.format(files=f"{directory}/*.parquet", segment_rate=SEGMENT_RATE)
+    """Time both engines and assert that their results match."""
+    query = _DUCKDB_QUERY.format(files=f"{directory}/*.parquet", segment_rate=SEGMENT_RATE)
     read = session.read.parquet(str(directory))
-    answers: dict[str, pa.Table] = {}
+    results: dict[str, pa.Table] = {}
 
-    def floor() -> float:
+    def baseline() -> float:
         started = perf_counter()
-        answers["floor"] = connection.sql(query).to_arrow_table()
+        results["baseline"] = connection.sql(query).to_arrow_table()
         return perf_counter() - started
 
     def product() -> float:
         started = perf_counter()
-        answers["product"] = topics_of(topic_minutes(read, SEGMENT_RATE), SEGMENT_RATE).toArrow()
+        results["product"] = summarize_topics(topic_minutes(read, SEGMENT_RATE), SEGMENT_RATE).toArrow()
         return perf_counter() - started
 
     goal = "<= 2" if rows > SIZES[0] else None
     label = f"{rows:,} rows"
-    note = told_parts(parts_of(read))
-    comparison = bench.compare(label, floor=floor, product=product, goal=goal, note=note)
-    check_same(answers["floor"], answers["product"])
+    note = format_stage_times(time_stages(read))
+    comparison = bench.compare(label, baseline=baseline, product=product, goal=goal, note=note)
+    check_same(results["baseline"], results["product"])
     return comparison
 
 
-def parts_of(read: DataFrame) -> dict[str, float]:
-    """Time what the report does, by itself, when it is warm: seconds."""
+def time_stages(read: DataFrame) -> dict[str, float]:
+    """Time the stages of the report separately, in seconds."""
     parts: dict[str, Callable[[], DataFrame]] = {
-        "the numbers of all rows": lambda: summed(read),
-        "the names of their topics": lambda: read.agg(sf.sum(sf.length("topic"))),
-        "the sums of minutes, with both": lambda: summed(topic_minutes(read, SEGMENT_RATE)),
+        "numeric columns": lambda: summed(read),
+        "topic names": lambda: read.agg(sf.sum(sf.length("topic"))),
+        "per-minute sums including both": lambda: summed(topic_minutes(read, SEGMENT_RATE)),
     }
-    return {name: min(seconds_of(part) for _ in range(TRIES)) for name, part in parts.items()}
+    return {name: min(time_query(part) for _ in range(TRIES)) for name, part in parts.items()}
 
 
 def summed(frame: DataFrame) -> DataFrame:
-    """Add up all numbers, so that none of them can be left unread."""
+    """Sum every numeric column so that Spark cannot skip any."""
     return frame.agg(*(sf.sum(name) for name, kind in frame.dtypes if kind != "string"))
 
 
-def seconds_of(make: Callable[[], DataFrame]) -> float:
-    """Time one run of a query that is made anew: a second run of the same one reuses its shuffle files."""
+def time_query(make: Callable[[], DataFrame]) -> float:
+    """Build and time a query. Rerunning an existing query would reuse its shuffle files."""
     started = perf_counter()
     make().toArrow()
     return perf_counter() - started
 
 
-def told_parts(parts: Mapping[str, float]) -> str:
-    """Say in a note what parts of the report take."""
-    told = ", ".join(f"{seconds:.2f} s for {name}" for name, seconds in parts.items())
+def format_stage_times(parts: Mapping[str, float]) -> str:
+    summary = ", ".join(f"{seconds:.2f} s for {name}" for name, seconds in parts.items())
     return (
-        f"both read the same files with two threads; by itself, Spark takes {told}. It writes shuffle files"
-        " between its stages, DuckDB none"
+        f"Both engines read the same files with two threads. In isolation, Spark takes {summary}."
+        " Only Spark writes shuffle files between stages."
     )
 
 
 def check_same(expected: pa.Table, found: pa.Table) -> None:
-    """Compare answers row by row; numbers may differ in their last digits."""
+    """Assert that the tables match within floating-point tolerance."""
     orders = [[("topic", "ascending")]] * 2
     left, right = (table.sort_by(order) for table, order in zip((expected, found), orders, strict=True))
     for name in expected.column_names:
@@ -181,13 +180,12 @@ def check_same(expected: pa.Table, found: pa.Table) -> None:
 
 @bench_row(
     number=17,
-    title="policy replay: topic-days a second on two cores over one",
+    title="policy replay throughput on two cores vs. one",
     unit="topic-days/s",
     goal=">= 1.7",
     higher_is_better=True,
 )
 def policy_replay(bench: Bench) -> Iterator[Comparison]:
-    """Replay the same days with Spark and its Python kept to one core, and on two; workers are warm."""
     table = history(0, TOPICS_REPLAYED)
     parts = pa.array([[RATE / 32] * 32] * len(table), type=pa.list_(pa.float32()))
     edges = np.asarray(table["segment_id"]) * (65_536 // SEGMENTS)
@@ -199,39 +197,39 @@ def policy_replay(bench: Bench) -> Iterator[Comparison]:
         rows = session.read.parquet(directory).cache()
         rows.count()
         yield bench.compare(
-            f"{TOPICS_REPLAYED} topics of a day, {len(RULES)} policies",
-            floor=lambda: on_one_core(lambda: topic_days_per_second(rows)),
+            f"one day of {TOPICS_REPLAYED} topics, {len(RULES)} policies",
+            baseline=lambda: on_one_core(lambda: topic_days_per_second(rows)),
             product=lambda: topic_days_per_second(rows),
             note=bound_note(rows),
         )
 
 
 def bound_note(rows: DataFrame) -> str:
-    """Tell what the spreading of topics over tasks allows at most, with a job's tasks and with more."""
+    """Describe the best possible speedup for the job's task count and for two larger counts."""
     tasks = rows.sparkSession.sparkContext.defaultParallelism * TASKS_PER_CORE
-    return told_bounds(
-        {each: best_ratio(topics_of_tasks(rows, each)) for each in (tasks, 2 * tasks, 4 * tasks)}
+    return format_speedup_limits(
+        {each: best_ratio(count_topics_per_task(rows, each)) for each in (tasks, 2 * tasks, 4 * tasks)}
     )
 
 
-def told_bounds(bounds: Mapping[int, float]) -> str:
-    """Say in a note what bounds by numbers of tasks mean; the first number is a job's."""
-    told = ", ".join(f"{bound:.2f}x with {each}" for each, bound in bounds.items())
+def format_speedup_limits(bounds: Mapping[int, float]) -> str:
+    """Format speedup limits by task count. The first entry is the count that the job uses."""
+    summary = ", ".join(f"{bound:.2f}x with {each}" for each, bound in bounds.items())
     return (
-        f"topics go to tasks by the hash of their names, which bounds two cores at {told} tasks, were all"
-        f" topics equally long; a job has {next(iter(bounds))}"
+        f"Topics are hashed to tasks. For topics of equal cost, this limits the speedup to {summary} tasks."
+        f" The job uses {next(iter(bounds))}."
     )
 
 
-def topics_of_tasks(rows: DataFrame, tasks: int) -> list[int]:
-    """Count the topics of each task, in the order of tasks, spread as the replay spreads them."""
+def count_topics_per_task(rows: DataFrame, tasks: int) -> list[int]:
+    """Return the number of topics in each task, partitioned as in the replay job."""
     spread = rows.select("topic").distinct().repartition(tasks, "topic")
     counted = spread.groupBy(spark_partition_id().alias("task")).count().orderBy("task")
     return [row["count"] for row in counted.collect()]
 
 
 def best_ratio(sizes: Sequence[int]) -> float:
-    """Over one core, what two cores do that take the tasks in their order, each when it is free."""
+    """Return the speedup of two cores that each take the next task as soon as they are free."""
     cores = [0, 0]
     for size in sizes:
         heapq.heapreplace(cores, cores[0] + size)
@@ -239,17 +237,17 @@ def best_ratio(sizes: Sequence[int]) -> float:
 
 
 def on_one_core(work: Callable[[], float]) -> float:
-    """Do a work while Spark and its workers, which are our children, share one core."""
+    """Run `work` with Spark and its Python workers pinned to one core."""
     cores = os.sched_getaffinity(0)
-    keep_to({min(cores)})
+    pin_children({min(cores)})
     try:
         return work()
     finally:
-        keep_to(cores)
+        pin_children(cores)
 
 
-def keep_to(cores: set[int]) -> None:
-    """Let all threads of our children run on these cores alone; what they start begins there, too."""
+def pin_children(cores: set[int]) -> None:
+    """Set the CPU affinity of all descendant threads. New threads inherit it."""
     for process in psutil.Process().children(recursive=True):
         for thread in process.threads():
             with suppress(ProcessLookupError):
@@ -257,8 +255,7 @@ def keep_to(cores: set[int]) -> None:
 
 
 def topic_days_per_second(rows: DataFrame) -> float:
-    """Replay all topics by all policies."""
     started = perf_counter()
-    found = replay_topics(rows, candidates_of(RULES, {}), Setup()).count()
+    found = replay_topics(rows, build_candidates(RULES, {}), ReplayConfig()).count()
     assert found == TOPICS_REPLAYED * len(RULES)
     return TOPICS_REPLAYED / (perf_counter() - started)

@@ -1,4 +1,4 @@
-"""Row 20: a tick of the autoscaler over 20,000 topics of 64 segments, of which one in a hundred changed."""
+"""Row 20: one autoscaler tick with 20,000 topics of 64 segments, 1% of which changed."""
 
 from collections.abc import Iterator, Sequence
 from time import perf_counter
@@ -47,7 +47,7 @@ SELECT topic, now() + interval '1 day', now(), true, 180 FROM unnest(%s::bigint[
 
 
 def add_topics(first: int, last: int) -> list[int]:
-    """Add steady topics; the checks of the layout are left out, for their time."""
+    """Insert topics with steady load. Layout triggers are disabled for speed."""
     shape = {"segments": SEGMENTS, "width": 65_536 // SEGMENTS, "rate": RATE}
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")
@@ -62,19 +62,19 @@ def add_topics(first: int, last: int) -> list[int]:
     return keys
 
 
-def change(keys: Sequence[int]) -> None:
-    """Note that the loads of these topics changed, whose time has come."""
+def mark_changed(keys: Sequence[int]) -> None:
+    """Mark the topics' loads as changed so that they are due for evaluation."""
     load_reports.report_loads(reporter="bench", watermark_ms=milliseconds(database_now()), loads=[])
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE scalable_evaluation SET not_before = now() WHERE topic_id = ANY(%s)", [list(keys)]
         )
-    evaluations.mark_loads(keys)
+    evaluations.schedule_for_loads(keys)
 
 
 def tick(keys: Sequence[int]) -> float:
-    """One round: the milliseconds of a tick behind that change."""
-    change(keys)
+    """Mark the topics as changed and return the duration of the next tick in milliseconds."""
+    mark_changed(keys)
     started_at = perf_counter()
     evaluated = autoscaler.evaluate_due_topics()
     elapsed_ms = (perf_counter() - started_at) * 1000
@@ -84,8 +84,8 @@ def tick(keys: Sequence[int]) -> float:
 
 
 def by_key(keys: Sequence[int]) -> float:
-    """One round: the milliseconds of the same evaluations, of topics that need not be found."""
-    change(keys)
+    """Return the milliseconds needed to evaluate the topics directly, without searching for them."""
+    mark_changed(keys)
     started_at = perf_counter()
     for first in range(0, len(keys), autoscaler.TOPICS_PER_BATCH):
         batch = keys[first : first + autoscaler.TOPICS_PER_BATCH]
@@ -94,13 +94,13 @@ def by_key(keys: Sequence[int]) -> float:
 
 
 def steady_ticks(keys: Sequence[int]) -> list[float]:
-    """Some rounds behind one that writes each topic's first decision."""
+    """Time several ticks after a warm-up tick that records each topic's first decision."""
     tick(keys)
     return [tick(keys) for _ in range(ROUNDS)]
 
 
-def rest(_: Sequence[int]) -> float:
-    """The milliseconds of a tick behind which nothing changed."""
+def idle_tick(_: Sequence[int]) -> float:
+    """Return the milliseconds of a tick with no changed topics."""
     started_at = perf_counter()
     autoscaler.evaluate_due_topics()
     return (perf_counter() - started_at) * 1000
@@ -108,16 +108,16 @@ def rest(_: Sequence[int]) -> float:
 
 @bench_row(
     number=20,
-    title=f"a tick over {TOPICS:,} topics of {SEGMENTS} segments, over one of {CHANGED} that changed",
+    title=f"autoscaler tick with {TOPICS:,} topics of {SEGMENTS} segments vs. only the {CHANGED} changed",
     unit="ms",
     goal="<= 3",
     higher_is_better=False,
 )
 def autoscale_tick(bench: Bench) -> Iterator[Comparison]:
-    """First with those topics alone in the database, then beside the others."""
+    """Measure with only the changed topics in the database, then with all topics."""
     topics.create_topic(name=PATTERN, actor="bench")
     with connection.cursor() as cursor:
-        # Topics of rows that ran before this one would come due beside the changed ones.
+        # Topics left by earlier benchmarks would also become due.
         cursor.execute("DELETE FROM scalable_evaluation")
     changed = add_topics(1, CHANGED)
     alone = steady_ticks(changed)
@@ -127,21 +127,21 @@ def autoscale_tick(bench: Bench) -> Iterator[Comparison]:
         bench.report(f"  {min(first + 1_799, TOPICS):,} topics")
     yield bench.compare(
         "1 % changed",
-        floor=lambda: by_key(changed),
+        baseline=lambda: by_key(changed),
         product=lambda: tick(changed),
-        note=f"each of the {CHANGED} is read with {SEGMENTS} segments and their loads, and decided about; "
-        "the floor evaluates the same topics by their keys",
+        note=f"Each of the {CHANGED} topics is evaluated with {SEGMENTS} segments and their loads. "
+        "The baseline evaluates the same topics by primary key.",
     )
     yield Comparison(
-        label="1 % changed, over a database of those alone",
-        floor=alone,
+        label="1 % changed vs. a database with only those topics",
+        baseline=alone,
         product=steady_ticks(changed),
-        note="the floor's rounds come before the rest of the topics: noise of the machine is in the ratio",
+        note="The rounds are not interleaved, so the ratio includes machine noise.",
     )
     yield Comparison(
         label="nothing changed",
-        floor=alone,
-        product=[rest(changed) for _ in range(ROUNDS)],
-        note="what all the topics that exist cost by themselves",
+        baseline=alone,
+        product=[idle_tick(changed) for _ in range(ROUNDS)],
+        note="This is the overhead of topics that are not due.",
         goal="<= 0.1",
     )

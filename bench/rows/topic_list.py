@@ -1,4 +1,4 @@
-"""Row 19: a page of 50 out of 100,000 topics by REST, in each order and through each filter."""
+"""Row 19: listing 50 of 100,000 topics through REST, with each sort order and filter."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -20,14 +20,14 @@ ONE = f"/admin/v2/scalable/{NAME.path}"
 COLLECTION = f"/admin/v2/scalable-topics/{NAME.tenant}/{NAME.namespace}"
 VARIANTS = {
     "by name": "sort=name",
-    "by creation": "sort=created&descending=true",
+    "by creation time": "sort=created&descending=true",
     "by segments": "sort=segments&descending=true",
     "by rate": "sort=rate&descending=true",
-    "with a property of every tenth": "property=tenth=3&sort=rate",
-    "with a property of one in a thousand": "property=thousandth=3&sort=created",
-    "with part of the name, of ten": "search=order-7777&sort=segments",
-    "with part of the name, of all": "search=order&sort=rate&descending=true",
-    "at rest, by rate": "state=STEADY&sort=rate",
+    "property matching a tenth": "property=tenth=3&sort=rate",
+    "property matching a thousandth": "property=thousandth=3&sort=created",
+    "name search matching about ten": "search=order-7777&sort=segments",
+    "name search matching all": "search=order&sort=rate&descending=true",
+    "steady topics, by rate": "state=STEADY&sort=rate",
     "page 1,000": f"offset={PAGE * 1_000}",
 }
 
@@ -51,7 +51,7 @@ SELECT id, 0, 0, 65535, 'ACTIVE', '{{}}', '{{}}', '{{}}', 0, 0, created_at
 
 
 def fill() -> None:
-    """Have a namespace with so many topics; the checks of the layout are left out, for their time."""
+    """Insert `TOPICS` topics. Layout triggers are disabled for speed."""
     try:
         topics.create_topic(name=NAME, actor="bench")
     except TopicExists:
@@ -64,8 +64,8 @@ def fill() -> None:
         cursor.execute("VACUUM ANALYZE scalable_topic, scalable_segment")
 
 
-def asked(client: httpx.Client, path: str) -> Callable[[], float]:
-    """One round: the milliseconds of a request, of some one after the other."""
+def request_timer(client: httpx.Client, path: str) -> Callable[[], float]:
+    """Return a function that measures the mean latency of a GET request in milliseconds."""
 
     def milliseconds() -> float:
         started_at = perf_counter()
@@ -78,17 +78,18 @@ def asked(client: httpx.Client, path: str) -> Callable[[], float]:
 
 @bench_row(
     number=19,
-    title=f"a page of {PAGE} out of {TOPICS:,} topics over a read of one by its key, both by REST",
+    title=f"list {PAGE} of {TOPICS:,} topics vs. get one topic, both through REST",
     unit="ms",
     goal="<= 5",
     higher_is_better=False,
 )
 def topic_list(bench: Bench) -> Iterator[Comparison]:
-    """Every order, every filter, and a page far down."""
-    logging.getLogger("httpx").setLevel(logging.WARNING)  # a line for each request
+    logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at INFO.
     fill()
     node = bench.node()
     with httpx.Client(base_url=node.url, headers=node.headers, timeout=60, trust_env=False) as client:
-        one = asked(client, ONE)
+        one = request_timer(client, ONE)
         for label, query in VARIANTS.items():
-            yield bench.compare(label, floor=one, product=asked(client, f"{COLLECTION}?{query}&limit={PAGE}"))
+            yield bench.compare(
+                label, baseline=one, product=request_timer(client, f"{COLLECTION}?{query}&limit={PAGE}")
+            )

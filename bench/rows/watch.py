@@ -1,4 +1,4 @@
-"""Rows 2, 4 and 5: a split told to many watchers, the cost of telling, and deltas over the full DAG."""
+"""Rows 2, 4 and 5: latency, CPU cost and size of topology updates sent to watchers."""
 
 import asyncio
 import statistics
@@ -15,31 +15,32 @@ import psutil
 from django.db import transaction
 
 from bench.harness import Bench, Comparison, bench_row
-from bench.hint import CommitAndHint
-from bench.listeners import Crowd
+from bench.listeners import ListenerGroup
+from bench.notify_baseline import CommitAndNotify
 from launch.ports import HOST, free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.sandbox import LiveNode
-from launch.services import server_argv, serves
+from launch.services import is_healthy, server_argv
 from scalable import events
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import topics as metadata
 from scalable.services.topics import lifecycle as topics
-from scalable.wire.frames.control import PROTOCOL_VERSION, Hello, encode
+from scalable.wire.frames import PROTOCOL_VERSION, Hello, encode
 
 T = TypeVar("T")
 
 ACTOR = "bench"
-CROWDS = (1_000, 5_000)
+WATCHERS = 1_000
+WATCHER_COUNTS = (1_000, 5_000)
 PUSHES_PER_ROUND = 20
-SEGMENTS_OF_A_LARGE_TOPIC = 1_000
+LARGE_TOPIC_SEGMENTS = 1_000
 LIMIT_SECONDS = 120.0
 HELLO = encode(Hello(protocol=PROTOCOL_VERSION, session_id="bench"))
 
 
 class Loop:
-    """An event loop in a thread, for the clients."""
+    """Runs the clients' event loop in a background thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -55,12 +56,11 @@ class Loop:
         self._loop.close()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine and give its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(LIMIT_SECONDS)
 
 
 def commit_split(name: TopicName) -> None:
-    """Commit the layout of a split of the widest segment, and nothing else that a split does."""
+    """Commit the layout change for a split of the widest segment, skipping the operation's other steps."""
     with transaction.atomic():
         topic = metadata.lock(name)
         widest = max(topic.layout.active, key=lambda segment: segment.hash_range.size)
@@ -71,163 +71,157 @@ def commit_split(name: TopicName) -> None:
 
 
 def watch_url(node: LiveNode, name: TopicName) -> str:
-    """The address of a topic's watch."""
     return f"{node.socket_url}/ws/v2/scalable/lookup/{name.path}"
 
 
-def processor_seconds(pid: int) -> float:
-    """What a process has used of the processor so far."""
+def cpu_seconds(pid: int) -> float:
     times = psutil.Process(pid).cpu_times()
     return float(times.user + times.system)
 
 
-def cost_per_frame(pid: int, crowd: Crowd, size: int, push: Callable[[], None], loop: Loop) -> float:
-    """Microseconds of the server's processor per delivered frame, over the pushes of one round."""
-    before = processor_seconds(pid)
+def cost_per_frame(
+    pid: int, listeners: ListenerGroup, size: int, push: Callable[[], None], loop: Loop
+) -> float:
+    """Return the server's CPU microseconds per delivered frame for one round."""
+    before = cpu_seconds(pid)
     for _ in range(PUSHES_PER_ROUND):
-        crowd.expect(size)
+        listeners.expect(size)
         push()
-        loop.run(crowd.enough())
-    return (processor_seconds(pid) - before) * 1e6 / (PUSHES_PER_ROUND * size)
+        loop.run(listeners.wait())
+    return (cpu_seconds(pid) - before) * 1e6 / (PUSHES_PER_ROUND * size)
 
 
 def post(url: str) -> None:
-    """Send an empty POST."""
     with urllib.request.urlopen(urllib.request.Request(url, method="POST"), timeout=LIMIT_SECONDS):
         pass
 
 
-WATCHERS = 1_000
-
-
 @bench_row(
     number=2,
-    title="split to 1,000 watchers holding the new epoch, over a commit, a hint and a raw broadcast",
+    title="notify 1,000 watchers of a split vs. a commit, a pub/sub message and a raw broadcast",
     unit="s",
     goal="<= 1.5",
 )
-def told(bench: Bench) -> Iterator[Comparison]:
-    """From the begin of the committing transaction until the last of the watchers has the delta."""
-    hint = CommitAndHint(bench)
-    with crowds(bench, TopicName("public", "default", "told"), WATCHERS) as both:
+def watch_latency(bench: Bench) -> Iterator[Comparison]:
+    """Measure from the start of the transaction until the last watcher has the delta."""
+    commit = CommitAndNotify(bench)
+    with fan_out_setup(bench, TopicName("public", "default", "watched"), WATCHERS) as setup:
 
-        def floor() -> None:
-            hint.once()
-            both.broadcast()
+        def baseline() -> None:
+            commit.once()
+            setup.broadcast()
 
         yield bench.compare(
-            f"{both.frame_bytes} bytes a frame",
-            floor=partial(seconds_until_told, both.floor, floor, both.loop),
-            product=partial(seconds_until_told, both.ours, both.split, both.loop),
-            note="the commit alone is a dozen statements; then the node reads the topic and builds the frame",
+            f"{setup.frame_bytes} bytes per frame",
+            baseline=partial(time_delivery, setup.baseline, baseline, setup.loop),
+            product=partial(time_delivery, setup.watchers, setup.split, setup.loop),
+            note="The commit takes a dozen statements. The node then reads the topic and builds the frame.",
         )
-    hint.close()
+    commit.close()
 
 
-def seconds_until_told(crowd: Crowd, push: Callable[[], None], loop: Loop) -> float:
-    """Seconds from the start of one push until everybody was told; the median of a round's pushes."""
+def time_delivery(listeners: ListenerGroup, push: Callable[[], None], loop: Loop) -> float:
+    """Return the median seconds from the start of a push until all listeners have received it."""
     times = []
     for _ in range(PUSHES_PER_ROUND):
-        crowd.expect(WATCHERS)
+        listeners.expect(WATCHERS)
         started = time.perf_counter()
         push()
-        loop.run(crowd.enough())
+        loop.run(listeners.wait())
         times.append(time.perf_counter() - started)
     return statistics.median(times)
 
 
 @bench_row(
     number=4,
-    title="fan-out: server processor time per delivered frame over a bare send loop",
+    title="fan-out: server CPU time per delivered frame vs. a plain send loop",
     unit="microseconds",
     goal="<= 1.25",
 )
 def fan_out(bench: Bench) -> Iterator[Comparison]:
-    """Splits told to a crowd of watchers, against one ready frame sent to as many sockets."""
-    for crowd_size in CROWDS:
-        yield _fan_out_to(bench, crowd_size)
+    for count in WATCHER_COUNTS:
+        yield _fan_out_to(bench, count)
 
 
 def _fan_out_to(bench: Bench, size: int) -> Comparison:
-    with crowds(bench, TopicName("public", "default", f"fan-out-{size}"), size) as both:
-        node, bare = both.node.process.pid, both.bare.pid
+    with fan_out_setup(bench, TopicName("public", "default", f"fan-out-{size}"), size) as setup:
+        node, server = setup.node.process.pid, setup.server.pid
         return bench.compare(
-            f"{size:,} sockets, {both.frame_bytes} bytes a frame",
-            floor=lambda: cost_per_frame(bare, both.floor, size, both.broadcast, both.loop),
-            product=lambda: cost_per_frame(node, both.ours, size, both.split, both.loop),
-            note="ours includes the node's reading of the topic for each split, and its heartbeat and sweeps",
+            f"{size:,} sockets, {setup.frame_bytes} bytes per frame",
+            baseline=lambda: cost_per_frame(server, setup.baseline, size, setup.broadcast, setup.loop),
+            product=lambda: cost_per_frame(node, setup.watchers, size, setup.split, setup.loop),
+            note="The result includes reading the topic after each split, heartbeats and periodic sweeps.",
         )
 
 
 @dataclass(frozen=True)
-class Crowds:
-    """As many watchers of a topic as listeners of a bare server with one ready frame of the same size."""
+class FanOutSetup:
+    """A node and a baseline server with equal numbers of listeners and equal frame sizes."""
 
     name: TopicName
     loop: Loop
     node: LiveNode
-    bare: ManagedProcess
-    bare_url: str
-    ours: Crowd
-    floor: Crowd
+    server: ManagedProcess
+    server_url: str
+    watchers: ListenerGroup
+    baseline: ListenerGroup
     frame_bytes: int
 
     def split(self) -> None:
-        """Commit a split of the watched topic."""
         commit_split(self.name)
 
     def broadcast(self) -> None:
-        """Have the bare server send its frame to everybody."""
-        post(f"{self.bare_url}/push")
+        """Make the baseline server send its frame to all listeners."""
+        post(f"{self.server_url}/push")
 
 
 @contextmanager
-def crowds(bench: Bench, name: TopicName, size: int) -> Iterator[Crowds]:
-    """Open both crowds for as long as the block lasts."""
+def fan_out_setup(bench: Bench, name: TopicName, size: int) -> Iterator[FanOutSetup]:
+    """Start both servers and connect `size` listeners to each."""
     topics.create_topic(name=name, actor=ACTOR)
     node, port = bench.node(), free_port()
-    bare_url = f"http://{HOST}:{port}"
+    server_url = f"http://{HOST}:{port}"
     with Loop() as loop:
-        ours, floor = Crowd(), Crowd()
-        loop.run(ours.open(size, watch_url(node, name), token=node.admin_token, hello=HELLO, greetings=2))
-        frame_bytes = told_of_a_split(name, ours, size, loop)
-        bare = bench.processes.run(
+        watchers, baseline = ListenerGroup(), ListenerGroup()
+        loop.run(watchers.open(size, watch_url(node, name), token=node.admin_token, hello=HELLO, greetings=2))
+        frame_bytes = split_and_wait(name, watchers, size, loop)
+        server = bench.processes.run(
             ProcessSpec(
-                name="bare",
-                argv=server_argv("bench.bare:application", port=port),
-                environment={"BARE_FRAME_BYTES": str(frame_bytes)},
-                ready=lambda: serves(f"{bare_url}/livez"),
+                name="broadcast",
+                argv=server_argv("bench.broadcast_baseline:application", port=port),
+                environment={"BROADCAST_FRAME_BYTES": str(frame_bytes)},
+                ready=lambda: is_healthy(f"{server_url}/livez"),
             )
         )
-        loop.run(floor.open(size, bare_url.replace("http", "ws", 1), token="", hello=None, greetings=0))
-        yield Crowds(name, loop, node, bare, bare_url, ours, floor, frame_bytes)
-        loop.run(ours.close())
-        loop.run(floor.close())
+        loop.run(baseline.open(size, server_url.replace("http", "ws", 1), token="", hello=None, greetings=0))
+        yield FanOutSetup(name, loop, node, server, server_url, watchers, baseline, frame_bytes)
+        loop.run(watchers.close())
+        loop.run(baseline.close())
 
 
-def told_of_a_split(name: TopicName, crowd: Crowd, size: int, loop: Loop) -> int:
-    """Split, wait until everybody was told, and give the bytes of the frame."""
-    crowd.expect(size)
+def split_and_wait(name: TopicName, listeners: ListenerGroup, size: int, loop: Loop) -> int:
+    """Commit a split, wait for all watchers and return the frame size in bytes."""
+    listeners.expect(size)
     commit_split(name)
-    return loop.run(crowd.enough())
+    return loop.run(listeners.wait())
 
 
 @bench_row(
     number=5,
-    title="bytes pushed per split of a topic of 1,000 segments, over the full DAG",
+    title="bytes pushed per split of a topic with 1,000 segments vs. the full DAG",
     unit="bytes",
     goal="<= 0.02",
 )
 def pushed_bytes(bench: Bench) -> Iterator[Comparison]:
-    """What one watcher is sent for a split, against the snapshot that a newcomer is sent."""
+    """Compare the delta for one split with the snapshot that a new watcher receives."""
     name = TopicName("public", "default", "large")
-    topics.create_topic(name=name, initial_segments=SEGMENTS_OF_A_LARGE_TOPIC, actor=ACTOR)
+    topics.create_topic(name=name, initial_segments=LARGE_TOPIC_SEGMENTS, actor=ACTOR)
     node = bench.node()
 
-    async def joined() -> Crowd:
-        crowd = Crowd()
-        await crowd.open(1, watch_url(node, name), token=node.admin_token, hello=HELLO, greetings=2)
-        return crowd
+    async def joined() -> ListenerGroup:
+        listeners = ListenerGroup()
+        await listeners.open(1, watch_url(node, name), token=node.admin_token, hello=HELLO, greetings=2)
+        return listeners
 
     with Loop() as loop:
         watcher = loop.run(joined())
@@ -239,7 +233,7 @@ def pushed_bytes(bench: Bench) -> Iterator[Comparison]:
 
         yield bench.compare(
             "one split, one watcher",
-            floor=full_dag,
-            product=lambda: float(told_of_a_split(name, watcher, 1, loop)),
+            baseline=full_dag,
+            product=lambda: float(split_and_wait(name, watcher, 1, loop)),
         )
         loop.run(watcher.close())

@@ -1,6 +1,6 @@
-# A sketch of an installation on one machine: one node, reached at http://127.0.0.1:8080 (docs/how-to/deployment.md).
+# Example deployment with one node at http://127.0.0.1:8080. See docs/how-to/deployment.md.
 #   docker compose -f deploy/container/compose.yaml --env-file secrets.env up --build
-# secrets.env has DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET, each long, and of letters and digits.
+# In secrets.env, set DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET to long alphanumeric values.
 x-servers: &servers
   DATABASE_URL: postgresql://topics:${DATABASE_PASSWORD:?}@database:5432/topics
   REDIS_URL: redis://:${REDIS_PASSWORD:?}@redis:6379/0

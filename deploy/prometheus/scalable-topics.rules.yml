@@ -1,5 +1,5 @@
-# Alerts of Scalable Topics; docs/reference/metrics.md tells what each means and what to do.
-# Every node tells the figures of the installation alike: max goes over nodes.
+# Alerting rules for Scalable Topics. See docs/reference/metrics.md for how to respond.
+# Every node exports the same cluster-wide metrics, so the rules aggregate them with max.
 groups:
   - name: scalable-topics
     rules:
@@ -8,64 +8,64 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.instance }} cannot work"
-      - alert: ScalableNoticesLost
+          summary: "Node {{ $labels.instance }} is not ready"
+      - alert: ScalablePubSubDisconnected
         expr: scalable_pubsub_connected == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} hears no notices of others and looks for changes every few seconds"
+          summary: "Node {{ $labels.instance }} is disconnected from Redis pub/sub and is polling for changes"
       - alert: ScalableLoadPipelineBehind
         expr: max(scalable_load_pipeline_seen) == 1 and max(scalable_load_watermark_age_seconds) > 180
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The load pipeline is {{ $value | humanizeDuration }} behind: the rules of load hold still"
+          summary: "The load pipeline is {{ $value | humanizeDuration }} behind. Load-based scaling is paused."
       - alert: ScalableEvaluationsOverdue
         expr: max(scalable_autoscale_overdue_seconds) > 60
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Nobody evaluates topics that are due: is a Celery worker and is beat running?"
+          summary: "Autoscale evaluations are overdue. Check that a Celery worker and beat are running."
       - alert: ScalableEvaluationsFail
         expr: max(scalable_autoscale_topics_failing) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} topics cannot be evaluated; the workers' logs say why"
+          summary: "{{ $value }} topics cannot be evaluated. Check the worker logs."
       - alert: ScalableOperationStuck
         expr: max(scalable_operation_oldest_unfinished_seconds) > 300
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "An operation has been under way for {{ $value | humanizeDuration }}; its topic is not scaled meanwhile"
+          summary: "An operation has been running for {{ $value | humanizeDuration }} and blocks autoscaling of its topic"
       - alert: ScalableOperationsFail
         expr: max by (kind) (increase(scalable_operations_total{outcome="FAILED"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Operations of kind {{ $labels.kind }} fail"
+          summary: "Operations of kind {{ $labels.kind }} are failing"
       - alert: ScalableTopicFlaps
         expr: max by (topic) (increase(scalable_topic_flaps_total[1h])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.topic }} is split and merged to and fro: its thresholds are too near each other"
+          summary: "{{ $labels.topic }} splits and merges repeatedly. Widen the gap between its thresholds."
       - alert: ScalableFlaps
         expr: max(increase(scalable_autoscale_flaps_total[1h])) > 20
         labels: {severity: warning}
         annotations:
-          summary: "Splits and merges of many topics undo each other"
+          summary: "Many splits and merges are being reversed"
       - alert: ScalableTopicCapped
         expr: max by (topic) (scalable_topic_split_capped) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.topic }} would be split, but has maxSegments already"
+          summary: "{{ $labels.topic }} needs a split but has reached maxSegments"
       - alert: ScalableTopicDeep
         expr: max by (topic) (scalable_topic_merge_capped) == 1
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.topic }} would be merged, but its lineage has maxDagDepth merges"
+          summary: "{{ $labels.topic }} cannot merge because it has reached maxDagDepth"
       - alert: ScalableConsumersIdle
         expr: |
           max by (topic, subscription) (scalable_subscription_consumers{type="STREAM"})

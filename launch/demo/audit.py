@@ -1,10 +1,10 @@
-"""What the demo checks: every event exactly once, and each key's events in order."""
+"""Check that every event is delivered exactly once and in order per key."""
 
 from launch.demo.events import Event
 
 
 class Audit:
-    """Keeps the books of one run; events are known by their running numbers."""
+    """Delivery counters for one run. Events are identified by their sequence numbers."""
 
     def __init__(self, events: int) -> None:
         self._seen = bytearray(events)
@@ -15,12 +15,10 @@ class Audit:
         self.duplicated = 0
         self.failures: list[str] = []
 
-    def note_produced(self, event: Event) -> None:
-        """Note that an event is durable."""
+    def record_produced(self, event: Event) -> None:
         self.produced += 1
 
-    def note_consumed(self, key: str | None, number: int) -> None:
-        """Note a delivery."""
+    def record_consumed(self, key: str | None, number: int) -> None:
         self.consumed += 1
         if self._seen[number]:
             self.duplicated += 1
@@ -33,15 +31,13 @@ class Audit:
 
     @property
     def distinct(self) -> int:
-        """Return how many different events arrived."""
         return self.consumed - self.duplicated
 
     @property
     def lost(self) -> int:
-        """Return how many events never arrived."""
         return len(self._seen) - self.distinct
 
     @property
     def out_of_order(self) -> int:
-        """Return how many keys had an event behind a later one."""
+        """The number of keys with at least one out-of-order delivery."""
         return len(self._disordered)

@@ -1,4 +1,4 @@
-"""Live progress: a moving picture on a terminal, a line now and then elsewhere."""
+"""Demo progress: a live display on a terminal, periodic log lines otherwise."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from launch.demo.journey import Journey
+from launch.demo.runner import Demo
 
 FRAMES_PER_SECOND = 4
 LINE_SECONDS = 5.0
@@ -16,66 +16,64 @@ MAP_WIDTH = 64
 COLOURS = ("cyan", "magenta", "green", "yellow", "blue", "red")
 
 
-async def show(journey: Journey, console: Console) -> None:
+async def show(demo: Demo, console: Console) -> None:
     """Show progress until cancelled."""
     if not console.is_terminal:
-        await _print_lines(journey, console)
-    with Live(picture(journey), console=console, auto_refresh=False) as live:
+        await _print_lines(demo, console)
+    with Live(render_progress(demo), console=console, auto_refresh=False) as live:
         try:
             while True:
-                live.update(picture(journey), refresh=True)
+                live.update(render_progress(demo), refresh=True)
                 await asyncio.sleep(1 / FRAMES_PER_SECOND)
         finally:
-            live.update(picture(journey), refresh=True)
+            live.update(render_progress(demo), refresh=True)
 
 
-async def _print_lines(journey: Journey, console: Console) -> None:
+async def _print_lines(demo: Demo, console: Console) -> None:
     while True:
-        console.print(line(journey), highlight=False, soft_wrap=True)
+        console.print(format_progress(demo), highlight=False, soft_wrap=True)
         await asyncio.sleep(LINE_SECONDS)
 
 
-def line(journey: Journey) -> str:
-    """Return one line of progress."""
-    audit, sight = journey.audit, journey.observer.sight
+def format_progress(demo: Demo) -> str:
+    audit, stats = demo.audit, demo.observer.stats
     return (
-        f"\\[{journey.seconds:5.1f} s] {journey.phase}: {audit.produced:,} produced, "
-        f"{audit.consumed:,} consumed; {counted(journey.observer.active_segments, 'segment')}, "
-        f"{counted(sight.splits, 'split')}, {counted(sight.merges, 'merge')} by load"
+        f"\\[{demo.seconds:5.1f} s] {demo.phase}: {audit.produced:,} produced, "
+        f"{audit.consumed:,} consumed; {pluralize(demo.observer.active_segments, 'segment')}, "
+        f"{pluralize(stats.splits, 'split')}, {pluralize(stats.merges, 'merge')} by load"
     )
 
 
-def counted(count: int, noun: str) -> str:
-    """Return the number with its noun, in the singular for one."""
+def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def picture(journey: Journey) -> Group:
-    """Return bars, the hash space cut into segments, and the last decision."""
-    audit, sight = journey.audit, journey.observer.sight
-    count = journey.observer.active_segments
+def render_progress(demo: Demo) -> Group:
+    """Render the progress bars, the segment layout and the latest autoscaler decision."""
+    audit, stats = demo.audit, demo.observer.stats
+    count = demo.observer.active_segments
     bars = Table.grid(padding=(0, 1))
     for name, value in (("produced", audit.produced), ("consumed", audit.consumed)):
-        bar = ProgressBar(total=journey.plan.events, completed=value, width=40)
-        bars.add_row(name, bar, f"{value:,} / {journey.plan.events:,}")
+        bar = ProgressBar(total=demo.plan.events, completed=value, width=40)
+        bars.add_row(name, bar, f"{value:,} / {demo.plan.events:,}")
     return Group(
-        Text(f"{journey.phase}, {journey.seconds:.0f} s", style="bold"),
+        Text(f"{demo.phase}, {demo.seconds:.0f} s", style="bold"),
         bars,
-        segments(journey),
+        render_segments(demo),
         Text(
-            f"{counted(count, 'segment')}, {counted(sight.splits, 'split')} and "
-            f"{counted(sight.merges, 'merge')} by load"
+            f"{pluralize(count, 'segment')}, {pluralize(stats.splits, 'split')} and "
+            f"{pluralize(stats.merges, 'merge')} by load"
         ),
         Text(
-            f"{counted(len(sight.load_reports), 'load report')}; "
-            f"autoscaler: {sight.decision or 'nothing yet'}"
+            f"{pluralize(len(stats.load_reports), 'load report')}; "
+            f"autoscaler: {stats.decision or 'nothing yet'}"
         ),
     )
 
 
-def segments(journey: Journey) -> Text:
-    """Return the hash space as a strip; each active segment has a colour."""
-    strip, topology = Text(), journey.observer.topology
+def render_segments(demo: Demo) -> Text:
+    """Render the hash space as a strip with one colour per active segment."""
+    strip, topology = Text(), demo.observer.topology
     for segment in topology.active if topology else ():
         start, end = segment.start * MAP_WIDTH // 65_536, (segment.end + 1) * MAP_WIDTH // 65_536
         name = str(segment.segmentId).center(end - start)[: end - start]

@@ -14,9 +14,9 @@ ORDER = ("year", "month", "day", "sched_dep_time", "carrier", "flight", "origin"
 
 
 def read_flights(count: int) -> Iterator[Event]:
-    """Give the first flights by scheduled departure, carrier, flight and origin, which is a total order.
+    """Return the first `count` flights, ordered by scheduled departure, carrier, flight and origin.
 
-    All are sorted before this returns; each event is made when its turn comes.
+    Sorting happens before this function returns. The events are built lazily.
     """
     header, lines = _sorted_lines()
     rows = enumerate(csv.reader(islice(lines, count)))
@@ -27,11 +27,11 @@ def _sorted_lines() -> tuple[list[str], Iterator[str]]:
     with zipfile.ZipFile(table_file(ARCHIVE)) as archive, archive.open(archive.namelist()[0]) as member:
         lines = io.TextIOWrapper(member, encoding="utf-8", newline="").read().splitlines()
     header = next(csv.reader(lines[:1]))
-    places = [header.index(name) for name in ORDER]
-    keyed = sorted((_order(row, places), at) for at, row in enumerate(csv.reader(lines[1:]), 1))
-    return header, (lines[at] for _, at in keyed)
+    columns = [header.index(name) for name in ORDER]
+    keyed = sorted((_sort_key(row, columns), index) for index, row in enumerate(csv.reader(lines[1:]), 1))
+    return header, (lines[index] for _, index in keyed)
 
 
-def _order(row: Sequence[str], places: Sequence[int]) -> str:
-    """Numbers padded to one width compare as text: less memory than tuples of a third of a million rows."""
-    return " ".join(row[place].zfill(5) for place in places)
+def _sort_key(row: Sequence[str], columns: Sequence[int]) -> str:
+    """Build a sort key. Zero-padded strings use less memory than tuples."""
+    return " ".join(row[column].zfill(5) for column in columns)

@@ -1,4 +1,4 @@
-"""What the demo sees of its topic from outside: layout by the watch; operations, decisions, loads by REST."""
+"""Follow the demo topic's layout, operations, decisions and load through the public API."""
 
 import asyncio
 import time
@@ -12,13 +12,13 @@ from scalable.domain.names import TopicName
 
 LOAD_RULES = frozenset({"msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut"})
 MERGE_RULE = "cold"
-READ_SECONDS = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 MAX_OPERATIONS = 1_000
 
 
 @dataclass
-class Sight:
-    """The last that was read."""
+class ScalingStats:
+    """The latest observed autoscaling activity."""
 
     splits: int = 0
     merges: int = 0
@@ -27,42 +27,39 @@ class Sight:
     load_known: bool = False
     load_reports: set[tuple[str, int]] = field(default_factory=set)
 
-    def take_operations(self, operations: list[dict[str, Any]]) -> None:
-        """Count finished operations by whether a load rule asked for them."""
+    def update_operations(self, operations: list[dict[str, Any]]) -> None:
+        """Count successful operations, separating those triggered by load from the rest."""
         done = [(each["kind"], each["reason"]) for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits = sum(kind == "SPLIT" and reason in LOAD_RULES for kind, reason in done)
         self.merges = sum(kind == "MERGE" and reason == MERGE_RULE for kind, reason in done)
         self.other_operations = len(done) - self.splits - self.merges
 
-    def take_loads(self, loads: dict[str, Any]) -> None:
-        """Collect the reports: each material change of a segment's load has a time of its own."""
+    def update_loads(self, loads: dict[str, Any]) -> None:
+        """Collect distinct load reports, identified by segment and modification time."""
         self.load_known = bool(loads["known"])
         self.load_reports |= {(key, value["modifiedAtMs"]) for key, value in loads["segments"].items()}
 
-    def take_decisions(self, decisions: list[dict[str, Any]]) -> None:
-        """Keep the last decision as one line."""
+    def update_decisions(self, decisions: list[dict[str, Any]]) -> None:
         if decisions:
             last = decisions[0]
             self.decision = f"{last.get('action') or 'hold'}: {last.get('rule', '')}"
 
 
 class Observer:
-    """Re-reads what REST says after each push of the watch, and at least every second."""
+    """Polls the REST API after each topology change, and at least once per second."""
 
     def __init__(self, admin: Admin, endpoint: ServiceAddress, topic: TopicName) -> None:
         self._admin, self._topic = admin, topic
         self._watch = AsyncTopologyWatch(endpoint, topic, client="demo")
-        self._read = asyncio.Event()
-        self.sight = Sight()
+        self._polled = asyncio.Event()
+        self.stats = ScalingStats()
 
     @property
     def topology(self) -> Topology | None:
-        """Return the newest layout."""
         return self._watch.current
 
     @property
     def active_segments(self) -> int:
-        """Return how many segments take messages now."""
         return len(self._watch.current.active) if self._watch.current else 0
 
     async def run(self) -> None:
@@ -70,34 +67,38 @@ class Observer:
         revision = (await self._watch.start()).revision
         try:
             while True:
-                await asyncio.to_thread(self._look)
-                self._pulse()
+                await asyncio.to_thread(self._poll)
+                self._notify()
                 revision = await self._next_revision(revision)
         finally:
             await self._watch.close()
 
     async def _next_revision(self, revision: int) -> int:
-        """Wait for a push, a second at most: loads and decisions may change without one."""
+        """Wait briefly for a topology change. Loads and decisions can change without one."""
         try:
-            return (await self._watch.wait_for(lambda seen: seen.revision > revision, READ_SECONDS)).revision
+            return (
+                await self._watch.wait_for(lambda seen: seen.revision > revision, POLL_INTERVAL_SECONDS)
+            ).revision
         except TimeoutError:
             return revision
 
-    def _look(self) -> None:
-        self.sight.take_operations(self._admin.list_operations(self._topic, limit=MAX_OPERATIONS))
-        self.sight.take_decisions(self._admin.list_decisions(self._topic, limit=1))
-        self.sight.take_loads(self._admin.get_loads(self._topic))
+    def _poll(self) -> None:
+        self.stats.update_operations(self._admin.list_operations(self._topic, limit=MAX_OPERATIONS))
+        self.stats.update_decisions(self._admin.list_decisions(self._topic, limit=1))
+        self.stats.update_loads(self._admin.get_loads(self._topic))
 
-    def _pulse(self) -> None:
-        self._read.set()
-        self._read = asyncio.Event()
+    def _notify(self) -> None:
+        self._polled.set()
+        self._polled = asyncio.Event()
 
-    async def until(self, holds: Callable[[], bool], *, timeout_seconds: float, what: str) -> None:
-        """Wait until a condition on what was seen holds. Raises LaunchError at the deadline."""
+    async def until(self, condition: Callable[[], bool], *, timeout_seconds: float, description: str) -> None:
+        """Wait until `condition` is true. Raise LaunchError on timeout."""
         deadline = time.monotonic() + timeout_seconds
-        while not holds():
+        while not condition():
             try:
                 async with asyncio.timeout(deadline - time.monotonic()):
-                    await self._read.wait()
+                    await self._polled.wait()
             except TimeoutError:
-                raise LaunchError(f"{what} did not come within {timeout_seconds:.0f} seconds") from None
+                raise LaunchError(
+                    f"timed out after {timeout_seconds:.0f} s waiting for {description}"
+                ) from None

@@ -1,4 +1,4 @@
-"""How the demo's stream is paced, and the policy whose thresholds make that stream hot, then cold."""
+"""Publish rates for the demo and an autoscale policy to match them."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -6,19 +6,19 @@ from typing import Any
 from launch.demo.streams import FLIGHTS, Stream
 
 SMALL_RUN_EVENTS = 5_000
-"""Below this a run is too short for the autoscaler; splits and merges are not asked for."""
+"""Smaller runs finish too quickly for the autoscaler, so they need not split or merge."""
 MAX_RATE = 3_000.0
-SPLITS_WANTED = 3
-MERGES_WANTED = 1
+MIN_SPLITS = 3
+MIN_MERGES = 1
 
 
 FAST_SHARE = 0.4
-"""The share of the hot phase at its full rate; the rest waits for splits that are late."""
+"""The fraction of the hot phase that always runs at the full rate."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A trickle until load is measured, a hot phase, then a cold tail; rates are per second."""
+    """Rates, in events per second, for the warm-up, hot and cold phases."""
 
     events: int
     hot_rate: float
@@ -27,26 +27,26 @@ class Plan:
     stream: Stream = FLIGHTS
 
     @property
-    def wants_scaling(self) -> bool:
-        """True when the run is long enough to demand splits and merges."""
+    def expects_scaling(self) -> bool:
+        """Whether the run is long enough to require splits and merges."""
         return self.events >= SMALL_RUN_EVENTS
 
     @property
-    def trickle_rate(self) -> float:
-        """Return the events per second before anybody measures them: few, they are missing later."""
+    def warm_up_rate(self) -> float:
+        """The warm-up rate. It is low to save events for the hot phase."""
         return self.hot_rate / 100
 
     @property
-    def lasting_rate(self) -> float:
-        """Return a rate that keeps hot what is to be split, and lasts longer than the full one."""
-        return self.hot_rate * self.stream.lasting_share
+    def sustained_rate(self) -> float:
+        """A reduced rate that still exceeds the split threshold."""
+        return self.hot_rate * self.stream.sustained_share
 
     @property
     def policy(self) -> dict[str, Any]:
-        """Return the topic's auto-scale override, with its own tick and windows.
+        """The topic's autoscale policy, with short intervals and windows.
 
-        One segment carries the stream's share of the hot rate; the tail leaves each segment well below the
-        merge thresholds, down to the fewest segments.
+        The hot phase exceeds the split threshold. The cold phase stays well below the merge threshold,
+        even with the minimum number of segments.
         """
         split_rate = max(2.0, round(self.hot_rate * self.stream.segment_share, 1))
         merge_rate = round(split_rate / 2, 1)
@@ -68,12 +68,12 @@ class Plan:
 
 
 def plan_for(events: int, stream: Stream = FLIGHTS) -> Plan:
-    """Spread the events over half a minute, more than a minute for the usual number."""
+    """Choose the rates for a number of events. The default run lasts a little over a minute."""
     if events < SMALL_RUN_EVENTS:
         hot_seconds, cold_seconds = max(1.0, events / 500), 2.0
     else:
         hot_seconds, cold_seconds = min(75.0, max(24.0, events / 1_000)), 14.0
-    # The tail runs at a fifteenth of the hot rate: 0.8 of a merge threshold over all segments together.
+    # For the flights, 1/15 of the hot rate puts the whole topic at 80% of the merge threshold.
     hot_rate = min(MAX_RATE, events / (hot_seconds + cold_seconds / 15))
     cold_rate = hot_rate / 15
     return Plan(events, hot_rate, cold_rate, min(events // 2, int(cold_rate * cold_seconds)), stream)

@@ -1,4 +1,4 @@
-"""The demo's result: one line of JSON or a table, and what is not as it must be."""
+"""Summarize, check and print the demo's result."""
 
 import json
 from collections.abc import Iterator
@@ -7,54 +7,52 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from launch.demo.journey import Journey
-from launch.demo.plan import MERGES_WANTED, SPLITS_WANTED
+from launch.demo.plan import MIN_MERGES, MIN_SPLITS
+from launch.demo.runner import Demo
 from launch.demo.streams import Stream
 
 
-def result_of(journey: Journey) -> dict[str, Any]:
-    """Return the figures by the names of the JSON line."""
-    audit, sight, topology = journey.audit, journey.observer.sight, journey.observer.topology
+def summarize(demo: Demo) -> dict[str, Any]:
+    """Return the result in the format of `./run demo --json`."""
+    audit, stats, topology = demo.audit, demo.observer.stats, demo.observer.topology
     return {
         "produced": audit.produced,
         "consumed": audit.consumed,
-        "lost": max(0, journey.sent - audit.distinct),  # what was not sent before an untimely end is not lost
+        "lost": max(0, demo.sent - audit.distinct),  # Unsent events of an aborted run are not lost.
         "duplicated": audit.duplicated,
         "out_of_order": audit.out_of_order,
-        "splits": sight.splits,
-        "merges": sight.merges,
+        "splits": stats.splits,
+        "merges": stats.merges,
         "epoch": topology.epoch if topology else 0,
         "active_segments": len(topology.active) if topology else 0,
-        "load_reports": len(sight.load_reports),
-        "seconds": round(journey.seconds, 1),
+        "load_reports": len(stats.load_reports),
+        "seconds": round(demo.seconds, 1),
     }
 
 
-def problems_of(journey: Journey, result: dict[str, Any]) -> Iterator[str]:
-    """Name each figure that is not as it must be."""
-    wanted = journey.plan.events
+def find_problems(demo: Demo, result: dict[str, Any]) -> Iterator[str]:
+    """Yield a message for each failed check."""
+    expected = demo.plan.events
     for name in ("produced", "consumed"):
-        if result[name] != wanted:
-            yield f"{name} is {result[name]}, not {wanted}"
+        if result[name] != expected:
+            yield f"{name} is {result[name]}, expected {expected}"
     for name in ("lost", "duplicated", "out_of_order"):
         if result[name]:
-            yield f"{name} is {result[name]}, not 0"
+            yield f"{name} is {result[name]}, expected 0"
     minima = {"load_reports": 1}
-    if journey.plan.wants_scaling:
-        minima |= {"splits": SPLITS_WANTED, "merges": MERGES_WANTED}
-    for name, least in minima.items():
-        if result[name] < least:
-            yield f"{name} is {result[name]}, not at least {least}"
-    yield from journey.audit.failures[:5]
+    if demo.plan.expects_scaling:
+        minima |= {"splits": MIN_SPLITS, "merges": MIN_MERGES}
+    for name, minimum in minima.items():
+        if result[name] < minimum:
+            yield f"{name} is {result[name]}, expected at least {minimum}"
+    yield from demo.audit.failures[:5]
 
 
 def print_json(result: dict[str, Any]) -> None:
-    """Print the one line that scripts read."""
     print(json.dumps(result), flush=True)
 
 
 def print_table(console: Console, stream: Stream, result: dict[str, Any], *, url: str) -> None:
-    """Print the summary for people."""
     table = Table(title=stream.title, show_header=False, title_justify="left")
     for name, value in result.items():
         table.add_row(name.replace("_", " "), f"{value:,}")

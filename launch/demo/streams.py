@@ -1,4 +1,4 @@
-"""The streams that the demo can send, and what is hot in each."""
+"""The data sets that the demo can publish."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from scalable.domain.names import TopicName
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stream:
-    """A table as a stream of events.
+    """A data set and its scaling parameters.
 
-    `segment_share` of the hot rate is what one segment may carry, `lasting_share` is how much of it is sent
-    while splits are late.
+    `segment_share` is the split threshold and `sustained_share` is the rate used while waiting for splits.
+    Both are fractions of the hot rate.
     """
 
     title: str
@@ -24,7 +24,7 @@ class Stream:
     total: int
     read: Callable[[int], Iterator[Event]]
     segment_share: float
-    lasting_share: float
+    sustained_share: float
     min_segments: int
 
 
@@ -33,9 +33,9 @@ FLIGHTS = Stream(
     topic=TopicName("public", "default", "flights"),
     total=TOTAL_FLIGHTS,
     read=read_flights,
-    # Thousands of keys: four to eight segments are needed, and three stay hot in between.
+    # Thousands of keys. The full rate needs four to eight segments.
     segment_share=1 / 6,
-    lasting_share=0.45,
+    sustained_share=0.45,
     min_segments=2,
 )
 WEATHER = Stream(
@@ -43,9 +43,9 @@ WEATHER = Stream(
     topic=TopicName("public", "default", "weather"),
     total=TOTAL_OBSERVATIONS,
     read=read_weather,
-    # Three keys of a third each: a segment carries one of them, and two are too much.
+    # Three equally busy keys. A segment can carry one of them but not two.
     segment_share=0.4,
-    lasting_share=0.9,
+    sustained_share=0.9,
     min_segments=1,
 )
 STREAMS: Mapping[str, Stream] = {"flights": FLIGHTS, "weather": WEATHER}

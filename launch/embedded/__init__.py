@@ -1,4 +1,4 @@
-"""PostgreSQL and Valkey from wheels, as children in the foreground, for machines that have neither."""
+"""Run PostgreSQL and Valkey as child processes, using binaries from Python wheels."""
 
 from launch.embedded.postgres import embedded_postgres, postgres_url, remove_postgres
 from launch.embedded.service import EmbeddedService

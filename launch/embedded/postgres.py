@@ -1,4 +1,4 @@
-"""Embedded PostgreSQL: the wheel's binaries, driven directly, on a TCP port of the loopback interface."""
+"""Embedded PostgreSQL on a loopback TCP port."""
 
 import os
 import shutil
@@ -10,7 +10,7 @@ import psycopg
 
 from launch.embedded import placement
 from launch.embedded.placement import Account
-from launch.embedded.service import EmbeddedService, kept_secret, private_file
+from launch.embedded.service import EmbeddedService, get_or_create_secret, write_private_file
 from launch.ports import HOST, free_port
 from launch.processes.process import LaunchError, ProcessSpec
 
@@ -22,24 +22,24 @@ SERVER_OPTIONS = (
     "timezone=UTC",
     "log_checkpoints=off",
 )
-# Tests crash our processes, not the server: they need no flush to disk.
+# Tests do not crash the server, so they need no durability.
 FAST_OPTIONS = ("fsync=off", "full_page_writes=off", "wal_level=minimal", "max_wal_senders=0")
 
 
 def postgres_url(*, directory: Path, port: int) -> str:
-    """Return the address that the server of `directory` has on `port`, before or while it runs."""
-    return f"postgresql://{USER}:{kept_secret(directory / 'password')}@{HOST}:{port}/{DATABASE}"
+    """Return the connection URL. The server need not be running."""
+    return f"postgresql://{USER}:{get_or_create_secret(directory / 'password')}@{HOST}:{port}/{DATABASE}"
 
 
 def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -> EmbeddedService:
-    """Describe a PostgreSQL server for `directory`, and make its cluster at the first call.
+    """Return the service definition, initializing the cluster on first use.
 
-    `durable=False` is for tests: commits do not wait for the disk.
+    Tests pass `durable=False` so that commits do not wait for the disk.
     """
     account = placement.server_account()
     programs = placement.binaries(account)
     home = placement.cluster_home(directory, account)
-    password = kept_secret(directory / "password")
+    password = get_or_create_secret(directory / "password")
     if not (home / "data").exists():
         _initialise(programs=programs, home=home, account=account, password=password)
     port = free_port(port)
@@ -47,14 +47,14 @@ def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -
     options = SERVER_OPTIONS if durable else (*SERVER_OPTIONS, *FAST_OPTIONS)
     spec = ProcessSpec(
         name="postgres",
-        # No unix socket: its path may be too long for one.
+        # Disable the Unix socket because its path could exceed the length limit.
         argv=(
             *(str(programs / "postgres"), "-D", str(home / "data"), "-h", HOST, "-p", str(port), "-k", ""),
             *(part for option in options for part in ("-c", option)),
         ),
         directory=Path("/"),
-        ready=lambda: _answers(url),
-        stop_signal=signal.SIGINT,  # fast shutdown; SIGTERM would wait for every client to leave
+        ready=lambda: _is_ready(url),
+        stop_signal=signal.SIGINT,  # Fast shutdown. SIGTERM would wait for clients to disconnect.
         stop_timeout_seconds=30,
         user=account.user,
         group=account.group,
@@ -68,11 +68,11 @@ def remove_postgres(*, directory: Path) -> None:
 
 
 def _initialise(*, programs: Path, home: Path, account: Account, password: str) -> None:
-    """Make the cluster beside its place and move it there whole: a killed start leaves no half of one."""
+    """Run initdb in a staging directory, so that an interrupted start leaves no partial cluster."""
     staging, password_file = home / "data.new", home / "initdb-password"
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir(mode=0o700)
-    private_file(password_file, password)
+    write_private_file(password_file, password)
     if account.user is not None and account.group is not None:
         for path in (staging, password_file):
             os.chown(path, account.user, account.group)
@@ -113,7 +113,7 @@ def _run_initdb(program: Path, *, staging: Path, password_file: Path, account: A
         raise LaunchError("initdb failed", result.stderr.strip() or result.stdout.strip())
 
 
-def _answers(url: str) -> bool:
+def _is_ready(url: str) -> bool:
     try:
         psycopg.connect(url, connect_timeout=2).close()
     except psycopg.OperationalError:

@@ -1,0 +1,1 @@
+"""Child process management: startup, logs and cleanup."""

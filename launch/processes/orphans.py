@@ -1,6 +1,6 @@
-"""Children of an instance whose supervisor and guard were both killed.
+"""Stop processes left behind when both the supervisor and its watchdog were killed.
 
-They are noted while they run, and stopped by the next start.
+The supervisor records its children in the data directory. The next start reads these records.
 """
 
 import os
@@ -13,40 +13,39 @@ from pathlib import Path
 from typing import Any
 
 from launch.processes.process import ManagedProcess
-from launch.processes.watchdog import has_ended
+from launch.processes.watchdog import has_exited
 
 GRACE_SECONDS = 15
 POLL_SECONDS = 0.05
 
 
 @dataclass(frozen=True)
-class Note:
-    """One child: `argv` tells it from a later process that got the same id."""
+class ProcessRecord:
+    """A child process. `argv` detects whether its PID has been reused."""
 
     pid: int
     argv: list[str]
     stop_signal: int
 
 
-def notes(processes: Sequence[ManagedProcess]) -> list[dict[str, Any]]:
-    """Describe running children as JSON, in the order of their start."""
+def serialize_processes(processes: Sequence[ManagedProcess]) -> list[dict[str, Any]]:
     return [
-        vars(Note(process.pid, list(process.spec.argv), int(process.spec.stop_signal)))
+        vars(ProcessRecord(process.pid, list(process.spec.argv), int(process.spec.stop_signal)))
         for process in processes
     ]
 
 
-def stop_leftovers(noted: Any) -> list[str]:
-    """Stop the noted children that still run, newest first; return their programs' names.
+def stop_orphans(records: Any) -> list[str]:
+    """Stop the recorded processes that still run, newest first, and return their program names.
 
-    Only to be called by the owner of the data directory's lock: whatever runs there then belongs to nobody.
+    The caller must hold the data directory lock, which proves that no supervisor owns them.
     """
     stopped = []
-    for entry in reversed(noted if isinstance(noted, list) else []):
-        note = Note(**entry)
-        if _arguments(note.pid) == note.argv:
-            _stop(note)
-            stopped.append(Path(note.argv[0]).name)
+    for entry in reversed(records if isinstance(records, list) else []):
+        record = ProcessRecord(**entry)
+        if _arguments(record.pid) == record.argv:
+            _stop(record)
+            stopped.append(Path(record.argv[0]).name)
     return stopped
 
 
@@ -65,21 +64,21 @@ def _arguments_by_ps(pid: int) -> list[str] | None:
     return result.stdout.split() if result.returncode == 0 else None
 
 
-def _stop(note: Note) -> None:
+def _stop(record: ProcessRecord) -> None:
     try:
-        os.kill(note.pid, note.stop_signal)
-        _await_end(note.pid)
-        os.killpg(note.pid, signal.SIGKILL)
-        _await_end(note.pid)
+        os.kill(record.pid, record.stop_signal)
+        _wait_for_exit(record.pid)
+        os.killpg(record.pid, signal.SIGKILL)
+        _wait_for_exit(record.pid)
     except (ProcessLookupError, PermissionError):
         return
 
 
-def _await_end(pid: int) -> None:
-    """Wait, within bounds, until a process is gone with all that it held.
+def _wait_for_exit(pid: int) -> None:
+    """Wait until the process has exited or the grace period ends.
 
-    Its arguments vanish from `/proc` earlier, while its ports and locks are still taken.
+    The command line is no indicator: it disappears from `/proc` before ports and locks are released.
     """
     deadline = time.monotonic() + GRACE_SECONDS
-    while not has_ended(pid) and time.monotonic() < deadline:
+    while not has_exited(pid) and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)

@@ -1,4 +1,4 @@
-"""Child processes in the foreground: started with a readiness probe, stopped with their own signal."""
+"""Start, probe and stop child processes."""
 
 import os
 import signal
@@ -12,16 +12,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Protocol, Self
 
-from launch.processes import watchdog as guard_script
+from launch.processes import watchdog as watchdog_script
 from launch.processes.logs import RotatingLog
 
 READY_POLL_SECONDS = 0.03
-LAST_WORDS_SECONDS = 2
+OUTPUT_DRAIN_SECONDS = 2
 ROOT = Path(__file__).resolve().parents[2]
 
 
 class LaunchError(Exception):
-    """What the user is told in one line, with a hint where one helps."""
+    """An error shown to the user as a message and an optional hint, without a traceback."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -31,16 +31,16 @@ class LaunchError(Exception):
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessSpec:
-    """How one child is started, when it counts as ready, and how it is asked to stop.
+    """The command, readiness probe and stop signal of a child process.
 
-    `environment` is added to the parent's own, less the names in `withheld`. `user` and `group` are numeric
-    ids, for a server that refuses root.
+    The child inherits the parent's environment without the `excluded_env` names, plus `environment`.
+    `user` and `group` are numeric ids to run as.
     """
 
     name: str
     argv: Sequence[str]
     environment: Mapping[str, str] = field(default_factory=dict)
-    withheld: Sequence[str] = ()
+    excluded_env: Sequence[str] = ()
     directory: Path = ROOT
     ready: Callable[[], bool] | None = None
     ready_timeout_seconds: float = 60
@@ -51,7 +51,7 @@ class ProcessSpec:
 
 
 class Child(Protocol):
-    """A child of this process, as `subprocess.Popen` has it; its output comes through `stdout`."""
+    """The part of `subprocess.Popen` that `ManagedProcess` uses."""
 
     pid: int
 
@@ -65,10 +65,10 @@ class Child(Protocol):
     def send_signal(self, sig: int) -> None: ...
 
 
-class Guard:
-    """Parent's side of the guard process (`launch/processes/watchdog.py`); `keep` are descriptors that it holds open.
+class Watchdog:
+    """Starts the watchdog process and registers children with it.
 
-    A guard that died is replaced as soon as there is something to tell it.
+    The watchdog inherits the file descriptors in `keep`. If it dies, the next write restarts it.
     """
 
     def __init__(self, *, keep: Sequence[int] = ()) -> None:
@@ -79,7 +79,7 @@ class Guard:
 
     def _start(self) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
-            [sys.executable, "-I", "-S", guard_script.__file__],
+            [sys.executable, "-I", "-S", watchdog_script.__file__],
             stdin=subprocess.PIPE,
             bufsize=0,
             start_new_session=True,
@@ -92,18 +92,18 @@ class Guard:
         return self._process.pid
 
     def watch(self, pid: int, spec: ProcessSpec) -> None:
-        """Stop the child when this process is gone."""
+        """Register a child to be stopped if this process dies."""
         line = f"+ {pid} {int(spec.stop_signal)} {spec.stop_timeout_seconds}\n"
         with self._lock:
             self._children[pid] = line
-            self._say(line)
+            self._send(line)
 
-    def forget(self, pid: int) -> None:
+    def unwatch(self, pid: int) -> None:
         with self._lock:
             if self._children.pop(pid, None) is not None:
-                self._say(f"- {pid}\n")
+                self._send(f"- {pid}\n")
 
-    def _say(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         try:
             self._pipe.write(line.encode())
         except BrokenPipeError:
@@ -115,11 +115,11 @@ class Guard:
     @property
     def _pipe(self) -> IO[bytes]:
         if self._process.stdin is None:
-            raise LaunchError("the guard has no pipe")
+            raise LaunchError("the watchdog has no input pipe")
         return self._process.stdin
 
     def close(self) -> None:
-        """Let the guard end; what it still watches is stopped by it."""
+        """Shut down the watchdog, which first stops any children that are still registered."""
         with self._lock:
             self._children.clear()
             self._pipe.close()
@@ -127,9 +127,9 @@ class Guard:
 
 
 class ManagedProcess:
-    """One running child of a `ProcessSpec`, with its output in a bounded log.
+    """A child process whose output goes to a rotating log.
 
-    As a context manager it is started, ready inside the block, and stopped at its end.
+    As a context manager, it starts the child, waits until it is ready, and stops it on exit.
     """
 
     def __init__(
@@ -137,20 +137,20 @@ class ManagedProcess:
         spec: ProcessSpec,
         *,
         log: RotatingLog,
-        guard: Guard | None = None,
+        watchdog: Watchdog | None = None,
         on_exit: Callable[["ManagedProcess"], None] | None = None,
     ) -> None:
         self.spec = spec
         self.log = log
         self.started_monotonic = 0.0
-        self._guard = guard
+        self._watchdog = watchdog
         self._on_exit = on_exit
         self._process: Child | None = None
         self._threads: list[threading.Thread] = []
 
     @property
     def pid(self) -> int:
-        """Process id; also the id of the child's own session and process group."""
+        """The process id, which is also the child's session and process group id."""
         if self._process is None:
             raise LaunchError(f"{self.spec.name} was not started")
         return self._process.pid
@@ -162,25 +162,24 @@ class ManagedProcess:
     def spawn(self) -> None:
         """Start the child without waiting for it to be ready."""
         self.started_monotonic = time.monotonic()
-        self._process = self._begin()
-        if self._guard is not None:
-            self._guard.watch(self._process.pid, self.spec)
+        self._process = self._create_child()
+        if self._watchdog is not None:
+            self._watchdog.watch(self._process.pid, self.spec)
         assert self._process.stdout is not None
         self._threads = [
-            self._thread(self._follow, self._process.stdout),
-            self._thread(self._await_end, self._process),
+            self._thread(self._copy_output, self._process.stdout),
+            self._thread(self._wait_for_exit, self._process),
         ]
 
     @property
     def environment(self) -> dict[str, str]:
-        """What the child finds in its environment."""
-        inherited = {name: value for name, value in os.environ.items() if name not in self.spec.withheld}
+        inherited = {name: value for name, value in os.environ.items() if name not in self.spec.excluded_env}
         return {**inherited, **self.spec.environment}
 
-    def _begin(self) -> Child:
-        """Start the program, in a session of its own.
+    def _create_child(self) -> Child:
+        """Start the program in a new session.
 
-        A terminal's Ctrl-C would otherwise reach all children at once, and the order of stopping be lost.
+        Otherwise Ctrl-C in the terminal would reach all children at once and bypass the shutdown order.
         """
         return subprocess.Popen(
             self.spec.argv,
@@ -200,30 +199,33 @@ class ManagedProcess:
         thread.start()
         return thread
 
-    def _follow(self, output: IO[bytes]) -> None:
+    def _copy_output(self, output: IO[bytes]) -> None:
         with output:
             while chunk := os.read(output.fileno(), 65536):
                 self.log.write(chunk)
         self.log.finish()
 
-    def _await_end(self, process: Child) -> None:
-        """Wait for the child itself: something that it started may hold its output open for longer."""
+    def _wait_for_exit(self, process: Child) -> None:
+        """Wait for the exit. End of output is no indicator, because a grandchild can keep the pipe open."""
         process.wait()
-        if self._guard is not None:
-            self._guard.forget(process.pid)
+        if self._watchdog is not None:
+            self._watchdog.unwatch(process.pid)
         if self._on_exit is not None:
             self._on_exit(self)
 
     def wait_ready(self) -> float:
-        """Wait until the probe answers; return the seconds since the start. Raises LaunchError."""
+        """Wait for the readiness probe and return the startup time in seconds.
+
+        Raises LaunchError if the child exits or times out.
+        """
         spec = self.spec
         deadline = self.started_monotonic + spec.ready_timeout_seconds
         while spec.ready is not None and not spec.ready():
             if self.returncode is not None:
-                # Its last words may still be on their way through the pipe, which a grandchild can hold open.
-                self._threads[0].join(LAST_WORDS_SECONDS)
+                # Let the final output reach the log. A grandchild can keep the pipe open, so limit the wait.
+                self._threads[0].join(OUTPUT_DRAIN_SECONDS)
                 raise LaunchError(
-                    f"{spec.name} ended with status {self.returncode} while starting", self._log_hint()
+                    f"{spec.name} exited with status {self.returncode} while starting", self._log_hint()
                 )
             if time.monotonic() > deadline:
                 raise LaunchError(
@@ -233,10 +235,10 @@ class ManagedProcess:
         return time.monotonic() - self.started_monotonic
 
     def _log_hint(self) -> str:
-        return f"see {self.log.path}; it ends with:\n{self.log.tail()}"
+        return f"last lines of {self.log.path}:\n{self.log.tail()}"
 
     def start(self) -> float:
-        """Start the child and wait until it is ready; a child that fails to become ready is stopped."""
+        """Start the child and wait until it is ready. Stop it if that fails."""
         self.spawn()
         try:
             return self.wait_ready()
@@ -245,15 +247,15 @@ class ManagedProcess:
             raise
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the child alone."""
+        """Signal the child but not its descendants."""
         if self._process is not None:
             self._process.send_signal(number)
 
     def kill_group(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to the child and everything that it started within its own session.
+        """Signal the child's process group.
 
-        A child that was waited for has no number any more: who has it now, if anybody, is a stranger, and
-        nothing is left of the group, for the number of a group that lives is not given away.
+        Do nothing if the child was reaped and its PID has been reused. The kernel reuses a PID only after
+        the process group with that id is empty.
         """
         try:
             if self.returncode is None or not _exists(self.pid):
@@ -262,7 +264,7 @@ class ManagedProcess:
             return
 
     def wait(self, timeout_seconds: float) -> int | None:
-        """Wait for the child's end; None when it still runs after `timeout_seconds`."""
+        """Return the exit status, or None if the child still runs after `timeout_seconds`."""
         if self._process is None:
             return None
         try:
@@ -271,7 +273,7 @@ class ManagedProcess:
             return None
 
     def stop(self) -> None:
-        """Ask the child to stop, and kill what is left of its group when its time is up; safe to repeat."""
+        """Send the stop signal, wait up to the stop timeout, then kill the process group. Idempotent."""
         if self._process is None:
             return
         self.send_signal(self.spec.stop_signal)

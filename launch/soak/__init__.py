@@ -1,7 +1,7 @@
-"""The soak: producers and consumers work while their topic is reshaped and everything is killed at random.
+"""Run producers and consumers on a temporary instance under random splits, merges and failures.
 
-It starts an instance of its own. In the end every message that was acknowledged to its producer must have
-reached each subscription, in the order of its key, and not again once its consumer was done with it.
+Every stored message must reach every subscription. Ordered subscriptions must receive each key in order.
+Acknowledged messages must not be redelivered.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from launch.instance import Instance
 from launch.ports import free_port
 from launch.soak.display import show
 from launch.soak.plan import NODES, SETTINGS, WORKERS, SoakPlan
-from launch.soak.soak import Soak
+from launch.soak.runner import Soak
 from launch.supervisor import Report
 
 MAX_MINUTES = 24 * 60.0
@@ -30,12 +30,11 @@ MUST_BE_ZERO = ("lost", "reordered", "duplicated_beyond_window", "assignment_vio
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Read the options; argparse's exit for help and for what cannot be read."""
     parser = argparse.ArgumentParser(prog="./run soak", description=__doc__, allow_abbrev=False)
     parser.add_argument("--minutes", type=_minutes, metavar="N", default=5.0, help="default: 5")
-    parser.add_argument("--seed", type=int, metavar="N", help="who dies when; default: another each time")
+    parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
-    parser.add_argument("--keep", action="store_true", help="keep logs and journals even when all is well")
+    parser.add_argument("--keep", action="store_true", help="keep logs and journals after a successful run")
     return parser.parse_args(argv)
 
 
@@ -50,14 +49,14 @@ def _minutes(text: str) -> float:
 
 
 def run(options: argparse.Namespace, report: Report) -> int:
-    """Soak in an instance of its own; 1 when any figure is not as it must be."""
+    """Run the soak test. Return 1 if any check fails."""
     seed = options.seed if options.seed is not None else random.randrange(10**6)
     plan = SoakPlan(seconds=options.minutes * 60, seed=seed)
     console = Console(stderr=options.json)
     folder = Path(tempfile.mkdtemp(prefix="scalable-soak-"))
-    folder.chmod(0o755)  # PostgreSQL may run as another account
+    folder.chmod(0o755)  # PostgreSQL may run as another user.
     report(f"seed {seed}; logs and journals in {folder}")
-    problems = ["it was interrupted"]
+    problems = ["the soak test was interrupted"]
     try:
         with Instance(
             folder / "data",
@@ -70,7 +69,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
         ) as instance:
             soak = Soak(plan, instance, folder)
             asyncio.run(_run(soak, console))
-        problems = problems_of(soak)
+        problems = find_problems(soak)
         _print_result(soak, console, as_json=options.json)
     finally:
         _clean(folder, keep=options.keep or bool(problems), report=report)
@@ -88,10 +87,12 @@ async def _run(soak: Soak, console: Console) -> None:
         await asyncio.gather(display, return_exceptions=True)
 
 
-def problems_of(soak: Soak) -> list[str]:
-    """Name each figure that is not as it must be, and what is behind it."""
+def find_problems(soak: Soak) -> list[str]:
+    """Return a message for each failed check, followed by examples."""
     result = soak.result()
-    return [f"{name} is {result[name]}, not 0" for name in MUST_BE_ZERO if result[name]] + soak.problems()
+    return [
+        f"{name} is {result[name]}, expected 0" for name in MUST_BE_ZERO if result[name]
+    ] + soak.problems()
 
 
 def _print_result(soak: Soak, console: Console, *, as_json: bool) -> None:
@@ -99,7 +100,7 @@ def _print_result(soak: Soak, console: Console, *, as_json: bool) -> None:
         print(json.dumps(soak.result()), flush=True)
         return
     table = Table(
-        title=f"Soak of {soak.plan.seconds / 60:g} minutes", show_header=False, title_justify="left"
+        title=f"Soak test ({soak.plan.seconds / 60:g} min)", show_header=False, title_justify="left"
     )
     for name, value in soak.result().items():
         table.add_row(name.replace("_", " "), f"{value:,}")
@@ -107,7 +108,7 @@ def _print_result(soak: Soak, console: Console, *, as_json: bool) -> None:
 
 
 def _clean(folder: Path, *, keep: bool, report: Report) -> None:
-    """Remove the cluster in any case, and the rest unless somebody wants to look into it."""
+    """Delete the database cluster. Also delete the logs and journals unless `keep` is set."""
     remove_postgres(directory=folder / "data" / "postgres")
     if keep:
         report(f"logs and journals are kept in {folder}")

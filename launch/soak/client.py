@@ -1,4 +1,4 @@
-"""`python -m launch.soak.client`: one producer or consumer of a soak; its journal says what it did."""
+"""A producer or consumer process of the soak test. It records its activity in a journal."""
 
 import argparse
 import asyncio
@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from launch.soak.journal import Did, Journal, JournalReader
+from launch.soak.journal import EntryKind, Journal, JournalReader
 from launch.soak.plan import KEYS_PER_PRODUCER, QUEUE_ACK_TIMEOUT_SECONDS, TOPIC, Role
 from scalable.client import AsyncProducer, AsyncStreamConsumer, MessageId
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
@@ -28,132 +28,133 @@ CLOSE_SECONDS = 30.0
 M = TypeVar("M")
 
 
-class Task:
-    """What one process is to do, and its journal; `stopping` is set by SIGTERM."""
+class ClientContext:
+    """The options and journal of a client process. SIGTERM sets `stopping`."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.name: str = options.name
         self.urls: str = options.urls
         self.token: str = options.token_file.read_text().strip()
         self.rate: float = options.rate
-        self.before = JournalReader(options.journal).read()
+        self.history = JournalReader(options.journal).read()
         self.journal = Journal(options.journal)
         self.stopping = asyncio.Event()
 
-    def got(self, message: Any) -> None:
-        """Note a delivery."""
+    def record_received(self, message: Any) -> None:
         key, _, number = message.value.decode().rpartition(":")
-        place = message.message_id.segment_id, message.message_id.offset
-        self.journal.got(key, int(number), place)
+        position = message.message_id.segment_id, message.message_id.offset
+        self.journal.record_received(key, int(number), position)
 
-    async def receive_some(self, receive: Callable[[float], Awaitable[M]]) -> list[M]:
-        """Receive messages until there are enough, a moment is over, or the process is to stop."""
-        found: list[M] = []
+    async def receive_batch(self, receive: Callable[[float], Awaitable[M]]) -> list[M]:
+        """Receive and record messages until the batch is full, its time is up or the client is stopping."""
+        batch: list[M] = []
         deadline = asyncio.get_running_loop().time() + BATCH_SECONDS
-        while len(found) < BATCH_MESSAGES and not self.stopping.is_set():
-            left_seconds = deadline - asyncio.get_running_loop().time()
-            if left_seconds <= 0:
+        while len(batch) < BATCH_MESSAGES and not self.stopping.is_set():
+            remaining_seconds = deadline - asyncio.get_running_loop().time()
+            if remaining_seconds <= 0:
                 break
             try:
-                message = await receive(left_seconds)
+                message = await receive(remaining_seconds)
             except TimeoutError:
                 break
-            self.got(message)
-            found.append(message)
-        return found
+            self.record_received(message)
+            batch.append(message)
+        return batch
 
 
-async def produce(task: Task) -> None:
-    """Send numbered messages at the given rate until stopped, then wait until all are durable."""
+async def produce(client: ClientContext) -> None:
+    """Publish numbered messages at the configured rate until stopped, then flush."""
     numbers: dict[str, int] = defaultdict(int)
-    for line in task.before:
-        if line.did is Did.SENT:
-            key, number = line.what
+    for line in client.history:
+        if line.kind is EntryKind.SENT:
+            key, number = line.data
             numbers[key] = max(numbers[key], number + 1)
-    producer = AsyncProducer(task.urls, TOPIC, task.token, name=task.name)
+    producer = AsyncProducer(client.urls, TOPIC, client.token, name=client.name)
     await producer.start(START_SECONDS)
-    while not task.stopping.is_set():
-        key = f"{task.name}-{random.randrange(KEYS_PER_PRODUCER)}"
-        durable = await producer.submit(key, f"{key}:{numbers[key]}".encode())
-        durable.add_done_callback(partial(_note_sent, task, key, numbers[key]))
+    while not client.stopping.is_set():
+        key = f"{client.name}-{random.randrange(KEYS_PER_PRODUCER)}"
+        receipt = await producer.submit(key, f"{key}:{numbers[key]}".encode())
+        receipt.add_done_callback(partial(_on_receipt, client, key, numbers[key]))
         numbers[key] += 1
-        await _pause(task, 1 / task.rate)
+        await _pause(client, 1 / client.rate)
     await producer.flush(CLOSE_SECONDS)
     await producer.close(CLOSE_SECONDS)
 
 
-def _note_sent(task: Task, key: str, number: int, durable: asyncio.Future[MessageId]) -> None:
-    if not durable.cancelled() and durable.exception() is None:
-        task.journal.sent(key, number)
+def _on_receipt(client: ClientContext, key: str, number: int, receipt: asyncio.Future[MessageId]) -> None:
+    if not receipt.cancelled() and receipt.exception() is None:
+        client.journal.record_sent(key, number)
 
 
-async def _pause(task: Task, seconds: float) -> None:
+async def _pause(client: ClientContext, seconds: float) -> None:
     try:
         async with asyncio.timeout(seconds):
-            await task.stopping.wait()
+            await client.stopping.wait()
     except TimeoutError:
         return
 
 
-async def consume_stream(task: Task) -> None:
-    """Acknowledge what comes; what is durably acknowledged while its segment stays here is kept."""
-    consumer = AsyncStreamConsumer(task.urls, TOPIC, Role.STREAM, task.token, name=task.name)
+async def consume_stream(client: ClientContext) -> None:
+    """Acknowledge each batch. Record a commit only for segments that are still owned after the flush."""
+    consumer = AsyncStreamConsumer(client.urls, TOPIC, Role.STREAM, client.token, name=client.name)
     await consumer.start(START_SECONDS)
-    while not task.stopping.is_set():
+    while not client.stopping.is_set():
         ends: dict[int, int] = {}
-        for message in await task.receive_some(consumer.receive):
-            place = message.message_id
+        for message in await client.receive_batch(consumer.receive):
+            message_id = message.message_id
             if consumer.acknowledge(message):
-                ends[place.segment_id] = place.offset + 1
+                ends[message_id.segment_id] = message_id.offset + 1
         await consumer.flush()
         owned = consumer.owned_segments
-        task.journal.write(Did.KEPT, [[key, end] for key, end in ends.items() if key in owned])
+        client.journal.write(EntryKind.COMMITTED, [[key, end] for key, end in ends.items() if key in owned])
     await consumer.close(CLOSE_SECONDS)
 
 
-async def consume_queue(task: Task) -> None:
-    """Acknowledge what comes, each message for itself; what was ours until it was durable is kept."""
-    consumer = AsyncQueueConsumer(task.urls, TOPIC, Role.QUEUE, task.token, name=task.name)
+async def consume_queue(client: ClientContext) -> None:
+    """Acknowledge each message. Record a commit only if the claims were still valid after the flush."""
+    consumer = AsyncQueueConsumer(client.urls, TOPIC, Role.QUEUE, client.token, name=client.name)
     await consumer.start(START_SECONDS)
-    while not task.stopping.is_set():
+    while not client.stopping.is_set():
         offsets: dict[int, list[int]] = defaultdict(list)
-        interruptions, begun_at = consumer.interruptions, time.monotonic()
-        for message in await task.receive_some(consumer.receive):
+        interruptions, started_at = consumer.interruptions, time.monotonic()
+        for message in await client.receive_batch(consumer.receive):
             consumer.acknowledge(message)
             offsets[message.message_id.segment_id].append(message.message_id.offset)
         await consumer.flush()
-        in_time = time.monotonic() - begun_at < QUEUE_ACK_TIMEOUT_SECONDS
+        in_time = time.monotonic() - started_at < QUEUE_ACK_TIMEOUT_SECONDS
         if in_time and consumer.interruptions == interruptions:
-            task.journal.write(Did.KEPT, [[segment_id, found] for segment_id, found in offsets.items()])
+            client.journal.write(
+                EntryKind.COMMITTED, [[segment_id, batch] for segment_id, batch in offsets.items()]
+            )
     await consumer.close(CLOSE_SECONDS)
 
 
-async def consume_checkpoint(task: Task) -> None:
-    """Keep checkpoints of what was received, and go on from the last one that was kept."""
-    kept = [checkpoint_from_json(line.what) for line in task.before if line.did is Did.KEPT]
+async def consume_checkpoint(client: ClientContext) -> None:
+    """Save a checkpoint after each batch. Resume from the last saved checkpoint."""
+    saved = [checkpoint_from_json(line.data) for line in client.history if line.kind is EntryKind.COMMITTED]
     consumer = AsyncCheckpointConsumer(
-        task.urls,
+        client.urls,
         TOPIC,
-        task.token,
+        client.token,
         group=Role.CHECKPOINT,
-        name=task.name,
-        start=kept[-1] if kept else "earliest",
+        name=client.name,
+        start=saved[-1] if saved else "earliest",
     )
     await consumer.start(START_SECONDS)
-    if kept:  # within its grace a member finds the group's last commit, which may be older
-        await consumer.restore(kept[-1])
-    positions = dict(kept[-1].positions) if kept else {}
-    while not task.stopping.is_set():
-        await task.receive_some(consumer.receive)
+    if saved:  # Within the grace period, the group's last commit applies, and it may be older.
+        await consumer.restore(saved[-1])
+    positions = dict(saved[-1].positions) if saved else {}
+    while not client.stopping.is_set():
+        await client.receive_batch(consumer.receive)
         seen = consumer.checkpoint()
         positions |= seen.positions
         checkpoint = replace(seen, positions=positions)
-        task.journal.write(Did.KEPT, checkpoint.to_json())
+        client.journal.write(EntryKind.COMMITTED, checkpoint.to_json())
         await consumer.commit(checkpoint)
     await consumer.close(CLOSE_SECONDS)
 
 
-WORK = {
+RUNNERS = {
     Role.PRODUCER: produce,
     Role.STREAM: consume_stream,
     Role.QUEUE: consume_queue,
@@ -162,15 +163,13 @@ WORK = {
 
 
 async def run(options: argparse.Namespace) -> None:
-    """Do the work of a role until SIGTERM."""
-    task = Task(options)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.stopping.set)
-    task.journal.write(Did.BEGAN, None)
-    await WORK[options.role](task)
+    client = ClientContext(options)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, client.stopping.set)
+    client.journal.write(EntryKind.STARTED, None)
+    await RUNNERS[options.role](client)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Read the options and work."""
     parser = argparse.ArgumentParser(prog="python -m launch.soak.client")
     parser.add_argument("role", type=Role)
     parser.add_argument("--name", required=True)

@@ -1,4 +1,4 @@
-"""Live progress of a soak: a table on a terminal, a line now and then elsewhere."""
+"""Soak test progress: a live table on a terminal, periodic log lines otherwise."""
 
 import asyncio
 
@@ -7,8 +7,8 @@ from rich.live import Live
 from rich.table import Table
 
 from launch.soak.plan import CONSUMERS, Role
-from launch.soak.soak import Soak
-from launch.soak.verdict import sent
+from launch.soak.runner import Soak
+from launch.soak.verification import sent
 
 FRAMES_PER_SECOND = 2
 LINE_SECONDS = 10.0
@@ -18,45 +18,42 @@ async def show(soak: Soak, console: Console) -> None:
     """Show progress until cancelled."""
     if not console.is_terminal:
         while True:
-            console.print(line(soak), highlight=False, soft_wrap=True)
+            console.print(format_progress(soak), highlight=False, soft_wrap=True)
             await asyncio.sleep(LINE_SECONDS)
-    with Live(table(soak), console=console, auto_refresh=False) as live:
+    with Live(render_progress(soak), console=console, auto_refresh=False) as live:
         try:
             while True:
-                live.update(table(soak), refresh=True)
+                live.update(render_progress(soak), refresh=True)
                 await asyncio.sleep(1 / FRAMES_PER_SECOND)
         finally:
-            live.update(table(soak), refresh=True)
+            live.update(render_progress(soak), refresh=True)
 
 
-def figures(soak: Soak) -> dict[str, str]:
-    """Give what is worth showing, by name."""
-    produced = len(sent(soak.crew.journals(Role.PRODUCER)))
+def collect_stats(soak: Soak) -> dict[str, str]:
+    produced = len(sent(soak.clients.journals(Role.PRODUCER)))
     kills = ", ".join(f"{count} {kind}s" for kind, count in soak.killer.kills.items())
-    cuts = ", ".join(f"{count} {kind}s" for kind, count in soak.interrupter.counts.items())
+    interruptions = ", ".join(f"{count} {kind}s" for kind, count in soak.interrupter.counts.items())
     return {
         "produced": f"{produced:,}",
         **{f"received by {role}": f"{len(soak.received(role)):,}" for role in CONSUMERS},
         "killed": kills,
-        "interrupted": cuts,
-        "splits, merges": f"{soak.reshaper.splits}, {soak.reshaper.merges}",
-        "assignments checked": f"{soak.inspector.sightings:,}, {len(soak.inspector.violations)} wrong",
+        "interrupted": interruptions,
+        "splits, merges": f"{soak.layout_changer.splits}, {soak.layout_changer.merges}",
+        "assignments checked": f"{soak.inspector.snapshots:,}, {len(soak.inspector.violations)} violations",
     }
 
 
-def line(soak: Soak) -> str:
-    """Return one line of progress."""
-    told = "; ".join(f"{name}: {value}" for name, value in figures(soak).items())
-    return f"\\[{soak.seconds:5.1f} s of {soak.plan.seconds:.0f}] {soak.phase}: {told}"
+def format_progress(soak: Soak) -> str:
+    summary = "; ".join(f"{name}: {value}" for name, value in collect_stats(soak).items())
+    return f"\\[{soak.seconds:5.1f} s of {soak.plan.seconds:.0f}] {soak.phase}: {summary}"
 
 
-def table(soak: Soak) -> Table:
-    """Return a table of progress."""
-    shown = Table(
+def render_progress(soak: Soak) -> Table:
+    table = Table(
         title=f"{soak.phase}, {soak.seconds:.0f} s of {soak.plan.seconds:.0f}",
         show_header=False,
         title_justify="left",
     )
-    for name, value in figures(soak).items():
-        shown.add_row(name, value)
-    return shown
+    for name, value in collect_stats(soak).items():
+        table.add_row(name, value)
+    return table

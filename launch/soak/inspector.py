@@ -1,12 +1,12 @@
-"""Looks at the assignments of the soak's subscriptions by REST, again and again."""
+"""Poll the subscriptions' assignments and check their invariants."""
 
 import asyncio
 from typing import Any
 
 import httpx
 
+from launch.soak.invariants import InvariantChecker, Ownership, Snapshot
 from launch.soak.plan import TOPIC, Role
-from launch.soak.rules import Held, Rules, Sighting
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
@@ -15,66 +15,68 @@ GROUPS = (Role.STREAM, Role.CHECKPOINT)
 
 
 class Inspector:
-    """Applies the rules to every assignment that it gets to see."""
-
     def __init__(self, admin: Admin) -> None:
         self._admin = admin
-        self.rules = {group: Rules() for group in GROUPS}
+        self.checkers = {group: InvariantChecker() for group in GROUPS}
 
     @property
     def violations(self) -> list[str]:
-        """Everything that was wrong so far."""
-        return [f"{group}: {what}" for group, rules in self.rules.items() for what in rules.violations]
+        return [
+            f"{group}: {violation}"
+            for group, checker in self.checkers.items()
+            for violation in checker.violations
+        ]
 
     @property
-    def sightings(self) -> int:
-        """How often an assignment was seen."""
-        return sum(rules.sightings for rules in self.rules.values())
+    def snapshots(self) -> int:
+        """The number of assignments checked."""
+        return sum(checker.snapshots for checker in self.checkers.values())
 
     async def run(self) -> None:
-        """Look until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            for group, rules in self.rules.items():
-                sighting = await asyncio.to_thread(self._see, group)
-                if sighting is not None:
-                    rules.look(sighting)
+            for group, checker in self.checkers.items():
+                snapshot = await asyncio.to_thread(self._fetch, group)
+                if snapshot is not None:
+                    checker.check(snapshot)
 
-    def _see(self, group: Role) -> Sighting | None:
-        """Read an assignment, then what is left; None while nobody answers or there is no such group yet."""
+    def _fetch(self, group: Role) -> Snapshot | None:
+        """Fetch a snapshot. Return None if no node responds or the group does not exist yet."""
         try:
             topic = self._admin.get_topic(TOPIC)
-            assigned = self._admin.get_assignments(TOPIC, group)
-            left = self._admin.get_subscription(TOPIC, group)
+            assignments = self._admin.get_assignments(TOPIC, group)
+            subscription = self._admin.get_subscription(TOPIC, group)
         except (ScalableError, ConnectionLost, httpx.HTTPError):
             return None
-        return sighting_of(topic, assigned, left)
+        return build_snapshot(topic, assignments, subscription)
 
 
-def sighting_of(topic: dict[str, Any], assigned: dict[str, Any], left: dict[str, Any]) -> Sighting:
-    """Put together what three answers tell; the layout is the oldest, what is left the newest."""
-    return Sighting(
+def build_snapshot(
+    topic: dict[str, Any], assignments: dict[str, Any], subscription: dict[str, Any]
+) -> Snapshot:
+    """Combine three REST responses, which must have been fetched in argument order."""
+    return Snapshot(
         incarnation=topic["incarnation"],
-        term=assigned["leader"]["term"],
-        generation=assigned["generation"],
-        consumers=tuple(sorted(one["consumerName"] for one in assigned["consumers"])),
-        held=tuple(
-            Held(
+        term=assignments["leader"]["term"],
+        generation=assignments["generation"],
+        consumers=tuple(sorted(consumer["consumerName"] for consumer in assignments["consumers"])),
+        owned=tuple(
+            Ownership(
                 unit=(unit["segmentId"], unit["bucket"]),
-                owner=one["consumerName"],
+                owner=consumer["consumerName"],
                 next_owner=unit["nextOwner"],
                 generation=unit["generation"],
             )
-            for one in assigned["consumers"]
-            for unit in one["units"]
+            for consumer in assignments["consumers"]
+            for unit in consumer["units"]
         ),
         parents={int(key): tuple(each["parentIds"]) for key, each in topic["segments"].items()},
-        # A CHECKPOINT group has drained a segment when a member says so; its backlog is what the last commit
-        # holds, which may be more.
+        # A CHECKPOINT group drains a segment when a member reports its end. The backlog follows the last
+        # commit and can lag behind, so it is not checked.
         backlogs={
             int(key): each["msgBacklog"]
-            for key, each in left["segments"].items()
-            if left["type"] != "CHECKPOINT"
+            for key, each in subscription["segments"].items()
+            if subscription["type"] != "CHECKPOINT"
         },
-        waits={int(key): tuple(ancestors) for key, ancestors in assigned["waitsFor"].items()},
+        waits={int(key): tuple(ancestors) for key, ancestors in assignments["waitsFor"].items()},
     )

@@ -1,4 +1,4 @@
-"""Journals: what a client did, in lines that survive its being killed, and how they are read."""
+"""Append-only journals of client activity that survive SIGKILL."""
 
 import json
 import os
@@ -10,31 +10,34 @@ from pathlib import Path
 from typing import Any
 
 
-class Did(StrEnum):
-    """What a line tells. `BEGAN`: a client began, with what it goes on from.
+class EntryKind(StrEnum):
+    """The kind of a journal entry.
 
-    `SENT`: a message is durable. `GOT`: a message was received and counts as processed. `KEPT`: from here on
-    these deliveries must not come again. `STRUCK`: something was killed, frozen or cut, for so many seconds.
+    * STARTED: the client process started.
+    * SENT: the producer got a receipt for a message.
+    * RECEIVED: the consumer received and processed a message.
+    * COMMITTED: these messages must not be delivered again.
+    * FAULT: the soak test injected a fault.
     """
 
-    BEGAN = "began"
+    STARTED = "started"
     SENT = "sent"
-    GOT = "got"
-    KEPT = "kept"
-    STRUCK = "struck"
+    RECEIVED = "received"
+    COMMITTED = "committed"
+    FAULT = "fault"
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
-    """One line; the time is of the machine's monotonic clock, which all its processes share."""
+class Entry:
+    """A journal entry. `at` is a monotonic time, which is comparable across processes."""
 
     at: float
-    did: Did
-    what: Any
+    kind: EntryKind
+    data: Any
 
 
 class Journal:
-    """A client's journal; each line is written at once, so that a kill takes none of them back."""
+    """Writes entries without buffering, so that killing the process loses none."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
@@ -42,48 +45,46 @@ class Journal:
         if size and os.pread(self._descriptor, 1, size - 1) != b"\n":
             os.write(self._descriptor, b"\n")
 
-    def write(self, did: Did, what: Any) -> None:
-        """Append a line."""
-        os.write(self._descriptor, json.dumps([time.monotonic(), did, what]).encode() + b"\n")
+    def write(self, kind: EntryKind, data: Any) -> None:
+        os.write(self._descriptor, json.dumps([time.monotonic(), kind, data]).encode() + b"\n")
 
-    def sent(self, key: str, number: int) -> None:
-        """Note that a message is durable."""
-        self.write(Did.SENT, [key, number])
+    def record_sent(self, key: str, number: int) -> None:
+        self.write(EntryKind.SENT, [key, number])
 
-    def got(self, key: str, number: int, place: tuple[int, int]) -> None:
-        """Note that a message was received from a segment and offset."""
-        self.write(Did.GOT, [key, number, *place])
+    def record_received(self, key: str, number: int, position: tuple[int, int]) -> None:
+        """Record a delivery. `position` is the segment id and offset."""
+        self.write(EntryKind.RECEIVED, [key, number, *position])
 
-    def struck(self, what: str, seconds: float = 0.0) -> None:
-        """Note what was done to the product; nobody judges it, it explains what the others note."""
-        self.write(Did.STRUCK, [what, round(seconds, 1)])
+    def record_fault(self, target: str, seconds: float = 0.0) -> None:
+        """Record an injected fault. These entries are only for debugging."""
+        self.write(EntryKind.FAULT, [target, round(seconds, 1)])
 
 
 class JournalReader:
-    """Reads a journal that grows; half a line is left for later."""
+    """Reads a growing journal incrementally. An incomplete last line is left for the next read."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._offset = 0
-        self.lines: list[Line] = []
+        self.lines: list[Entry] = []
 
-    def read(self) -> Sequence[Line]:
-        """Give the lines since the last time."""
+    def read(self) -> Sequence[Entry]:
+        """Return the entries added since the previous call."""
         if not self._path.exists():
             return []
         with self._path.open("rb") as file:
             file.seek(self._offset)
-            whole, newline, _ = file.read().rpartition(b"\n")
-        self._offset += len(whole) + len(newline)
-        fresh = list(_parsed(whole))
+            complete, newline, _ = file.read().rpartition(b"\n")
+        self._offset += len(complete) + len(newline)
+        fresh = list(_parse(complete))
         self.lines += fresh
         return fresh
 
 
-def _parsed(data: bytes) -> Iterator[Line]:
-    for line in filter(None, data.split(b"\n")):
+def _parse(chunk: bytes) -> Iterator[Entry]:
+    for line in filter(None, chunk.split(b"\n")):
         try:
-            at, did, what = json.loads(line)
+            at, kind, data = json.loads(line)
         except ValueError:
-            continue  # its writer was killed in the middle of it, so what it tells did not happen
-        yield Line(at, Did(did), what)
+            continue  # The writer was killed in the middle of this line.
+        yield Entry(at, EntryKind(kind), data)

@@ -1,4 +1,4 @@
-"""What a soak consists of: who takes part, how fast, and how long each phase may take."""
+"""Participants, rates and timeouts of the soak test."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -10,9 +10,9 @@ NODES, WORKERS = 2, 2
 MIN_ACTIVE_SEGMENTS, MAX_ACTIVE_SEGMENTS = 1, 6
 KEYS_PER_PRODUCER = 16
 STALL_SECONDS = 60.0
-"""How long, once nothing dies any more, nobody may receive anything new while something is left."""
+"""The final drain is abandoned after this long without progress."""
 DRAIN_SECONDS = 600.0
-"""How long the consumers may take then to receive what is left, however steadily it comes."""
+"""Total time limit of the final drain."""
 NODE_TIMEOUT_SECONDS = 5
 QUEUE_ACK_TIMEOUT_SECONDS = 5
 SETTINGS = {
@@ -24,12 +24,10 @@ SETTINGS = {
     "SCALABLE_NODE_TIMEOUT_SECONDS": str(NODE_TIMEOUT_SECONDS),
     "SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS": str(QUEUE_ACK_TIMEOUT_SECONDS),
 }
-"""Shorter than by default, so that a short soak sees sessions and leases run out, too."""
+"""Short timeouts, so that sessions and leases expire even in a short run."""
 
 
 class Role(StrEnum):
-    """What a client process does."""
-
     PRODUCER = "producer"
     STREAM = "stream"
     QUEUE = "queue"
@@ -37,18 +35,16 @@ class Role(StrEnum):
 
 
 CONSUMERS = {Role.STREAM: 3, Role.QUEUE: 3, Role.CHECKPOINT: 1}
-"""How many consumers of each kind; the subscription or group has the name of the role."""
+"""The number of consumers per role. Each subscription is named after its role."""
 PRODUCERS = 4
 
 
 @dataclass(frozen=True)
 class SoakPlan:
-    """The choices of one run."""
-
     seconds: float
     seed: int
     messages_per_second: float = 100.0
-    """Of all producers."""
+    """The combined rate of all producers."""
     mean_kill_pause_seconds: float = 3.0
-    mean_reshape_pause_seconds: float = 2.0
+    mean_layout_change_pause_seconds: float = 2.0
     mean_interruption_pause_seconds: float = 4.0

@@ -1,4 +1,4 @@
-"""A real Chromium on a real node: a page that is logged in, and REST beside it to compare with."""
+"""Fixtures that run Chromium against a live node."""
 
 import shutil
 from collections.abc import AsyncIterator
@@ -28,26 +28,26 @@ ARGUMENTS = [
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all tests of this folder, and skip them with advice where there is no browser."""
+    """Mark the tests in this directory as browser tests, and skip them if Chromium is missing."""
     for item in items:
-        if "tests/browser/" not in item.path.as_posix():
+        if "tests/system/browser/" not in item.path.as_posix():
             continue
         item.add_marker(pytest.mark.browser)
-        item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)  # the browser's own loop
+        item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)  # Share the browser's loop.
         if CHROMIUM is None:
-            item.add_marker(pytest.mark.skip(reason="no Chromium found: install it (apt install chromium)"))
+            item.add_marker(pytest.mark.skip(reason="Chromium not found (apt install chromium)"))
 
 
 @dataclass(frozen=True)
 class Console:
-    """A dashboard in a browser, and the REST API of the same node."""
+    """A browser page and a REST client for the same node."""
 
     page: Page
     node: LiveNode
     errors: list[str]
 
     async def open(self, path: str) -> None:
-        """Go to a page of the dashboard, through the login when it asks."""
+        """Open a dashboard page, logging in if necessary."""
         await self.page.goto(self.node.url + path)
         if "/login" in self.page.url:
             await self.page.fill("[name=username]", "admin")
@@ -61,28 +61,28 @@ class Console:
         await self.page.wait_for_selector("#live.live")
 
     async def wait_for_segments(self, *ids: int) -> None:
-        """Wait until the map shows just these segments."""
-        wanted = sorted(ids)
+        """Wait until the map shows exactly these segments."""
+        expected = sorted(ids)
         await self.page.wait_for_function(
             "ids => JSON.stringify([...document.querySelectorAll('.segment')]"
             ".map(one => Number(one.dataset.segment)).sort((a, b) => a - b)) === JSON.stringify(ids)",
-            arg=wanted,
+            arg=expected,
         )
 
     def call(
         self, method: str, path: str, body: object = None, *, role: str = "admin", prefer: str = ""
     ) -> Any:
-        """Call REST and give the body of the answer."""
+        """Send a REST request and return the decoded response body."""
         token = self.node.admin_token if role == "admin" else self.node.system_token
-        answer = httpx.request(
+        response = httpx.request(
             method,
             f"{self.node.url}/admin/v2/{path}",
             json=body,
             headers={"Authorization": f"Bearer {token}", "Prefer": prefer},
             timeout=40,
         )
-        answer.raise_for_status()
-        return answer.json() if answer.content else None
+        response.raise_for_status()
+        return response.json() if response.content else None
 
     def topic(self, name: str) -> Any:
         """Read a topic's metadata."""
@@ -91,7 +91,7 @@ class Console:
 
 @pytest_asyncio.fixture(loop_scope="session", scope="session")
 async def browser() -> AsyncIterator[Browser]:
-    """Start Chromium, once for all tests: each has a context of its own."""
+    """Start one Chromium for the session. Each test gets its own context."""
     async with async_playwright() as playwright:
         running = await playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         yield running
@@ -100,13 +100,12 @@ async def browser() -> AsyncIterator[Browser]:
 
 @pytest.fixture
 def administrator(transactional_db: None) -> None:
-    """Make the superuser who logs in."""
     get_user_model().objects.create_superuser("admin", password=PASSWORD)
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def console(administrator: None, live_node: LiveNode, browser: Browser) -> AsyncIterator[Console]:
-    """Open an empty page; whatever the page's scripts complain about fails the test."""
+    """Open a blank page. Script errors and CSP violations fail the test."""
     page = await browser.new_page(viewport={"width": 1400, "height": 1000})
     page.set_default_timeout(60_000)
     errors: list[str] = []
@@ -120,6 +119,6 @@ async def console(administrator: None, live_node: LiveNode, browser: Browser) ->
 
 @pytest.fixture
 def working(console: Console, processes: ProcessFactory) -> Console:
-    """Open an empty page, with a worker that carries out splits, merges and evaluations."""
+    """The `console` fixture with a running Celery worker."""
     processes.worker(concurrency=2)
     return console

@@ -1,4 +1,4 @@
-"""What the map must look like, computed from what REST says and from nothing of the page's own code."""
+"""Compute the expected topic map from REST data, independently of the dashboard's code."""
 
 import math
 from collections.abc import Mapping
@@ -25,7 +25,7 @@ METRICS = {
 
 
 def colour(load: Mapping[str, float], policy: Mapping[str, float]) -> tuple[int, int, int]:
-    """Give the colour of a load: logarithmic, of the metric nearest to its split threshold."""
+    """Return the colour, on a logarithmic scale, of the metric closest to its split threshold."""
     metric = max(METRICS, key=lambda name: load[name] / policy[METRICS[name][0]])
     split, merge = (policy[field] for field in METRICS[metric])
     low, high = math.log1p(merge), math.log1p(split)
@@ -40,12 +40,12 @@ def colour(load: Mapping[str, float], policy: Mapping[str, float]) -> tuple[int,
 
 
 def expected_edges(topic: Mapping[str, Any]) -> set[tuple[int, int]]:
-    """Give all (parent, child) pairs of the DAG."""
+    """Return the (parent, child) pairs of the DAG."""
     return {(parent, one["segmentId"]) for one in topic["segments"].values() for parent in one["parentIds"]}
 
 
 def expected_marks(topic: Mapping[str, Any]) -> int:
-    """Count the borders that splits made and merges removed, and the rebuckets."""
+    """Count the rebuckets and the boundaries that splits added or merges removed."""
     segments = topic["segments"].values()
     borders = sum(max(0, len(one[side]) - 1) for one in segments for side in ("childIds", "parentIds"))
     rebuckets = [
@@ -58,7 +58,7 @@ def expected_marks(topic: Mapping[str, Any]) -> int:
 
 
 class Axes:
-    """Maps hash and time to pixels, fitted on two rectangles and then held against all others."""
+    """Maps hashes and times to pixels, calibrated on the oldest and newest segments."""
 
     def __init__(self, topic: Mapping[str, Any], boxes: Mapping[int, Mapping[str, float]]) -> None:
         segments = {one["segmentId"]: one for one in topic["segments"].values()}
@@ -76,5 +76,5 @@ class Axes:
         return self._left + (at_ms - self._from) * self._pixels_per_ms
 
     def y(self, hash_value: int) -> float:
-        """Give the height of a border; 0x0000 lies below. The first segment covers everything."""
+        """Return the y coordinate of a hash. 0x0000 is at the bottom."""
         return self._top + self._height * (1 - hash_value / 65536)

@@ -1,4 +1,4 @@
-"""Every page keeps to its width, whatever the names; a topic of many segments is still a picture."""
+"""Page layout with long names and many segments, the initial theme, and the 404 page."""
 
 from urllib.parse import quote
 
@@ -19,8 +19,8 @@ PAGES = {
     "/no/such/page": "main h1",
 }
 WIDTHS = (320, 390, 1400)
-# Strokes as parts of the heights of what they surround, and how the table scrolls.
-CROWDED = """() => { const table = document.querySelector('#segments').parentElement;
+# Measures outline width relative to segment height, and the table's scrolling.
+MEASURE_DENSITY = """() => { const table = document.querySelector('#segments').parentElement;
   return { strokes: Math.max(...[...document.querySelectorAll('.segment')].map(one =>
       2 * parseFloat(getComputedStyle(one).strokeWidth) / Number(one.getAttribute('height')))),
     hidden: table.scrollHeight - table.clientHeight,
@@ -28,7 +28,7 @@ CROWDED = """() => { const table = document.querySelector('#segments').parentEle
 
 
 async def overflowing(console: Console) -> list[tuple[str, int]]:
-    """Give the pages that are wider than the window, after looking at all of them."""
+    """Return each (page, viewport width) that overflows horizontally."""
     page, found = console.page, []
     for path, drawn in PAGES.items():
         await page.goto(console.node.url + path)
@@ -40,7 +40,7 @@ async def overflowing(console: Console) -> list[tuple[str, int]]:
     return found
 
 
-async def test_no_page_is_wider_than_its_window_whatever_the_names(console: Console) -> None:
+async def test_long_names_do_not_overflow(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/{NAME}?numInitialSegments=2")
     console.call("PUT", f"{ROOT}/{NAME}/subscriptions/{quote(SUBSCRIPTION)}")
@@ -60,17 +60,17 @@ async def test_no_page_is_wider_than_its_window_whatever_the_names(console: Cons
     assert box["x"] + box["width"] <= WIDTHS[0]
 
 
-async def test_two_hundred_segments_are_a_picture_and_a_table_of_bounded_height(console: Console) -> None:
+async def test_map_and_table_stay_readable_with_200_segments(console: Console) -> None:
     console.call("PUT", f"{ROOT}/crowded?numInitialSegments=200")
     await console.open_topic("crowded")
     await console.wait_for_segments(*range(200))
-    found = await console.page.evaluate(CROWDED)
+    found = await console.page.evaluate(MEASURE_DENSITY)
     assert found["strokes"] < 0.75
     assert found["hidden"] > 1000
     assert found["head"] == "sticky"
 
 
-async def test_the_chosen_theme_is_there_before_anything_is_drawn(console: Console) -> None:
+async def test_theme_applies_before_first_paint(console: Console) -> None:
     page = console.page
     await page.add_init_script("""localStorage.setItem('theme', 'dark'); window.early = [];
       new MutationObserver(() => window.early.push([document.documentElement?.dataset.theme, !document.body]))
@@ -80,13 +80,13 @@ async def test_the_chosen_theme_is_there_before_anything_is_drawn(console: Conso
     assert await page.inner_text("#theme") == "Theme: dark"
 
 
-async def test_a_path_where_nothing_is_leads_a_person_back_and_tells_a_program(console: Console) -> None:
+async def test_not_found_is_html_or_json_by_accept_header(console: Console) -> None:
     page = console.page
     await console.open("/topics")
-    answer = await page.goto(f"{console.node.url}/no/such/page")
-    assert answer is not None
-    assert answer.status == 404
+    response = await page.goto(f"{console.node.url}/no/such/page")
+    assert response is not None
+    assert response.status == 404
     await page.click("main a[href='/topics']")
     await page.wait_for_url("**/topics")
-    told = await page.request.get(f"{console.node.url}/no/such/page", headers={"Accept": "*/*"})
-    assert (told.status, (await told.json())["code"]) == (404, "unknown_path")
+    api_response = await page.request.get(f"{console.node.url}/no/such/page", headers={"Accept": "*/*"})
+    assert (api_response.status, (await api_response.json())["code"]) == (404, "unknown_path")

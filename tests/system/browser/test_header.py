@@ -1,4 +1,4 @@
-"""The frame around every page: the login that was tried too often, the header, the theme in time."""
+"""Login lockout, the page header and the API documentation's theme."""
 
 import re
 
@@ -12,7 +12,7 @@ from tests.system.browser.test_pages import OVERFLOW
 EARLY = """localStorage.setItem('theme', 'dark'); window.early = [];
   new MutationObserver(() => window.early.push([document.documentElement?.className, !document.body]))
     .observe(document, { subtree: true, attributes: true, attributeFilter: ['class'] });"""
-# The heights at which the parts of the header stand, those that are only spoken left out.
+# Counts the header's visible lines, ignoring screen-reader-only elements.
 LINES = """() => new Set([...document.querySelectorAll('.bar > *')].filter(one => one.offsetHeight)
   .map(one => one.getBoundingClientRect())
   .map(box => Math.round((box.top + box.bottom) / 2 / 12))).size"""
@@ -22,25 +22,23 @@ async def attempt(page: Page) -> Response:
     """Log in as `admin` with a wrong password."""
     await page.fill("[name=username]", "admin")
     await page.fill("[name=password]", "wrong")
-    async with page.expect_navigation(), page.expect_response(re.compile("/login")) as answered:
+    async with page.expect_navigation(), page.expect_response(re.compile("/login")) as pending:
         await page.click("#enter")
-    return await answered.value
+    return await pending.value
 
 
-async def test_too_many_logins_lead_to_the_login_which_counts_down(
-    console: Console, processes: ProcessFactory
-) -> None:
+async def test_login_lockout_shows_countdown(console: Console, processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_LOGIN_ATTEMPTS="1", SCALABLE_LOGIN_WINDOW_SECONDS="3600")
     page = console.page
     await page.clock.install()
     await page.goto(f"{node.url}/login?next=/topics")
     assert (await attempt(page)).status == 200
-    answer = await attempt(page)
-    assert answer.status == 429
-    wait_seconds = int(answer.headers["retry-after"])
+    response = await attempt(page)
+    assert response.status == 429
+    wait_seconds = int(response.headers["retry-after"])
     assert 3000 < wait_seconds <= 3600
-    told = await page.inner_text("#wait")
-    assert re.fullmatch(r"Too many attempts to log in\. Try again in (5\d|60) min \d+ s\.", told)
+    lockout = await page.inner_text("#wait")
+    assert re.fullmatch(r"Too many attempts to log in\. Try again in (5\d|60) min \d+ s\.", lockout)
     assert await page.input_value("[name=username]") == "admin"
     assert await page.is_disabled("#enter")
     await page.clock.fast_forward(1000 * (wait_seconds - 60))
@@ -53,7 +51,9 @@ async def test_too_many_logins_lead_to_the_login_which_counts_down(
     assert await page.is_enabled("#enter")
 
 
-async def test_without_script_the_login_says_how_long(console: Console, processes: ProcessFactory) -> None:
+async def test_login_lockout_shows_delay_without_javascript(
+    console: Console, processes: ProcessFactory
+) -> None:
     node = processes.node(SCALABLE_LOGIN_ATTEMPTS="1")
     browser = console.page.context.browser
     assert browser is not None
@@ -64,22 +64,22 @@ async def test_without_script_the_login_says_how_long(console: Console, processe
     assert await page.is_enabled("#enter")
 
 
-async def test_a_program_is_told_in_a_line(console: Console, processes: ProcessFactory) -> None:
+async def test_login_lockout_is_plain_text_for_other_clients(
+    console: Console, processes: ProcessFactory
+) -> None:
     strict = processes.node(SCALABLE_LOGIN_ATTEMPTS="1")
     request = console.page.request
     await request.get(f"{strict.url}/login")
     token = next(one["value"] for one in await console.page.context.cookies() if one["name"] == "csrftoken")
     form: dict[str, str | float | bool] = {"username": "a", "password": "b", "csrfmiddlewaretoken": token}
     for _ in range(2):
-        told = await request.post(f"{strict.url}/login", form=form, headers={"Accept": "*/*"})
-    assert told.status == 429
-    assert (await told.text()).startswith("Too many attempts to log in. Try again in ")
+        lockout = await request.post(f"{strict.url}/login", form=form, headers={"Accept": "*/*"})
+    assert lockout.status == 429
+    assert (await lockout.text()).startswith("Too many attempts to log in. Try again in ")
 
 
 @pytest.mark.parametrize("width", [320, 390])
-async def test_the_header_takes_two_lines_at_most_and_is_walked_in_order(
-    console: Console, width: int
-) -> None:
+async def test_header_fits_two_lines_and_has_logical_tab_order(console: Console, width: int) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/narrow")
     await console.open("/topics")
@@ -88,13 +88,13 @@ async def test_the_header_takes_two_lines_at_most_and_is_walked_in_order(
         await page.goto(console.node.url + path)
         assert await page.evaluate(LINES) <= 2, path
         assert await page.evaluate(OVERFLOW) <= 0
-    places, walked = page.locator(".bar a, .bar button"), []
-    for index in range(await places.count()):
-        box = await places.nth(index).bounding_box()
+    controls, walked = page.locator(".bar a, .bar button"), []
+    for index in range(await controls.count()):
+        box = await controls.nth(index).bounding_box()
         assert box is not None
-        assert min(box["width"], box["height"]) >= 22, await places.nth(index).inner_text()
+        assert min(box["width"], box["height"]) >= 22, await controls.nth(index).inner_text()
     await page.focus(".brand")
-    for _ in range(await places.count() - 1):
+    for _ in range(await controls.count() - 1):
         await page.keyboard.press("Tab")
         walked.append(
             await page.evaluate(
@@ -107,7 +107,7 @@ async def test_the_header_takes_two_lines_at_most_and_is_walked_in_order(
     assert await page.get_by_role("button", name="Log out admin").count() == 1
 
 
-async def test_the_pages_of_rest_are_dark_before_anything_is_drawn(console: Console) -> None:
+async def test_api_docs_theme_applies_before_first_paint(console: Console) -> None:
     page = console.page
     await console.open("/topics")
     await page.add_init_script(EARLY)

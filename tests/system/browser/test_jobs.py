@@ -1,4 +1,4 @@
-"""The page of batch jobs: rows are shown as they change, and the page starts and cancels."""
+"""The batch jobs page."""
 
 import itertools
 import uuid
@@ -9,7 +9,7 @@ from pathlib import Path
 from scalable.domain.jobs import Counts, JobState
 from scalable.models.jobs import SparkJob
 from scalable.services import jobs
-from tests.support.ws.peers import ask
+from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
 from tests.system.browser.test_pages import OVERFLOW
 
@@ -19,7 +19,7 @@ SCROLLED = """() => { const place = document.querySelector("#jobs").parentElemen
   return place.scrollWidth - place.clientWidth; }"""
 
 
-async def test_jobs_are_started_followed_and_cancelled(console: Console) -> None:
+async def test_start_monitor_and_cancel_job(console: Console) -> None:
     page = console.page
     await console.open("/jobs")
     await page.wait_for_selector("#empty:not([hidden])")
@@ -33,21 +33,21 @@ async def test_jobs_are_started_followed_and_cancelled(console: Console) -> None
     await page.click("#go")
     await page.wait_for_selector("#banner:not([hidden])")
     assert job["jobId"] in await page.inner_text("#banner")
-    await ask(_run_halfway, job["jobId"])
+    await run_sync(_run_halfway, job["jobId"])
     await page.wait_for_selector('#rows [data-role=progress] >> text="3 of 8 tasks, 1 of 2 stages"')
     assert await page.inner_text("#summary") == "1 under way"
     await page.click("[data-role=cancel]")
     await page.wait_for_selector('#rows .state >> text="ending"')
-    await ask(_end, job["jobId"], JobState.CANCELLED)
+    await run_sync(_end, job["jobId"], JobState.CANCELLED)
     await page.wait_for_selector('#rows .state >> text="cancelled"')
     assert await page.is_hidden("[data-role=cancel]")
     assert await page.evaluate(OVERFLOW) <= 0
 
 
-async def test_a_report_opens_from_the_page(console: Console) -> None:
+async def test_report_link_opens_report(console: Console) -> None:
     job = console.call("POST", "jobs", {"kind": "daily_report"})
-    await ask(_run_halfway, job["jobId"])
-    await ask(_write_report, job["jobId"])
+    await run_sync(_run_halfway, job["jobId"])
+    await run_sync(_write_report, job["jobId"])
     await console.open("/jobs")
     async with console.page.expect_popup() as popup:
         await console.page.click('#rows a >> text="report.html"')
@@ -56,9 +56,9 @@ async def test_a_report_opens_from_the_page(console: Console) -> None:
     assert await report.inner_text("h1") == "Load"
 
 
-async def test_two_hundred_ended_jobs_leave_the_running_one_in_sight(console: Console) -> None:
+async def test_running_job_is_visible_among_200_finished_jobs(console: Console) -> None:
     page = console.page
-    await ask(_end_many, 200)
+    await run_sync(_end_many, 200)
     running = console.call(
         "POST",
         "jobs",
@@ -68,7 +68,7 @@ async def test_two_hundred_ended_jobs_leave_the_running_one_in_sight(console: Co
             "lastDay": str(YESTERDAY),
         },
     )
-    await ask(_run_halfway, running["jobId"])
+    await run_sync(_run_halfway, running["jobId"])
     console.call("POST", "jobs", {"kind": "daily_report"})
     await console.open("/jobs")
     await page.wait_for_selector("#rows [data-role=cancel]:visible")
@@ -88,8 +88,8 @@ async def test_two_hundred_ended_jobs_leave_the_running_one_in_sight(console: Co
 
 RESULTS = {
     "compaction": ({"days": 1, "files": 7, "unreadable": []}, "1 day, 7 files"),
-    "compaction of nothing": ({"days": 0, "files": 0, "unreadable": []}, "0 days, 0 files"),
-    "compaction beside damaged files": (
+    "empty compaction": ({"days": 0, "files": 0, "unreadable": []}, "0 days, 0 files"),
+    "compaction with corrupt files": (
         {"days": 0, "files": 0, "unreadable": ["day=2026-11-19/a.parquet"]},
         "0 days, 0 files\n1 file could not be read",
     ),
@@ -110,13 +110,13 @@ RESULTS = {
         "results.csv\na: violations 0.50 %, – times the least segments, 3 actions\n"
         "b: violations 0.00 %, 1.50 times the least segments, 1 action",
     ),
-    "of a kind to come": ({"something": {"else": [None]}}, ""),
+    "unknown result format": ({"something": {"else": [None]}}, ""),
 }
-"""What jobs of each kind give, and what the page says of it."""
+"""Job results and the text that the page shows for each."""
 
 
-async def test_each_result_that_a_job_may_have_is_shown_and_none_breaks_the_page(console: Console) -> None:
-    await ask(_succeed_with, [result for result, _ in RESULTS.values()])
+async def test_all_result_formats_render(console: Console) -> None:
+    await run_sync(_succeed_with, [result for result, _ in RESULTS.values()])
     await console.open("/jobs")
     await console.page.wait_for_function(
         "count => document.querySelectorAll('#rows tr').length === count", arg=len(RESULTS)

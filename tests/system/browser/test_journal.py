@@ -1,4 +1,4 @@
-"""The journal of the autoscaler on a topic's page."""
+"""The autoscaler's decision journal on the topic page."""
 
 import re
 import time
@@ -11,12 +11,12 @@ import pytest
 from launch.services import beat_spec
 from scalable.models import Decision
 from tests.support.processes import ProcessFactory
-from tests.support.ws.peers import ask
+from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
 
 
 @pytest.mark.slow
-async def test_the_journal_says_what_was_decided_and_why_and_follows(
+async def test_journal_shows_new_decisions_with_reasons(
     working: Console, processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     page = working.page
@@ -42,12 +42,12 @@ HELD: dict[str, Any] = {
     "nextEligibleAtMs": None,
     "detail": "since 2026-11-28T10:00:00+00:00",
 }
-MOST = 1_000
+MAX_SHOWN = 1_000
 LINES = "() => document.querySelectorAll('#journal li').length"
 
 
-def keep(incarnation: int, number: int) -> None:
-    """Put so many decisions into the journal of a topic, more than the service would keep."""
+def insert_decisions(incarnation: int, number: int) -> None:
+    """Insert decisions directly, bypassing the service's limit."""
     first = datetime(2026, 11, 28, 11, tzinfo=UTC)
     Decision.objects.bulk_create(
         Decision(
@@ -60,10 +60,10 @@ def keep(incarnation: int, number: int) -> None:
     )
 
 
-async def test_a_journal_of_any_length_is_shown_up_to_a_bound_and_says_so(console: Console) -> None:
+async def test_long_journal_is_truncated_with_notice(console: Console) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/judged")
-    await ask(keep, console.topic("judged")["incarnation"], MOST + 150)
+    await run_sync(insert_decisions, console.topic("judged")["incarnation"], MAX_SHOWN + 150)
     await console.open_topic("judged")
     await page.click(".journal summary")
     await page.wait_for_function(f"() => ({LINES})() === 20")
@@ -71,29 +71,29 @@ async def test_a_journal_of_any_length_is_shown_up_to_a_bound_and_says_so(consol
         shown = await page.evaluate(LINES)
         await page.click("#journal-more")
         await page.wait_for_function(f"shown => ({LINES})() > shown", arg=shown)
-    assert await page.evaluate(LINES) == MOST
-    told = await page.inner_text("#journal-bound")
-    assert told.startswith("The newest 1,000 are shown.")
-    before = int(told.rpartition("=")[2])
-    older = console.call("GET", f"scalable/public/default/judged/decisions?before={before}&limit=500")
+    assert await page.evaluate(LINES) == MAX_SHOWN
+    text = await page.inner_text("#journal-bound")
+    assert text.startswith("The newest 1,000 are shown.")
+    before = int(text.rpartition("=")[2])
+    older = console.call("GET", f"scalable/public/default/judged/decisions?beforeId={before}&limit=500")
     assert len(older["decisions"]) == 150
     assert older["decisions"][0]["id"] == before - 1
 
 
-async def test_no_instant_is_shown_as_programs_write_it(console: Console) -> None:
+async def test_timestamps_are_human_readable(console: Console) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/judged")
-    await ask(keep, console.topic("judged")["incarnation"], 1)
+    await run_sync(insert_decisions, console.topic("judged")["incarnation"], 1)
     await console.open_topic("judged")
     await page.click(".journal summary")
     await page.wait_for_selector("#journal li")
-    for place in ("#decision", "#journal"):
-        told = await page.inner_text(place)
-        assert re.search(r"load unknown, since Nov 28, 2026, \d\d:00:00", told), told
+    for selector in ("#decision", "#journal"):
+        text = await page.inner_text(selector)
+        assert re.search(r"load unknown, since Nov 28, 2026, \d\d:00:00", text), text
     assert not re.search(r"\d{4}-\d\d-\d\dT\d\d", await page.inner_text("main"))
 
 
-async def test_an_unknown_load_is_told_in_words_that_hold_before_any_report_and_behind_an_old_one(
+async def test_missing_and_stale_load_show_same_message(
     console: Console,
 ) -> None:
     console.call("PUT", "scalable/public/default/unreported")
@@ -102,6 +102,6 @@ async def test_an_unknown_load_is_told_in_words_that_hold_before_any_report_and_
             body = {"reporter": "test", "watermarkMs": int(time.time() * 1000) - 3_600_000, "loads": []}
             console.call("POST", "scalable-load/reports", body, role="system")
         await console.open_topic("unreported")
-        told = await console.page.inner_text("#decision")
-        assert "there is no recent load report" in told
-        assert "fallen behind" not in told
+        text = await console.page.inner_text("#decision")
+        assert "there is no recent load report" in text
+        assert "fallen behind" not in text

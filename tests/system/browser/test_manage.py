@@ -1,9 +1,9 @@
-"""Django's admin in a browser: lists and forms of users draw and work, and no page complains."""
+"""User management in the Django admin."""
 
 from tests.system.browser.conftest import Console
 
 
-async def test_users_are_listed_made_and_changed(console: Console) -> None:
+async def test_create_edit_and_list_users(console: Console) -> None:
     page, root = console.page, f"{console.node.url}/manage/"
     page.on("console", lambda line: console.errors.append(line.text) if line.type == "error" else None)
     await console.open("/topics")

@@ -1,4 +1,4 @@
-"""The page's own reduction of watch frames: a snapshot and its deltas add up to a fresh snapshot."""
+"""The dashboard's reducer for watch snapshots and deltas."""
 
 import json
 import random
@@ -8,11 +8,11 @@ import msgspec
 
 from scalable.domain.topics.layout import Layout
 from scalable.services.topics.watch import Topology, delta, snapshot
-from scalable.wire.frames.control import Delta, Snapshot, TopicDetail, encode
+from scalable.wire.frames import Delta, Snapshot, TopicDetail, encode
 from tests.integration.api.ws.test_watch_frames import change, state_of
 from tests.system.browser.conftest import Console
 
-STORIES = 20
+HISTORIES = 20
 CHANGES = 30
 KINDS = ("split", "split", "merge", "prune", "reserve", "leader", "detail")
 REDUCE = """async ([first, frames]) => { const { reduce } = await import('/static/webui/js/model.js');
@@ -23,42 +23,42 @@ REDUCE = """async ([first, frames]) => { const { reduce } = await import('/stati
 
 
 def plain(frame: Snapshot | Delta) -> Any:
-    """Give the frame as the page reads it."""
+    """Return the frame as decoded JSON."""
     return json.loads(encode(frame))
 
 
-def story(seed: int) -> tuple[Topology, list[Delta], Topology]:
-    """Make a random history: where it began, its deltas, and where it ended."""
-    chance = random.Random(seed)
-    layout = Layout.initial(chance.randint(1, 4), 0)
-    first = state = told = state_of(layout, revision=1, detail=TopicDetail())
+def random_history(seed: int) -> tuple[Topology, list[Delta], Topology]:
+    """Return the initial state, deltas and final state of a random history."""
+    rng = random.Random(seed)
+    layout = Layout.initial(rng.randint(1, 4), 0)
+    first = state = published = state_of(layout, revision=1, detail=TopicDetail())
     deltas = []
     for _ in range(CHANGES):
-        state, layout = change(state, layout, chance.choice(KINDS), chance.randrange(1000))
-        if not told.looks_like(state):
-            deltas.append(delta(told, state))
-            told = state
-    return first, deltas, told
+        state, layout = change(state, layout, rng.choice(KINDS), rng.randrange(1000))
+        if not published.looks_like(state):
+            deltas.append(delta(published, state))
+            published = state
+    return first, deltas, published
 
 
 async def reduced(console: Console, first: Snapshot, frames: list[Any]) -> Any:
     return await console.page.evaluate(REDUCE, [plain(first), frames])
 
 
-async def test_the_page_reduces_frames_to_what_a_fresh_snapshot_says(console: Console) -> None:
+async def test_snapshot_plus_deltas_equals_new_snapshot(console: Console) -> None:
     await console.open("/topics")
-    for seed in range(STORIES):
-        first, deltas, last = story(seed)
+    for seed in range(HISTORIES):
+        first, deltas, last = random_history(seed)
         frames = [plain(frame) for frame in deltas]
         fresh = await reduced(console, snapshot(last), [])
         assert await reduced(console, snapshot(first), frames) == fresh
-        # What was heard before, or comes twice, changes nothing.
+        # Old and duplicate frames are ignored.
         assert await reduced(console, snapshot(first), [*frames, *frames, plain(snapshot(first))]) == fresh
 
 
-async def test_the_page_asks_again_when_a_delta_is_missing(console: Console) -> None:
+async def test_missing_delta_requires_new_snapshot(console: Console) -> None:
     await console.open("/topics")
-    first, deltas, _ = story(1)
+    first, deltas, _ = random_history(1)
     assert len(deltas) > 2
     assert await reduced(console, snapshot(first), [plain(deltas[1])]) is None
     foreign = plain(replace_incarnation(deltas[0]))
@@ -66,5 +66,5 @@ async def test_the_page_asks_again_when_a_delta_is_missing(console: Console) -> 
 
 
 def replace_incarnation(frame: Delta) -> Delta:
-    """Give the delta as one of another life of the topic's name."""
+    """Return the delta as if it came from a recreated topic."""
     return msgspec.structs.replace(frame, incarnation=frame.incarnation + 1)

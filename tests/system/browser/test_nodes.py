@@ -1,4 +1,4 @@
-"""The page of nodes, and who leads a topic on its page: a real second node comes, leads and is killed."""
+"""The nodes page and the leader shown on the topic page."""
 
 import signal
 
@@ -18,30 +18,29 @@ LED_PAGE = 20
 
 @pytest.fixture
 def live_node(processes: ProcessFactory) -> LiveNode:
-    """The node that is looked at: it takes others for dead after seconds."""
+    """A node with a short heartbeat timeout."""
     return processes.node(**QUICK)
 
 
 async def open_nodes(console: Console) -> Page:
-    """Open the page, read every second."""
+    """Open the nodes page with a one-second refresh interval."""
     page = console.page
     await console.open("/nodes")
     await page.select_option("#interval", "1000")
     return page
 
 
-def row_of(console: Console, node: LiveNode) -> str:
-    """Select the row of a node."""
+def row_selector(console: Console, node: LiveNode) -> str:
     nodes = console.call("GET", "nodes")["nodes"]
     node_id = next(one["nodeId"] for one in nodes if one["url"] == node.url)
     return f'#rows tr[data-node="{node_id}"]'
 
 
-async def test_nodes_are_alive_lead_and_die(console: Console, processes: ProcessFactory) -> None:
+async def test_page_tracks_node_liveness_and_leadership(console: Console, processes: ProcessFactory) -> None:
     second = processes.node(**QUICK)
     console.call("PUT", f"{ROOT}/led")
     page = await open_nodes(console)
-    row = row_of(console, second)
+    row = row_selector(console, second)
     await page.wait_for_selector(f"{row} .state.live")
     assert second.url in await page.inner_text(row)
     assert "ago" in await page.inner_text(row)
@@ -62,7 +61,7 @@ async def test_nodes_are_alive_lead_and_die(console: Console, processes: Process
     assert await page.evaluate(OVERFLOW) <= 0
 
 
-async def test_a_topic_shows_its_leader_and_term(console: Console) -> None:
+async def test_topic_page_shows_leader_and_term(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/led")
     await console.open_topic("led")
@@ -72,17 +71,17 @@ async def test_a_topic_shows_its_leader_and_term(console: Console) -> None:
         assert await page.inner_text("#figure-term") == "1"
 
 
-async def test_an_unreachable_node_is_told_and_an_empty_list_too(console: Console) -> None:
+async def test_request_failure_and_empty_list_are_shown(console: Console) -> None:
     page = await open_nodes(console)
     await page.wait_for_selector("#rows tr")
 
-    async def refuse(route: Route) -> None:
+    async def abort(route: Route) -> None:
         await route.abort()
 
     async def none(route: Route) -> None:
         await route.fulfill(json={"nodes": [], "total": 0, "timeoutMs": 5000})
 
-    await page.route("**/admin/v2/nodes?*", refuse)
+    await page.route("**/admin/v2/nodes?*", abort)
     await page.wait_for_selector("#banner:not([hidden])")
     assert "does not answer" in await page.inner_text("#banner")
     assert await page.locator("#rows tr").count() == 1
@@ -101,7 +100,7 @@ async def test_led_topics_are_paged(console: Console) -> None:
         async with AsyncStreamConsumer(console.node.url, topic, "s", console.node.admin_token):
             pass
     page = await open_nodes(console)
-    row = row_of(console, console.node)
+    row = row_selector(console, console.node)
     await page.wait_for_selector("#rows tr")
     assert await page.locator("#rows tr td").last.inner_text() == str(len(names))
     await page.click(f'{row} [data-role="toggle"]')
@@ -115,7 +114,7 @@ async def test_led_topics_are_paged(console: Console) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-async def test_it_fits_narrow_and_wide_screens(console: Console, scheme: str) -> None:
+async def test_page_fits_narrow_and_wide_screens(console: Console, scheme: str) -> None:
     page = await open_nodes(console)
     await page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
     for width in (390, 1400):
@@ -125,7 +124,7 @@ async def test_it_fits_narrow_and_wide_screens(console: Console, scheme: str) ->
     assert await page.locator('nav a[href="/nodes"]').get_attribute("aria-current") == "page"
 
 
-async def test_a_rebucket_is_asked_for_in_the_segments_table(working: Console) -> None:
+async def test_rebucket_from_segment_table(working: Console) -> None:
     page = working.page
     working.call("PUT", f"{ROOT}/led")
     await working.open_topic("led")
@@ -137,6 +136,6 @@ async def test_a_rebucket_is_asked_for_in_the_segments_table(working: Console) -
     assert len(working.topic("led")["segments"]["1"]["entryBucketSplits"]) == 2
 
 
-async def test_the_icon_is_where_browsers_ask_for_it(console: Console) -> None:
-    answer = await console.page.request.get(console.node.url + "/favicon.ico")
-    assert (answer.status, answer.headers["content-type"]) == (200, "image/svg+xml")
+async def test_favicon_is_served(console: Console) -> None:
+    response = await console.page.request.get(console.node.url + "/favicon.ico")
+    assert (response.status, response.headers["content-type"]) == (200, "image/svg+xml")

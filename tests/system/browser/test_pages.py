@@ -1,4 +1,4 @@
-"""The pages around the map: login, list, live changes, confirmed actions, refusals, themes, widths."""
+"""Login, topic creation, live updates, dialogs and themes."""
 
 import time
 
@@ -8,13 +8,13 @@ from playwright.async_api import WebSocketRoute
 from tests.support.processes import ProcessFactory
 from tests.system.browser.conftest import Console
 
-GROUND = "() => getComputedStyle(document.documentElement).backgroundColor"
+BACKGROUND = "() => getComputedStyle(document.documentElement).backgroundColor"
 OVERFLOW = "() => document.documentElement.scrollWidth - document.documentElement.clientWidth"
 TABLE_OVERFLOW = """() => { const place = document.querySelector("#segments").parentElement;
   return place.scrollWidth - place.clientWidth; }"""
 
 
-async def test_login_says_when_it_fails_and_leads_back(console: Console) -> None:
+async def test_login_shows_errors_and_redirects_back(console: Console) -> None:
     page = console.page
     await page.goto(f"{console.node.url}/topics/public/default/any")
     await page.fill("[name=username]", "admin")
@@ -25,18 +25,18 @@ async def test_login_says_when_it_fails_and_leads_back(console: Console) -> None
     assert page.url.endswith("/topics/public/default/any")
 
 
-async def test_an_empty_list_says_what_to_do(console: Console) -> None:
+async def test_empty_topic_list_shows_hint(console: Console) -> None:
     await console.open("/topics")
     await console.page.wait_for_selector('#empty:has-text("no topics yet")')
 
 
-async def test_the_pages_of_rest_and_of_access_draw_under_their_policies(console: Console) -> None:
+async def test_api_docs_and_admin_work_under_csp(console: Console) -> None:
     page = console.page
     await console.open("/docs")
     await page.wait_for_selector(".opblock")
-    for scheme, ground in (("dark", "rgb(28, 32, 34)"), ("light", "rgba(0, 0, 0, 0)")):
+    for scheme, background in (("dark", "rgb(28, 32, 34)"), ("light", "rgba(0, 0, 0, 0)")):
         await page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
-        await page.wait_for_function(f"() => ({GROUND})() === '{ground}'")
+        await page.wait_for_function(f"() => ({BACKGROUND})() === '{background}'")
     await page.goto(f"{console.node.url}/manage/")
     assert "Grants" in await page.inner_text("#content")
     await page.click("#content-main a[href='/manage/scalable/grant/add/']")
@@ -47,7 +47,7 @@ async def test_the_pages_of_rest_and_of_access_draw_under_their_policies(console
     assert "was added successfully" in await page.inner_text(".messagelist")
 
 
-async def test_topics_are_created_listed_and_found(console: Console) -> None:
+async def test_create_list_and_search_topics(console: Console) -> None:
     page = console.page
     for name in ("orders", "payments"):
         console.call("PUT", f"scalable/public/default/{name}?numInitialSegments=3")
@@ -67,7 +67,7 @@ async def test_topics_are_created_listed_and_found(console: Console) -> None:
     assert await page.inner_text("h1") == "shipments éü"
 
 
-async def test_the_step_under_way_is_the_next_one_and_no_other(console: Console) -> None:
+async def test_only_current_operation_step_is_highlighted(console: Console) -> None:
     console.call("PUT", "scalable/public/default/waiting")
     console.call("POST", "scalable/public/default/waiting/split/0", prefer="respond-async")
     await console.open_topic("waiting")
@@ -81,7 +81,7 @@ async def test_the_step_under_way_is_the_next_one_and_no_other(console: Console)
     ]
 
 
-async def test_a_split_by_button_shows_without_reload(working: Console) -> None:
+async def test_split_and_merge_buttons_update_without_reload(working: Console) -> None:
     page = working.page
     working.call("PUT", "scalable/public/default/clicked")
     await working.open_topic("clicked")
@@ -102,7 +102,7 @@ async def test_a_split_by_button_shows_without_reload(working: Console) -> None:
     assert await page.evaluate("() => window.untouched")
 
 
-async def test_a_change_by_rest_shows_without_reload(working: Console) -> None:
+async def test_rest_change_appears_without_reload(working: Console) -> None:
     working.call("PUT", "scalable/public/default/remote")
     await working.open_topic("remote")
     await working.page.evaluate("() => { window.untouched = true; }")
@@ -112,7 +112,7 @@ async def test_a_change_by_rest_shows_without_reload(working: Console) -> None:
     assert await working.page.evaluate("() => window.untouched")
 
 
-async def test_an_action_on_an_old_picture_is_refused_in_the_dialog(working: Console) -> None:
+async def test_stale_epoch_error_appears_in_dialog(working: Console) -> None:
     page = working.page
     working.call("PUT", "scalable/public/default/stale?numInitialSegments=2")
     await working.open_topic("stale")
@@ -126,9 +126,7 @@ async def test_an_action_on_an_old_picture_is_refused_in_the_dialog(working: Con
     assert not await page.locator("#confirm").is_visible()
 
 
-async def test_the_last_decision_and_its_reasons_are_shown(
-    working: Console, processes: ProcessFactory
-) -> None:
+async def test_latest_decision_is_shown_with_reasons(working: Console, processes: ProcessFactory) -> None:
     processes.beat()
     working.call("PUT", "scalable/public/default/decided")
     policy = {"autoScaleIntervalSeconds": 1}
@@ -141,7 +139,7 @@ async def test_the_last_decision_and_its_reasons_are_shown(
     assert "No change · held by load unknown" in shown
 
 
-async def test_a_deleted_topic_says_so_and_an_unknown_one_too(console: Console) -> None:
+async def test_deleted_and_unknown_topics_show_banner(console: Console) -> None:
     console.call("PUT", "scalable/public/default/gone")
     await console.open_topic("gone")
     console.call("DELETE", "scalable/public/default/gone")
@@ -152,44 +150,44 @@ async def test_a_deleted_topic_says_so_and_an_unknown_one_too(console: Console) 
     assert await console.page.locator("#banner").is_visible()
 
 
-async def test_a_lost_connection_is_seen_and_comes_back_by_itself(console: Console) -> None:
+async def test_watch_reconnects_after_connection_loss(console: Console) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/cut")
-    links: list[WebSocketRoute] = []
+    sockets: list[WebSocketRoute] = []
 
-    def carry(link: WebSocketRoute) -> None:
-        link.connect_to_server()
-        links.append(link)
+    def forward(socket: WebSocketRoute) -> None:
+        socket.connect_to_server()
+        sockets.append(socket)
 
-    await page.route_web_socket("**/lookup/**", carry)
+    await page.route_web_socket("**/lookup/**", forward)
     await console.open_topic("cut")
     await page.evaluate("""() => { window.states = []; new MutationObserver(() =>
       window.states.push(document.getElementById("live").className)).observe(
       document.getElementById("live"), {attributes: true}); }""")
-    await links[0].close(code=1011)
+    await sockets[0].close(code=1011)
     await page.wait_for_function(
         "() => window.states.includes('state lost') && window.states.at(-1) === 'state live'"
     )
     assert await page.locator("#banner").is_hidden()
 
 
-async def test_an_ended_session_leads_to_the_login(console: Console) -> None:
+async def test_expired_session_redirects_to_login(console: Console) -> None:
     page = console.page
     console.call("PUT", "scalable/public/default/ended")
-    links: list[WebSocketRoute] = []
+    sockets: list[WebSocketRoute] = []
 
-    def carry(link: WebSocketRoute) -> None:
-        link.connect_to_server()
-        links.append(link)
+    def forward(socket: WebSocketRoute) -> None:
+        socket.connect_to_server()
+        sockets.append(socket)
 
-    await page.route_web_socket("**/lookup/**", carry)
+    await page.route_web_socket("**/lookup/**", forward)
     await console.open_topic("ended")
     await page.context.clear_cookies()
-    await links[0].close(code=1011)
+    await sockets[0].close(code=1011)
     await page.wait_for_url("**/login?next=*")
 
 
-async def test_every_column_of_a_busy_topic_fits_on_a_wide_screen(console: Console) -> None:
+async def test_segment_table_fits_wide_screen(console: Console) -> None:
     console.call("PUT", "scalable/public/default/busy?numInitialSegments=3")
     report = {"topic": "topic://public/default/busy", "incarnation": console.topic("busy")["incarnation"]}
     rates = {
@@ -216,8 +214,8 @@ async def test_both_themes_on_narrow_and_wide_screens(console: Console, scheme: 
         await console.open_topic("themed")
         await console.wait_for_segments(0, 1, 2, 3)
         assert await page.evaluate(OVERFLOW) <= 0
-    ground = await page.evaluate("() => getComputedStyle(document.body).backgroundColor")
-    brightness = sum(int(part) for part in ground.removeprefix("rgb(").removesuffix(")").split(","))
+    background = await page.evaluate("() => getComputedStyle(document.body).backgroundColor")
+    brightness = sum(int(part) for part in background.removeprefix("rgb(").removesuffix(")").split(","))
     assert (brightness > 380) == (scheme == "light")
     await page.click("#theme")
     assert await page.inner_text("#theme") == "Theme: light"

@@ -1,4 +1,4 @@
-"""Policies on pages of topics and namespaces: what holds and who set it, edited by keyboard, tried first."""
+"""View, preview and edit topic and namespace policies."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from playwright.async_api import Page
 
 from scalable.domain.access import Scope
 from scalable.services.access import grants
-from tests.support.ws.peers import ask
+from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import PASSWORD, Console
 from tests.system.browser.test_pages import OVERFLOW
 
@@ -18,8 +18,8 @@ NAMESPACE = "namespaces/public/default/scalableTopicAutoScalePolicy"
 OTHER = "() => [...document.querySelectorAll('#policy-fields legend')].map(one => one.textContent)"
 
 
-async def rule(console: Console, policy: dict[str, Any]) -> Page:
-    """Open the page of a topic with a policy of its own."""
+async def open_with_policy(console: Console, policy: dict[str, Any]) -> Page:
+    """Create a topic with a policy override and open its page."""
     console.call("PUT", TOPIC)
     console.call("POST", OWN, policy)
     await console.open_topic("ruled")
@@ -35,18 +35,18 @@ async def edit(page: Page) -> None:
 
 
 def row(name: str) -> str:
-    """Select the line of a field."""
+    """Return the selector of a policy field's row."""
     return f'#policy-rows tr[data-field="{name}"]'
 
 
-async def test_what_holds_is_shown_with_its_source(console: Console) -> None:
+async def test_effective_policy_is_shown_with_sources(console: Console) -> None:
     console.call("POST", NAMESPACE, {"minSegments": 3})
-    page = await rule(console, {"profile": "recommended", "maxSegments": 8})
-    told = {
+    page = await open_with_policy(console, {"profile": "recommended", "maxSegments": 8})
+    cells = {
         name: (await page.locator(row(name)).locator("td").all_inner_texts())[1:]
         for name in ("profile", "maxSegments", "minSegments", "enabled", "splitMsgRateInThreshold")
     }
-    assert told == {
+    assert cells == {
         "profile": ["recommended", "topic"],
         "maxSegments": ["8", "topic"],
         "minSegments": ["3", "namespace"],
@@ -59,8 +59,8 @@ async def test_what_holds_is_shown_with_its_source(console: Console) -> None:
     assert sorted(names) == sorted(effective["policy"])
 
 
-async def test_an_edit_is_tried_first_then_saved_by_keyboard_and_taken_back(console: Console) -> None:
-    page = await rule(console, {"maxSegments": 8})
+async def test_preview_save_and_remove_override(console: Console) -> None:
+    page = await open_with_policy(console, {"maxSegments": 8})
     await edit(page)
     assert await page.evaluate("() => document.activeElement.name") == "profile"
     assert "Other" not in await page.evaluate(OTHER)
@@ -92,31 +92,31 @@ async def test_an_edit_is_tried_first_then_saved_by_keyboard_and_taken_back(cons
 
 
 @pytest.mark.parametrize(
-    ("field", "typed", "said"),
+    ("field", "typed", "message"),
     [
         ("maxSegments", "1", "maxSegments (1) is below minSegments (2)"),
         ("maxSegments", "many", "maxSegments cannot be 'many': it must be a whole number"),
         ("splitMsgRateInThreshold", "900", "(900) is not above mergeMsgRateInThreshold (1000)"),
     ],
 )
-async def test_what_is_refused_is_told_with_its_values_and_marked(
-    console: Console, field: str, typed: str, said: str
+async def test_invalid_field_is_explained_and_highlighted(
+    console: Console, field: str, typed: str, message: str
 ) -> None:
-    page = await rule(console, {"minSegments": 2})
+    page = await open_with_policy(console, {"minSegments": 2})
     await edit(page)
     await page.fill(f"#policy-field-{field}", typed)
     await page.wait_for_selector("#policy-preview .banner.error")
-    assert said in await page.inner_text("#policy-preview")
+    assert message in await page.inner_text("#policy-preview")
     await page.click("#policy-save")
     await page.wait_for_selector("#policy-dialog form > .banner:not([hidden])")
-    assert said in await page.inner_text("#policy-dialog form > .banner")
+    assert message in await page.inner_text("#policy-dialog form > .banner")
     assert await page.get_attribute(f"#policy-field-{field}", "aria-invalid") == "true"
     assert await page.get_attribute("#policy-field-maxDagDepth", "aria-invalid") == "false"
     assert console.call("GET", OWN) == {"minSegments": 2}
 
 
-async def test_who_was_overtaken_is_told_before_anything_is_replaced(working: Console) -> None:
-    page = await rule(working, {"maxSegments": 8})
+async def test_concurrent_change_warns_before_overwrite(working: Console) -> None:
+    page = await open_with_policy(working, {"maxSegments": 8})
     await edit(page)
     await page.wait_for_selector("#policy-preview p")
     await page.fill("#policy-field-maxSegments", "16")
@@ -128,7 +128,7 @@ async def test_who_was_overtaken_is_told_before_anything_is_replaced(working: Co
     await page.click("#policy-save")
     await page.wait_for_selector("#policy-dialog", state="hidden")
     assert working.call("GET", OWN) == {"maxSegments": 16}
-    # The layout moves on under what was shown: refused once, told, and sent again with what is shown now.
+    # A concurrent layout change fails the first save. The retry uses the new epoch.
     await edit(page)
     await page.wait_for_selector("#policy-preview p")
     working.call("POST", f"{TOPIC}/split/0")
@@ -140,7 +140,7 @@ async def test_who_was_overtaken_is_told_before_anything_is_replaced(working: Co
     await page.wait_for_selector("#policy-dialog", state="hidden")
 
 
-async def test_a_namespace_sets_policy_retention_and_grace(console: Console) -> None:
+async def test_edit_namespace_policy_and_retention(console: Console) -> None:
     page = console.page
     await console.open("/topics")
     await page.click("text=Policy and retention")
@@ -166,16 +166,16 @@ async def test_a_namespace_sets_policy_retention_and_grace(console: Console) -> 
     await page.fill("[name=retentionSeconds]", "3600")
     await page.click("#lifetimes-dialog .primary")
     await page.wait_for_selector('[data-field=retentionSeconds]:has-text("3,600 s (60 min), set here")')
-    assert console.call("GET", "namespaces/public/default/lifetimes")["retentionSeconds"] == 3600
+    assert console.call("GET", "namespaces/public/default/retentionPolicy")["retentionSeconds"] == 3600
     console.call("PUT", TOPIC)
     await console.open_topic("ruled")
     await page.wait_for_selector('[data-field=retentionSeconds]:has-text("set by its namespace")')
     assert (await page.locator(row("maxSegments")).inner_text()).split() == ["maxSegments", "12", "namespace"]
 
 
-async def test_who_has_no_right_looks_and_changes_nothing(console: Console) -> None:
-    page = await rule(console, {"maxSegments": 8})
-    await ask(_let_look, "looker")
+async def test_controls_are_disabled_without_permission(console: Console) -> None:
+    page = await open_with_policy(console, {"maxSegments": 8})
+    await run_sync(_create_viewer, "looker")
     await page.context.clear_cookies()
     await page.goto(f"{console.node.url}/topics/public/default/ruled")
     await page.fill("[name=username]", "looker")
@@ -192,8 +192,8 @@ async def test_who_has_no_right_looks_and_changes_nothing(console: Console) -> N
     assert await page.is_disabled("#policy-edit")
 
 
-async def test_the_dialog_fits_narrow_and_wide_screens(console: Console) -> None:
-    page = await rule(console, {"profile": "recommended"})
+async def test_dialog_fits_narrow_and_wide_screens(console: Console) -> None:
+    page = await open_with_policy(console, {"profile": "recommended"})
     for width in (320, 390, 1400):
         await page.set_viewport_size({"width": width, "height": 800})
         assert await page.evaluate(OVERFLOW) <= 0
@@ -208,7 +208,7 @@ async def test_the_dialog_fits_narrow_and_wide_screens(console: Console) -> None
         await page.keyboard.press("Escape")
 
 
-def _let_look(name: str) -> None:
+def _create_viewer(name: str) -> None:
     get_user_model().objects.create_user(name, password=PASSWORD)
     scope = Scope("public", "default")
     grants.grant(scope=scope, role=f"user:{name}", actions=["lookup"], actor="test")

@@ -1,4 +1,4 @@
-"""The dashboard of a node that changes nothing, and of one without scalable topics."""
+"""The dashboard in read-only mode and with topics disabled."""
 
 from dataclasses import replace
 
@@ -9,9 +9,7 @@ from tests.system.browser.test_subscriptions import MESSAGES, fill, subscribe, w
 REASON = "The server is in read-only mode"
 
 
-async def test_in_read_only_mode_what_changes_is_disabled_and_says_why(
-    console: Console, processes: ProcessFactory
-) -> None:
+async def test_read_only_mode_disables_controls(console: Console, processes: ProcessFactory) -> None:
     await fill(console, "shown", split=False)
     subscribe(console, "shown", "bill")
     watched = replace(console, node=processes.node(SCALABLE_READ_ONLY="true"))
@@ -32,14 +30,14 @@ async def test_in_read_only_mode_what_changes_is_disabled_and_says_why(
     assert await page.is_disabled("#create")
 
 
-async def test_without_scalable_topics_their_pages_say_so(
+async def test_topic_pages_explain_that_topics_are_disabled(
     console: Console, processes: ProcessFactory
 ) -> None:
     without = replace(console, node=processes.node(SCALABLE_TOPICS_ENABLED="false"))
     await without.open("/nodes")
     await without.page.wait_for_selector("[data-role=toggle]")
     for path, status in (("/topics", 404), ("/topics/public/default/orders", 404), ("/", 200)):
-        answer = await without.page.goto(without.node.url + path)
-        assert answer is not None
-        assert answer.status == status
+        response = await without.page.goto(without.node.url + path)
+        assert response is not None
+        assert response.status == status
         assert "switched off" in await without.page.inner_text("main h1")

@@ -1,4 +1,4 @@
-"""What is shown is brought up to date in place: as if made afresh, but what stays is the same element."""
+"""In-place DOM updates preserve elements, focus and selection."""
 
 import random
 from typing import Any
@@ -45,32 +45,32 @@ STILL = """() => { const { row, shape } = window.kept;
 
 FOCUSED = "() => document.activeElement.getAttribute('aria-label')"
 
-Made = list[Any]
+NodeSpec = list[Any]
 
 
-def nodes(chance: random.Random, depth: int = 0) -> list[Made]:
-    """Make children at random: some with keys, each key once, some without, some text."""
-    keys = chance.sample("abcdef", chance.randint(0, 5))
-    keyed: list[Made] = [[key, chance.choice(("p", "p", "p", "b")), chance.choice("xyz"), []] for key in keys]
-    others: list[Made] = [
-        [None, chance.choice(("p", "i", None)), chance.choice("xyz"), []] for _ in range(chance.randint(0, 3))
+def nodes(rng: random.Random, depth: int = 0) -> list[NodeSpec]:
+    """Generate a random mix of keyed elements, unkeyed elements and text nodes."""
+    keys = rng.sample("abcdef", rng.randint(0, 5))
+    keyed: list[NodeSpec] = [[key, rng.choice(("p", "p", "p", "b")), rng.choice("xyz"), []] for key in keys]
+    others: list[NodeSpec] = [
+        [None, rng.choice(("p", "i", None)), rng.choice("xyz"), []] for _ in range(rng.randint(0, 3))
     ]
-    made = keyed + others
-    chance.shuffle(made)
-    for one in made:
-        if one[1] is not None and depth < 2 and chance.random() < 0.3:
-            one[3] = nodes(chance, depth + 1)
-    return made
+    children = keyed + others
+    rng.shuffle(children)
+    for one in children:
+        if one[1] is not None and depth < 2 and rng.random() < 0.3:
+            one[3] = nodes(rng, depth + 1)
+    return children
 
 
-async def test_it_looks_like_what_is_made_afresh_and_keeps_what_stays(console: Console) -> None:
+async def test_update_matches_fresh_render_and_reuses_elements(console: Console) -> None:
     await console.open("/topics")
-    chance = random.Random(7)
-    stories = [[nodes(chance) for _ in range(STEPS)] for _ in range(STORIES)]
+    rng = random.Random(7)
+    stories = [[nodes(rng) for _ in range(STEPS)] for _ in range(STORIES)]
     assert await console.page.evaluate(RENEW, stories) == []
 
 
-async def test_a_split_elsewhere_leaves_focus_and_selection_alone(working: Console) -> None:
+async def test_unrelated_split_preserves_focus_and_selection(working: Console) -> None:
     page = working.page
     working.call("PUT", "scalable/public/default/calm?numInitialSegments=2")
     await working.open_topic("calm")
@@ -81,24 +81,22 @@ async def test_a_split_elsewhere_leaves_focus_and_selection_alone(working: Conso
     assert await page.evaluate(STILL) == still
 
 
-async def test_a_press_that_a_split_elsewhere_falls_into_is_not_lost(working: Console) -> None:
+async def test_click_survives_unrelated_split(working: Console) -> None:
     page = working.page
     working.call("PUT", "scalable/public/default/pressed?numInitialSegments=2")
     await working.open_topic("pressed")
     await working.wait_for_segments(0, 1)
-    place = await page.locator('.segment[data-segment="0"]').bounding_box()
-    assert place is not None
-    await page.mouse.move(place["x"] + place["width"] / 2, place["y"] + place["height"] / 2)
+    box = await page.locator('.segment[data-segment="0"]').bounding_box()
+    assert box is not None
+    await page.mouse.move(box["x"] + box["width"] / 2, box["y"] + box["height"] / 2)
     await page.mouse.down()
     await split_elsewhere(working, "pressed")
     await page.mouse.up()
     await page.wait_for_selector('.segment.selected[data-segment="0"]')
 
 
-@pytest.mark.parametrize("is_first", [True, False], ids=["the dialog is closed first", "the row goes first"])
-async def test_focus_stays_in_the_table_when_the_row_that_had_it_goes(
-    working: Console, is_first: bool
-) -> None:
+@pytest.mark.parametrize("is_first", [True, False], ids=["dialog closes first", "row is removed first"])
+async def test_focus_stays_in_table_when_row_is_removed(working: Console, is_first: bool) -> None:
     page, name = working.page, f"by-keys-{is_first}".lower()
     working.call("PUT", f"scalable/public/default/{name}?numInitialSegments=2")
     await working.open_topic(name)
@@ -119,7 +117,7 @@ async def test_focus_stays_in_the_table_when_the_row_that_had_it_goes(
 
 
 async def split_elsewhere(console: Console, topic: str) -> None:
-    """Split segment 1, and wait until the page has shown all of it."""
+    """Split segment 1 and wait until the page shows the finished operation."""
     console.call("POST", f"scalable/public/default/{topic}/split/1")
     await console.wait_for_segments(0, 1, 2, 3)
     await console.page.wait_for_selector(".operation .outcome.SUCCEEDED")

@@ -1,4 +1,4 @@
-"""The subscriptions of a topic on its page: what is left, what waits, and actions that ask first."""
+"""The subscriptions panel on the topic page."""
 
 import asyncio
 import itertools
@@ -14,12 +14,12 @@ FOCUSED = "() => document.activeElement.getAttribute('aria-labelledby')"
 
 
 async def send_all(producer: AsyncProducer, value: bytes) -> None:
-    """Send together, so that a slow disk is waited for once and not once a message."""
+    """Send concurrently so that the messages share a commit."""
     await asyncio.gather(*(producer.send(f"key {number}", value) for number in range(MESSAGES)))
 
 
 async def fill(console: Console, topic: str, *, split: bool) -> None:
-    """Make a topic with messages, sealed ones too."""
+    """Create a topic, publish messages and optionally split it."""
     console.call("PUT", f"{ROOT}/{topic}")
     name = f"topic://public/default/{topic}"
     async with AsyncProducer(console.node.url, name, console.node.admin_token) as producer:
@@ -29,7 +29,6 @@ async def fill(console: Console, topic: str, *, split: bool) -> None:
 
 
 def subscribe(console: Console, topic: str, subscription: str, query: str = "") -> None:
-    """Make a subscription."""
     console.call("PUT", f"{ROOT}/{topic}/subscriptions/{subscription}?{query}")
 
 
@@ -43,7 +42,7 @@ async def wait_for_backlog(console: Console, subscription: str, shown: str) -> N
     )
 
 
-async def test_backlog_and_waits_are_shown_and_follow_changes(working: Console) -> None:
+async def test_backlog_and_blocked_segments_update(working: Console) -> None:
     page = working.page
     await fill(working, "followed", split=False)
     subscribe(working, "followed", "bill")
@@ -64,7 +63,7 @@ async def test_backlog_and_waits_are_shown_and_follow_changes(working: Console) 
     assert "waits for" not in await page.inner_text(row)
 
 
-async def test_consumers_are_shown_with_what_they_read(console: Console) -> None:
+async def test_consumers_are_shown_with_assignments(console: Console) -> None:
     page = console.page
     await fill(console, "attended", split=False)
     name, row = "topic://public/default/attended", '[data-subscription="bill"]'
@@ -77,13 +76,13 @@ async def test_consumers_are_shown_with_what_they_read(console: Console) -> None
         await page.select_option("#subscriptions-interval", "1000")
         await page.wait_for_selector(f'{row} >> text="2 connected, 1 standing by"')
         await page.click(f'{row} [data-role="toggle"]')
-        told = await page.inner_text("#subscription-rows .details")
-        assert "anna connected, reads 0" in told
-        assert "ben connected, standing by" in told
+        text = await page.inner_text("#subscription-rows .details")
+        assert "anna connected, reads 0" in text
+        assert "ben connected, standing by" in text
     await page.wait_for_selector(f'{row} >> text="none"')
 
 
-async def test_consumers_that_share_a_segment_are_shown_with_their_entry_buckets(console: Console) -> None:
+async def test_key_shared_consumers_show_entry_buckets(console: Console) -> None:
     page = console.page
     await fill(console, "shared", split=False)
     name, row = "topic://public/default/shared", '[data-subscription="bill"]'
@@ -98,19 +97,19 @@ async def test_consumers_that_share_a_segment_are_shown_with_their_entry_buckets
         await page.click(f'{row} [data-role="toggle"]')
         assert "anna connected, reads 0\n" in await page.inner_text("#subscription-rows .details") + "\n"
         async with members[1]:
-            both = "/ben connected, reads 0 .entry buckets [^,]+, [^,]+[)]/"  # they come one by one
+            both = "/ben connected, reads 0 .entry buckets [^,]+, [^,]+[)]/"  # Wait for both.
             await page.wait_for_selector(f"#subscription-rows .details >> text={both}")
-            told = (await page.inner_text("#subscription-rows .details")).splitlines()
-            shown = {line.split()[0]: re.findall(r"[0-9a-f]{4}-[0-9a-f]{4}", line) for line in told[-2:]}
+            text = (await page.inner_text("#subscription-rows .details")).splitlines()
+            shown = {line.split()[0]: re.findall(r"[0-9a-f]{4}-[0-9a-f]{4}", line) for line in text[-2:]}
             assert {name: len(ranges) for name, ranges in shown.items()} == {"anna": 2, "ben": 2}
             assert len({*shown["anna"], *shown["ben"]}) == 4
 
 
-async def test_a_seek_is_previewed_before_it_is_done(console: Console) -> None:
+async def test_seek_requires_preview(console: Console) -> None:
     page = console.page
-    await fill(console, "sought", split=False)
-    subscribe(console, "sought", "bill", "initialPosition=latest")
-    await console.open_topic("sought")
+    await fill(console, "rewound", split=False)
+    subscribe(console, "rewound", "bill", "initialPosition=latest")
+    await console.open_topic("rewound")
     await wait_for_backlog(console, "bill", "0")
     await page.click('[data-subscription="bill"] [data-role="seek"]')
     await page.check("#seek-dialog [value=beginning]")
@@ -118,8 +117,8 @@ async def test_a_seek_is_previewed_before_it_is_done(console: Console) -> None:
     await page.wait_for_selector("#seek-preview td")
     cells = await page.locator("#seek-preview tbody td").all_inner_texts()
     assert cells == ["0", str(MESSAGES), "0", "0", str(MESSAGES)]
-    assert console.call("GET", f"{ROOT}/sought/subscriptions/bill")["msgBacklog"] == 0
-    await page.check("#seek-dialog [value=time]")  # another start wants another preview
+    assert console.call("GET", f"{ROOT}/rewound/subscriptions/bill")["msgBacklog"] == 0
+    await page.check("#seek-dialog [value=time]")  # Changing the target invalidates the preview.
     assert await page.inner_text("#seek-go") == "Preview"
     await page.check("#seek-dialog [value=beginning]")
     await page.click("#seek-go")
@@ -129,7 +128,7 @@ async def test_a_seek_is_previewed_before_it_is_done(console: Console) -> None:
     assert not await page.locator("#seek-dialog").is_visible()
 
 
-async def test_clear_and_delete_ask_and_are_done_by_keyboard(console: Console) -> None:
+async def test_clear_and_delete_work_by_keyboard_with_confirmation(console: Console) -> None:
     page = console.page
     await fill(console, "cleared", split=False)
     subscribe(console, "cleared", "bill")
@@ -157,7 +156,7 @@ async def test_clear_and_delete_ask_and_are_done_by_keyboard(console: Console) -
     assert await page.evaluate(FOCUSED) == "subscriptions-title"
 
 
-async def test_none_is_told_and_a_refusal_is_shown_in_the_dialog(console: Console) -> None:
+async def test_empty_state_and_dialog_error_are_shown(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/refused")
     await console.open_topic("refused")
@@ -173,7 +172,7 @@ async def test_none_is_told_and_a_refusal_is_shown_in_the_dialog(console: Consol
     assert "does not exist" in await page.inner_text("#confirm .banner")
 
 
-async def test_a_full_panel_fits_narrow_and_wide_screens_in_both_themes(console: Console) -> None:
+async def test_panel_fits_narrow_and_wide_screens(console: Console) -> None:
     page = console.page
     await fill(console, "full", split=False)
     for number, kind in enumerate(("STREAM", "QUEUE", "CHECKPOINT")):

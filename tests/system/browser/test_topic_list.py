@@ -1,4 +1,4 @@
-"""The list of topics: sorted and filtered by the server, kept in the address, and honest about its age."""
+"""Sorting, filtering, pagination and stale data in the topic list."""
 
 import time
 
@@ -13,12 +13,12 @@ PAGE = 50
 
 
 async def wait_for_names(page: Page, *names: str) -> None:
-    """Wait until the list shows just these, in this order."""
+    """Wait until the list shows exactly these names in order."""
     await page.wait_for_function(f"names => ({NAMES})() === names", arg=" ".join(names))
 
 
-def make(console: Console) -> None:
-    """Make three topics that each order sorts differently."""
+def create_topics(console: Console) -> None:
+    """Create three topics with different segment counts and rates."""
     for name, segments, rate in (("beta", 3, 10.0), ("alpha", 1, 250.0), ("gamma", 2, 90.0)):
         console.call("PUT", f"{ROOT}/{name}?numInitialSegments={segments}", {"owner": name[0], "kind": "x"})
         report = {
@@ -34,9 +34,9 @@ def make(console: Console) -> None:
         console.call("POST", "scalable-load/reports", body, role="system")
 
 
-async def test_headers_sort_and_the_way_back_leads_back(console: Console) -> None:
+async def test_sort_order_is_kept_in_browser_history(console: Console) -> None:
     page = console.page
-    make(console)
+    create_topics(console)
     await console.open("/topics")
     await wait_for_names(page, "alpha", "beta", "gamma")
     cells = await page.locator("#rows tr").first.locator("td").all_inner_texts()
@@ -62,9 +62,9 @@ async def test_headers_sort_and_the_way_back_leads_back(console: Console) -> Non
     await wait_for_names(page, "alpha", "beta", "gamma")
 
 
-async def test_topics_are_found_by_their_properties(console: Console) -> None:
+async def test_filter_by_property(console: Console) -> None:
     page = console.page
-    make(console)
+    create_topics(console)
     await console.open("/topics")
     await page.fill("[name=property]", "owner=b")
     await page.keyboard.press("Enter")
@@ -81,7 +81,7 @@ async def test_topics_are_found_by_their_properties(console: Console) -> None:
     assert await page.input_value("[name=search]") == ""
 
 
-async def test_a_long_property_is_cut_in_its_row_and_found_whole(console: Console) -> None:
+async def test_long_property_is_truncated_but_filterable(console: Console) -> None:
     page, long = console.page, "\U0001f600" * 1_000
     console.call("PUT", f"{ROOT}/long", {"owner": long})
     await console.open("/topics")
@@ -96,9 +96,9 @@ async def test_a_long_property_is_cut_in_its_row_and_found_whole(console: Consol
     assert await page.locator("#chosen button").get_attribute("aria-label") == f"Without owner={long}"
 
 
-async def test_what_is_refused_leaves_no_rows_that_look_like_an_answer(console: Console) -> None:
+async def test_invalid_filter_shows_error_and_no_rows(console: Console) -> None:
     page = console.page
-    make(console)
+    create_topics(console)
     await console.open("/topics?property=nonsense")
     await page.wait_for_selector("#banner:not([hidden])")
     assert "key=value" in await page.inner_text("#banner")
@@ -108,7 +108,7 @@ async def test_what_is_refused_leaves_no_rows_that_look_like_an_answer(console: 
     assert await page.is_hidden("#banner")
 
 
-async def test_a_thousand_topics_are_paged_in_the_address(console: Console) -> None:
+async def test_page_offset_is_kept_in_url(console: Console) -> None:
     page = console.page
     names = [f"t{number:03}" for number in range(PAGE + 2)]
     for name in names:
@@ -124,13 +124,13 @@ async def test_a_thousand_topics_are_paged_in_the_address(console: Console) -> N
 
 
 async def unavailable(route: Route) -> None:
-    """Answer as a node does whose database is away."""
+    """Respond like a node that cannot reach its database."""
     body = {"code": "unavailable", "reason": "The database is out of reach.", "hint": ""}
     await route.fulfill(status=503, json=body)
 
 
 @pytest.mark.parametrize(
-    ("path", "door"),
+    ("path", "endpoint"),
     [
         ("/topics", "**/admin/v2/scalable-topics/**"),
         ("/nodes", "**/admin/v2/nodes?*"),
@@ -138,7 +138,7 @@ async def unavailable(route: Route) -> None:
         ("/namespaces/public/default", "**/scalableTopicAutoScalePolicy/effective"),
     ],
 )
-async def test_an_old_list_says_that_it_is_old_and_of_when(console: Console, path: str, door: str) -> None:
+async def test_stale_list_shows_its_age(console: Console, path: str, endpoint: str) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/alpha")
     console.call("POST", "jobs", {"kind": "compact"})
@@ -146,30 +146,30 @@ async def test_an_old_list_says_that_it_is_old_and_of_when(console: Console, pat
     await page.wait_for_selector('#as-of:has-text("as of")')
     rows = await page.locator("table.list tbody tr").count()
     assert rows
-    await page.route(door, unavailable)
+    await page.route(endpoint, unavailable)
     await page.wait_for_selector("#banner:not([hidden])")
-    told = await page.inner_text("#banner")
-    assert "What you see is old, of " in told
-    assert "The database is out of reach." in told
+    text = await page.inner_text("#banner")
+    assert "What you see is old, of " in text
+    assert "The database is out of reach." in text
     assert (await page.inner_text("#as-of")).startswith("old, of ")
     assert await page.locator("table.list tbody tr").count() == rows
-    await page.unroute(door)
+    await page.unroute(endpoint)
     await page.wait_for_selector('#as-of:has-text("as of")')
     assert await page.is_hidden("#banner")
 
 
-async def test_a_live_watch_does_not_hide_that_the_database_is_away(console: Console) -> None:
+async def test_database_outage_is_shown_despite_live_watch(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/quiet")
     await console.open_topic("quiet")
     await page.select_option("#subscriptions-interval", "1000")
     await page.route("**/admin/v2/scalable/public/default/quiet/stats", unavailable)
     await page.wait_for_selector("#live.lost")
-    async with page.expect_response("**/quiet/tiles?*") as tiles:
+    async with page.expect_response("**/quiet/loadHistory?*") as tiles:
         await page.select_option("#span", index=1)
     assert (await tiles.value).ok
     await page.evaluate("() => new Promise(requestAnimationFrame)")
-    # What can be read beside it does not hide it either.
+    # Another successful request must not clear the warning.
     assert (await page.inner_text("#live")).startswith("old, of ")
     assert "The database is out of reach." in await page.inner_text("#banner")
     await page.unroute("**/admin/v2/scalable/public/default/quiet/stats")

@@ -1,4 +1,4 @@
-"""Old load is not shown as if it were present, and what was known stays; all of it follows the watch."""
+"""Stale load is shown as unknown, while the load history stays visible."""
 
 import time
 from datetime import timedelta
@@ -9,7 +9,7 @@ from django.utils import timezone
 from scalable.models import LoadWatermark, Segment
 from tests.support.processes import ProcessFactory
 from tests.system.browser.conftest import Console
-from tests.system.browser.test_map import PAINTED, boxes_of, freeze
+from tests.system.browser.test_map import PAINTED, freeze, segment_boxes
 
 ROOT = "scalable/public/default"
 NAME = "silent"
@@ -29,17 +29,17 @@ RATES = ("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
 
 
 def report(console: Console, *, age: timedelta) -> None:
-    """Report, as of some time ago, that the topic is idle."""
+    """Report zero load with a watermark that is `age` old."""
     incarnation = console.topic(NAME)["incarnation"]
-    place = {"topic": f"topic://public/default/{NAME}", "incarnation": incarnation, "segmentId": 0}
-    load = {**place, **dict.fromkeys(RATES, 0.0)}
+    target = {"topic": f"topic://public/default/{NAME}", "incarnation": incarnation, "segmentId": 0}
+    load = {**target, **dict.fromkeys(RATES, 0.0)}
     watermark_ms = round((time.time() - age.total_seconds()) * 1000)
     body = {"reporter": "test", "watermarkMs": watermark_ms, "loads": [load]}
     console.call("POST", "scalable-load/reports", body, role="system")
 
 
 def report_minute(console: Console) -> int:
-    """Report a whole minute, two minutes after the beginning, in which the topic was busy; give its start."""
+    """Report a busy minute two minutes after the topic's creation, and return its start time."""
     topic = console.topic(NAME)
     minute_ms: int = topic["segments"]["0"]["createdAtMs"] // MINUTE_MS * MINUTE_MS + 2 * MINUTE_MS
     tile = {
@@ -50,43 +50,41 @@ def report_minute(console: Console) -> int:
         "mean": [10_000 / 32] * 32,
         "max": [10_000 / 32] * 32,
     }
-    console.call("POST", "scalable-load/tiles", {"tiles": [tile]}, role="system")
+    console.call("POST", "scalable-load/loadHistory", {"rollups": [tile]}, role="system")
     return minute_ms
 
 
-def grow_old() -> None:
-    """Let the segment have been made long ago."""
+def backdate_segment() -> None:
     Segment.objects.update(created_at=timezone.now() - AGE)
 
 
-def fall_silent() -> None:
-    """Let the last report have come long ago."""
+def backdate_watermark() -> None:
     LoadWatermark.objects.update(watermark=timezone.now() - SILENCE)
 
 
 async def painted(console: Console, at_ms: float) -> Colours:
-    """Give the colours of a short line across the map at an instant of the frozen page."""
-    box = (await boxes_of(console))[0]
+    """Return the colours along a short vertical line at `at_ms`. The page's clock must be frozen."""
+    box = (await segment_boxes(console))[0]
     now_ms = await console.page.evaluate("Date.now()")
     born_ms = console.topic(NAME)["segments"]["0"]["createdAtMs"]
     x = box["x"] + box["width"] * (at_ms - born_ms) / (now_ms - born_ms)
-    places = [[x, box["y"] + 20 + step] for step in range(17)]
-    return {tuple(await console.page.evaluate(PAINTED, place)) for place in places}
+    points = [[x, box["y"] + 20 + step] for step in range(17)]
+    return {tuple(await console.page.evaluate(PAINTED, target)) for target in points}
 
 
-async def wait_for_colours(console: Console, at_ms: float, wanted: Colours) -> None:
-    """Wait until an instant is painted so, in full or hatched."""
+async def wait_for_colours(console: Console, at_ms: float, expected: Colours) -> None:
+    """Wait until the map shows the expected colours at `at_ms`."""
     deadline = time.monotonic() + 30
-    others = (BUSY | IDLE | HATCH) - wanted
-    while not (found := await painted(console, at_ms)) & wanted or found & others:
-        assert time.monotonic() < deadline, (found, wanted)
+    others = (BUSY | IDLE | HATCH) - expected
+    while not (found := await painted(console, at_ms)) & expected or found & others:
+        assert time.monotonic() < deadline, (found, expected)
         await console.page.wait_for_timeout(200)
 
 
-async def test_header_table_and_map_say_that_the_load_is_unknown_until_it_is_known(console: Console) -> None:
+async def test_topic_page_shows_stale_load_as_unknown(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/{NAME}")
-    await sync_to_async(grow_old)()
+    await sync_to_async(backdate_segment)()
     report(console, age=SILENCE)
     busy_ms = report_minute(console) + MINUTE_MS / 2
     await console.open_topic(NAME)
@@ -96,8 +94,8 @@ async def test_header_table_and_map_say_that_the_load_is_unknown_until_it_is_kno
     lately_ms, before_ms = now_ms - MINUTE_MS, now_ms - 6 * MINUTE_MS
     cells = await page.evaluate(CELLS)
     assert cells[4:9] == ["–", "–", "–", "–", "unknown"]
-    for place in ("#figure-in", "#figure-out", "#segment-rows td:nth-child(n+5):nth-child(-n+9)"):
-        titles = await page.eval_on_selector_all(place, TITLES)
+    for target in ("#figure-in", "#figure-out", "#segment-rows td:nth-child(n+5):nth-child(-n+9)"):
+        titles = await page.eval_on_selector_all(target, TITLES)
         assert set(titles) == {"There is no recent load report"}
     assert "load unknown" in (await page.get_attribute(".segment", "aria-label") or "")
     await wait_for_colours(console, lately_ms, HATCH)
@@ -107,7 +105,7 @@ async def test_header_table_and_map_say_that_the_load_is_unknown_until_it_is_kno
     await page.keyboard.press("Enter")
     assert "load unknown" in await page.inner_text("#spoken")
 
-    report(console, age=timedelta())  # the same rates: nothing but the watermark changes
+    report(console, age=timedelta())  # Only the watermark changes.
     await page.wait_for_function(SHOWN, arg="0")
     cells = await page.evaluate(CELLS)
     assert (cells[4], cells[8]) == ("0", "0 %")
@@ -115,15 +113,13 @@ async def test_header_table_and_map_say_that_the_load_is_unknown_until_it_is_kno
     assert set(await page.eval_on_selector_all("#figure-in, #segment-rows td", TITLES)) >= {""}
     assert "no recent load report" not in await page.inner_text("#decision")
 
-    await sync_to_async(fall_silent)()
+    await sync_to_async(backdate_watermark)()
     await page.wait_for_function(SHOWN, arg="unknown")
     await wait_for_colours(console, lately_ms, HATCH)
     await wait_for_colours(console, before_ms, IDLE)
 
 
-async def test_the_list_says_so_as_long_as_the_last_decision_does(
-    working: Console, processes: ProcessFactory
-) -> None:
+async def test_topic_list_shows_stale_load_as_unknown(working: Console, processes: ProcessFactory) -> None:
     page = working.page
     processes.beat()
     working.call("PUT", f"{ROOT}/{NAME}")

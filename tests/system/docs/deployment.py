@@ -1,4 +1,4 @@
-"""The blocks of code of a page, and the files beside it that say the same."""
+"""Parse the commands in the deployment guide, the systemd units and the container files."""
 
 from __future__ import annotations
 
@@ -22,37 +22,36 @@ PROCESSES = {
     "beat": "tasks.app --quiet beat",
     "load-report": "spark.streaming.load_report",
 }
-"""The processes of an installation, and by what a command is known to start one."""
+"""Maps each process to a substring that identifies its command."""
 
 
 def blocks(language: str) -> list[str]:
-    """Give the blocks of the page in a language, in their order."""
+    """Return the guide's code blocks in a language."""
     return [
         found["text"] for found in BLOCK.finditer(DEPLOYMENT.read_text()) if found["language"] == language
     ]
 
 
-def block_of(process: str) -> str:
-    """Give the block that starts a process."""
+def find_block(process: str) -> str:
+    """Return the code block that starts a process."""
     (found,) = [text for text in blocks("bash") if PROCESSES[process] in text]
     return found
 
 
-def words_of(command: str) -> list[str]:
-    """Give the words of a command without the interpreter; options and values apart."""
+def parse_arguments(command: str) -> list[str]:
+    """Return the arguments after the interpreter, with `--option=value` split in two."""
     words = shlex.split(re.sub(r"\\\n", " ", command))
     while words and words[0].rpartition("/")[2] != "python":
         words = words[1:]
     return [part for word in words[1:] for part in (word.split("=", 1) if word.startswith("--") else [word])]
 
 
-def command_of_page(process: str) -> list[str]:
-    """Give the words of the command that the page starts a process with."""
-    return words_of(block_of(process).partition("exec ")[2])
+def documented_command(process: str) -> list[str]:
+    return parse_arguments(find_block(process).partition("exec ")[2])
 
 
-def unit_of(process: str) -> configparser.SectionProxy:
-    """Give what a unit says of its service; of lines with one key the last counts here."""
+def read_unit(process: str) -> configparser.SectionProxy:
+    """Return the unit's `[Service]` section. For repeated keys, the last value wins."""
     (path,) = UNITS.glob(f"scalable-topics-{process}*.service")
     parser = configparser.RawConfigParser(strict=False)
     parser.optionxform = str  # type: ignore[assignment,method-assign]
@@ -60,20 +59,19 @@ def unit_of(process: str) -> configparser.SectionProxy:
     return parser["Service"]
 
 
-def service_of(process: str) -> dict[str, Any]:
-    """Give what the sketch of an installation says of a process."""
+def read_compose_service(process: str) -> dict[str, Any]:
     services: dict[str, dict[str, Any]] = yaml.safe_load(COMPOSE.read_text())["services"]
     return services[process]
 
 
 def as_options(words: list[str]) -> list[str]:
-    """Give words in a form in which spellings of one command are equal."""
+    """Normalize arguments so that equivalent command lines compare equal."""
     spelled = ["--app" if word == "-A" else word for word in words]
     return sorted(part.replace("\n", "") for part in spelled)
 
 
 def files_copied(containerfile: Path) -> list[str]:
-    """Give the files and folders that an image is made of."""
+    """Return the sources of all COPY instructions."""
     lines = [
         line.split()[1:-1] for line in containerfile.read_text().splitlines() if line.startswith("COPY ")
     ]

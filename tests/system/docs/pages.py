@@ -1,4 +1,4 @@
-"""Pages of the documentation: their sections, tables and names."""
+"""Extract sections, tables and code spans from documentation pages."""
 
 import re
 
@@ -11,31 +11,31 @@ CELL_END = re.compile(r"(?<!\\)\|")
 
 
 def page(name: str) -> str:
-    """Give the text of `docs/<name>.md`."""
+    """Return the text of `docs/<name>.md`."""
     return (ROOT / "docs" / f"{name}.md").read_text()
 
 
 def section(text: str, heading: str) -> str:
-    """Give what stands under a heading of the second level, up to the next one."""
+    """Return the text under a second-level heading."""
     return text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
 def names(text: str) -> list[str]:
-    """Give what stands between backticks, in its order."""
+    """Return the inline code spans in order."""
     return NAME.findall(text)
 
 
 def rows(text: str, *header: str) -> list[tuple[str, ...]]:
-    """Give the cells of each row of all tables with this header; there is one at least."""
+    """Return the rows of all tables with this header. Fail if there is no such table."""
     found: list[tuple[str, ...]] = []
-    inside = met = False
+    inside = header_seen = False
     for line in text.splitlines():
         cells = tuple(cell.strip() for cell in CELL_END.split(line)[1:-1])
         if cells == header:
-            inside = met = True
+            inside = header_seen = True
         elif not line.startswith("|"):
             inside = False
         elif inside and set("".join(cells)) - set(":- "):
             found.append(cells)
-    assert met, f"no table has the header {header}"
+    assert header_seen, f"no table has the header {header}"
     return found

@@ -1,4 +1,4 @@
-"""`docs/how-to/deployment.md`: what it has people run is run here, as it stands there, but for names and places."""
+"""Run the commands of `docs/how-to/deployment.md` with local host names and paths."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ import pytest
 from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.logs import RotatingLog
-from launch.processes.process import ROOT, Guard, ManagedProcess, ProcessSpec
-from launch.services import beat_spec, node_argv, serves, worker_spec
+from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
+from launch.services import beat_spec, is_healthy, node_argv, worker_spec
 from launch.tls import Tls
 from scalable.client import Admin, AsyncProducer
 from tests.support.processes import Sandbox
@@ -44,14 +44,14 @@ START_SECONDS = 120
 SPARK_SECONDS = 300
 
 
-def without_places(words: list[str]) -> list[str]:
-    """Leave out the values that name machines and folders."""
+def without_locations(words: list[str]) -> list[str]:
+    """Drop the option values that are host names, ports or paths."""
     pairs = zip(["", *words], words, strict=False)
     return sorted(word for before, word in pairs if before not in ADDRESSES_AND_NAMES)
 
 
 @pytest.mark.parametrize("process", ["node", "worker", "beat"])
-def test_processes_are_started_as_the_launcher_starts_them(process: str) -> None:
+def test_guide_matches_launcher_commands(process: str) -> None:
     tls = Tls(Path("node.pem"), Path("node.key"))
     environment = {"REDIS_URL": "redis://localhost"}
     ours = {
@@ -59,21 +59,21 @@ def test_processes_are_started_as_the_launcher_starts_them(process: str) -> None
         "worker": worker_spec(environment=environment).argv,
         "beat": beat_spec(environment=environment, schedule=Path("beat-schedule")).argv,
     }
-    assert without_places(pages.command_of_page(process)) == without_places(list(ours[process][1:]))
+    assert without_locations(pages.documented_command(process)) == without_locations(list(ours[process][1:]))
 
 
 @pytest.mark.parametrize("process", pages.PROCESSES)
-def test_units_start_what_the_page_starts(process: str) -> None:
-    page = " ".join(pages.command_of_page(process)).replace("$SCALABLE_DATA_DIR", "${SCALABLE_DATA_DIR}")
-    unit = pages.unit_of(process)
-    started = " ".join(pages.words_of(unit["ExecStart"]))
+def test_systemd_units_match_guide(process: str) -> None:
+    page = " ".join(pages.documented_command(process)).replace("$SCALABLE_DATA_DIR", "${SCALABLE_DATA_DIR}")
+    unit = pages.read_unit(process)
+    started = " ".join(pages.parse_arguments(unit["ExecStart"]))
     assert started.replace("%%h", "%h").replace("%i", "1") == page
-    told = (pages.UNITS / next(pages.UNITS.glob(f"scalable-topics-{process}*")).name).read_text()
-    assert ("servers.env" in told) == ("servers.env" in pages.block_of(process))
+    unit_text = (pages.UNITS / next(pages.UNITS.glob(f"scalable-topics-{process}*")).name).read_text()
+    assert ("servers.env" in unit_text) == ("servers.env" in pages.find_block(process))
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
-def test_units_are_good_systemd(tmp_path: Path) -> None:
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
+def test_systemd_units_are_valid(tmp_path: Path) -> None:
     copies = []
     for path in sorted(pages.UNITS.glob("*.service")):
         copies.append(tmp_path / path.name.replace("@", "@1"))
@@ -91,31 +91,33 @@ def test_units_are_good_systemd(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("process", ["node", "worker", "beat"])
-def test_containers_start_what_the_page_starts(process: str) -> None:
-    command = pages.words_of(" ".join(f"'{word}'" for word in pages.service_of(process)["command"]))
-    places = {"8443": "8080", "$SCALABLE_DATA_DIR/beat-schedule": "/srv/scalable-topics/beat-schedule"}
-    page = [places.get(word, word) for word in pages.command_of_page(process)]
-    page = [word for word in page if "ssl" not in word and "/node." not in word]  # a proxy encrypts
+def test_compose_commands_match_guide(process: str) -> None:
+    command = pages.parse_arguments(
+        " ".join(f"'{word}'" for word in pages.read_compose_service(process)["command"])
+    )
+    replacements = {"8443": "8080", "$SCALABLE_DATA_DIR/beat-schedule": "/srv/scalable-topics/beat-schedule"}
+    page = [replacements.get(word, word) for word in pages.documented_command(process)]
+    page = [word for word in page if "ssl" not in word and "/node." not in word]  # A proxy handles TLS.
     assert pages.as_options(command) == pages.as_options(page)
 
 
-def test_a_container_that_reports_load_is_told_no_server() -> None:
-    assert "environment" not in pages.service_of("load-report")
+def test_load_reporter_container_has_no_server_credentials() -> None:
+    assert "environment" not in pages.read_compose_service("load-report")
 
 
-def test_an_image_is_made_of_what_is_there() -> None:
+def test_image_sources_exist_and_are_not_ignored() -> None:
     containerfile = pages.COMPOSE.with_name("Containerfile")
     copied = pages.files_copied(containerfile)
     assert [name for name in copied if not (ROOT / name.strip("./")).exists() and name != "./"] == []
-    let_in = {
+    included = {
         line[1:]
         for line in containerfile.with_suffix(".dockerignore").read_text().splitlines()
         if line.startswith("!")
     }
-    assert let_in == set(copied)
+    assert included == set(copied)
 
 
-def test_what_is_installed_is_what_run_installs() -> None:
+def test_guide_installs_pinned_requirements() -> None:
     (install,) = [text for text in pages.blocks("bash") if "pip install" in text]
     named = re.findall(r"-[rc] (\S+)", install)
     assert named == ["requirements.txt", "constraints.txt"]
@@ -124,14 +126,14 @@ def test_what_is_installed_is_what_run_installs() -> None:
 
 
 class Installation:
-    """What the page makes, with names and places of this test."""
+    """An installation built by following the guide in a temporary directory."""
 
     def __init__(self, folder: Path, servers: dict[str, str], authority: Authority) -> None:
         self.ports = {"node-1": free_port(), "node-2": free_port()}
         self._folder, self._authority = folder, authority
-        self._guard = Guard()
+        self._watchdog = Watchdog()
         self._processes: list[ManagedProcess] = []
-        self._places = {
+        self._replacements = {
             "/etc/scalable-topics": str(folder / "etc"),
             "/srv/scalable-topics": str(folder / "data"),
             "postgresql://topics:password@database.example:5432/topics": servers["DATABASE_URL"],
@@ -143,7 +145,7 @@ class Installation:
         java = java_environment() or {}
         bare = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
         environment = {**bare, **java, "SCALABLE_TLS_CA": str(authority.file)}
-        # Nothing of the tests' own environment is there: what processes know, the page has told them.
+        # Start from an empty environment to prove that the guide sets everything needed.
         self._shell = (
             "env",
             "-i",
@@ -152,44 +154,44 @@ class Installation:
             "-euc",
         )
 
-    def in_place(self, text: str, *, number: int = 1) -> str:
-        """Write a block of the page with this test's names."""
+    def localize(self, text: str, *, number: int = 1) -> str:
+        """Replace the example hosts and paths in a code block with local ones."""
         text = text.replace("node-1", f"node-{number}") if "uvicorn" in text else text
-        # A command that is no process calls no node: `check` asks about the names that others have.
+        # One-off commands keep the example hosts. They do not connect, and `check` expects public names.
         names = self._nodes if "exec " in text else {}
-        for name, place in {**self._places, **names}.items():
-            text = text.replace(name, place)
+        for name, replacement in {**self._replacements, **names}.items():
+            text = text.replace(name, replacement)
         return re.sub(r"--port 8443", f"--port {self.ports[f'node-{number}']}", text)
 
     def configure(self) -> None:
-        """Write the files of settings and the certificate."""
+        """Write the environment files and the certificate."""
         (self._folder / "etc").mkdir()
         for block in pages.blocks("ini"):
-            head, _, content = self.in_place(block).partition("\n")
+            head, _, content = self.localize(block).partition("\n")
             Path(head.removeprefix("# ")).write_text(content)
         issued = self._authority.issue("node", *LOCAL)
         for name, file in (("node.pem", issued.cert), ("node.key", issued.key)):
             shutil.copy(file, self._folder / "etc" / name)
 
     def run(self, text: str) -> str:
-        """Run a block to its end, and give what it printed."""
-        ran = subprocess.run(
-            [*self._shell, self.in_place(text)],
+        """Run a code block and return its output."""
+        result = subprocess.run(
+            [*self._shell, self.localize(text)],
             cwd=ROOT,
             capture_output=True,
             text=True,
             timeout=START_SECONDS,
             check=False,
         )
-        assert ran.returncode == 0, (text, ran.stdout, ran.stderr)
-        return ran.stdout + ran.stderr
+        assert result.returncode == 0, (text, result.stdout, result.stderr)
+        return result.stdout + result.stderr
 
     def start(self, process: str, *, number: int = 1) -> ManagedProcess:
-        """Start a process as its block says."""
-        text = self.in_place(pages.block_of(process), number=number)
+        """Start a process with the command from the guide."""
+        text = self.localize(pages.find_block(process), number=number)
         spec = ProcessSpec(name=f"{process}-{number}", argv=(*self._shell, text), stop_timeout_seconds=45)
         log = RotatingLog(self._folder / f"{spec.name}-{len(self._processes)}.log", name=spec.name)
-        started = ManagedProcess(spec, log=log, guard=self._guard)
+        started = ManagedProcess(spec, log=log, watchdog=self._watchdog)
         started.start()
         self._processes.append(started)
         return started
@@ -198,12 +200,11 @@ class Installation:
         return f"https://localhost:{self.ports[f'node-{number}']}"
 
     def await_ready(self, number: int) -> None:
-        """Wait until a node can work, as a balancer asks."""
         tls = Tls(self._folder / "etc" / "node.pem", self._folder / "etc" / "node.key")
-        wait_until(lambda: serves(f"{self.url(number)}/readyz", tls), seconds=START_SECONDS)
+        wait_until(lambda: is_healthy(f"{self.url(number)}/readyz", tls), seconds=START_SECONDS)
 
     def restart_node(self, number: int) -> None:
-        """End a node in order, and start it again where it was."""
+        """Stop a node gracefully and start it again on the same port."""
         (former,) = [each for each in self.running() if each.spec.name == f"node-{number}"]
         former.send_signal(signal.SIGTERM)
         assert former.wait(30) is not None
@@ -219,7 +220,7 @@ class Installation:
     def stop(self) -> None:
         for process in reversed(self._processes):
             process.stop()
-        self._guard.close()
+        self._watchdog.close()
 
     def logs(self) -> str:
         return "\n".join(f"{each.log.path.name}:\n{each.log.tail(30)}" for each in self._processes)
@@ -227,7 +228,7 @@ class Installation:
 
 @pytest.fixture
 def database_url(sandbox: Sandbox) -> Iterator[str]:
-    """A database of its own, in which nothing is yet."""
+    """Create an empty database."""
     server = sandbox.environment()["DATABASE_URL"]
     name = f"deployed_{os.getpid()}"
     with psycopg.connect(server, autocommit=True) as connection:
@@ -242,27 +243,27 @@ def installation(
 ) -> Iterator[Installation]:
     servers = {"DATABASE_URL": database_url, "REDIS_URL": redis_url}
     authority = Authority(tmp_path, "authority")
-    monkeypatch.setenv("SCALABLE_TLS_CA", str(authority.file))  # this process is a client
-    made = Installation(tmp_path, servers, authority)
-    yield made
-    made.stop()
-    sys.stdout.write(made.logs())
+    monkeypatch.setenv("SCALABLE_TLS_CA", str(authority.file))  # For the test's own clients.
+    installed = Installation(tmp_path, servers, authority)
+    yield installed
+    installed.stop()
+    sys.stdout.write(installed.logs())
 
 
 def one_off(word: str) -> str:
-    """Give the block that has a word in it and starts no process."""
+    """Return the one-off code block that contains `word`."""
     (found,) = [text for text in pages.blocks("bash") if word in text and "exec " not in text]
     return found
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-async def test_an_installation_as_the_page_has_it_works_and_is_restarted_node_by_node(
+async def test_documented_installation_survives_rolling_restart(
     installation: Installation,
 ) -> None:
     await asyncio.to_thread(start_all, installation)
     with Admin(",".join(map(installation.url, (1, 2))), installation.token("admin")) as admin:
-        await asyncio.to_thread(look_at_all, installation, admin)
+        await asyncio.to_thread(check_processes, installation, admin)
         await restart_nodes_under_load(installation, admin)
     for process in installation.running():
         process.send_signal(signal.SIGTERM)
@@ -272,7 +273,7 @@ async def test_an_installation_as_the_page_has_it_works_and_is_restarted_node_by
 
 
 def start_all(installation: Installation) -> None:
-    """Do what the page has in its order."""
+    """Follow the guide's steps in order."""
     installation.configure()
     installation.run(one_off("token_urlsafe"))
     assert "no issues" in installation.run(one_off("launch.prepare"))
@@ -286,19 +287,18 @@ def start_all(installation: Installation) -> None:
         installation.await_ready(number)
 
 
-def look_at_all(installation: Installation, admin: Admin) -> None:
-    """See each process do its part."""
+def check_processes(installation: Installation, admin: Admin) -> None:
+    """Check that the nodes, the worker and beat all work."""
     admin.create_topic(TOPIC)
-    admin.split(TOPIC, 0)  # by the worker, whose log greets nobody
+    admin.split(TOPIC, 0)  # Requires the worker.
     (worker,) = [each for each in installation.running() if each.spec.name == "worker-1"]
     assert "***" not in worker.log.path.read_text()
     urls = {node["url"] for node in admin.list_nodes()}
     assert urls == {installation.url(1), installation.url(2)}
-    wait_until(lambda: admin.list_decisions(TOPIC) != [], seconds=60)  # by a worker, which beat told
+    wait_until(lambda: admin.list_decisions(TOPIC) != [], seconds=60)  # Requires beat.
 
 
 def metric(admin: Admin, name: str) -> float | None:
-    """Give a figure of the installation."""
     found = re.search(rf"^{name} (\S+)$", admin.get_metrics(), re.MULTILINE)
     return float(found[1]) if found else None
 
@@ -306,31 +306,31 @@ def metric(admin: Admin, name: str) -> float | None:
 @pytest.mark.slow
 @pytest.mark.spark
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(java_environment() is None, reason="no Java 17 or newer: the load report cannot run")
-def test_the_load_report_of_the_page_reports_and_is_told_no_server(installation: Installation) -> None:
+@pytest.mark.skipif(java_environment() is None, reason="Spark requires Java 17 or newer")
+def test_documented_load_reporter_works_without_server_credentials(installation: Installation) -> None:
     start_all(installation)
     reporter = installation.start("load-report")
     with Admin(installation.url(1), installation.token("admin")) as admin:
         admin.create_topic(TOPIC)
-        # A micro-batch that is done has reported; nodes keep figures for a while before they read them again.
+        # A finished micro-batch has sent its report, but nodes cache metrics for a while.
         done = installation.data / "spark" / "load-report" / "status.json"
         wait_until(done.exists, seconds=SPARK_SECONDS)
         seen = partial(metric, admin, "scalable_load_pipeline_seen")
         wait_until(lambda: seen() == 1, seconds=START_SECONDS)
-    known = psutil.Process(reporter.pid).environ()
-    assert "SCALABLE_DATA_DIR" in known
-    assert not {"DATABASE_URL", "REDIS_URL", "SCALABLE_TOKEN_SECRET_FILE"} & set(known)
+    environment = psutil.Process(reporter.pid).environ()
+    assert "SCALABLE_DATA_DIR" in environment
+    assert not {"DATABASE_URL", "REDIS_URL", "SCALABLE_TOKEN_SECRET_FILE"} & set(environment)
 
 
 async def restart_nodes_under_load(installation: Installation, admin: Admin) -> None:
-    """Restart one node after the other while messages are sent: each is stored, and once."""
-    over, sent = asyncio.Event(), 0
+    """Restart each node while publishing, and check that every message is stored exactly once."""
+    stop, sent = asyncio.Event(), 0
     urls = [installation.url(number) for number in (1, 2)]
     async with AsyncProducer(urls, TOPIC, token=installation.token("admin")) as producer:
 
         async def produce() -> int:
             count = 0
-            while not over.is_set():
+            while not stop.is_set():
                 await producer.send(f"key-{count % 7}", b"value")
                 count += 1
             return count
@@ -338,7 +338,7 @@ async def restart_nodes_under_load(installation: Installation, admin: Admin) -> 
         producing = asyncio.create_task(produce())
         for number in (1, 2):
             await asyncio.to_thread(installation.restart_node, number)
-        over.set()
+        stop.set()
         sent = await producing
     assert sent > 0
     stored = sum(

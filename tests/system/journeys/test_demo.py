@@ -1,4 +1,4 @@
-"""The whole journey with real processes: flights make a topic split and merge by itself."""
+"""End-to-end tests of `./run demo` with real processes."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ROOT
 from tests.system.browser.conftest import CHROMIUM
-from tests.system.journeys.witness import watch_topic
-from tests.system.launch.children import environment_of_a_user
+from tests.system.journeys.map_watcher import watch_topic
+from tests.system.launch.children import user_environment
 from tests.system.launch.test_instance import Launched, launched
 from tests.system.launch.test_tls import LOCAL, Authority
 
@@ -30,44 +30,42 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.spark,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(
-        java_environment() is None, reason="no Java 17 or newer: the load pipeline cannot run"
-    ),
+    pytest.mark.skipif(java_environment() is None, reason="Spark requires Java 17 or newer"),
 ]
 
 
 def start_demo(directory: Path, progress: TextIO, *options: str, events: int) -> subprocess.Popen[str]:
-    """Start the demo in an instance of its own, whose addresses are nobody's but the given ones."""
+    """Start the demo without the test suite's server settings."""
     arguments = ["demo", "--events", str(events), "--json", "--data-dir", str(directory), *options]
     return subprocess.Popen(
         [sys.executable, "-m", "launch", *arguments],
         cwd=ROOT,
-        env=environment_of_a_user(),
+        env=user_environment(),
         stdout=subprocess.PIPE,
         stderr=progress,
         text=True,
     )
 
 
-def end_of(run: subprocess.Popen[str], directory: Path) -> dict[str, Any]:
-    """What the demo tells in its one line, once it has ended well and left nothing behind."""
+def wait_for_result(run: subprocess.Popen[str], directory: Path) -> dict[str, Any]:
+    """Wait for the demo, check that it succeeded and cleaned up, and return its JSON result."""
     output, _ = run.communicate()
     remove_postgres(directory=directory / "postgres")
     assert run.returncode == 0, (directory / "progress").read_text()[-4_000:]
-    assert not (directory / "services.json").exists(), "what it started, it stopped"
+    assert not (directory / "services.json").exists(), "the demo must stop its instance"
     (line,) = output.splitlines()
     result: dict[str, Any] = json.loads(line)
     return result
 
 
-def test_a_stream_of_flights_splits_and_merges_its_topic_while_a_browser_shows_it(tmp_path: Path) -> None:
+def test_demo_scales_topic_and_updates_dashboard(tmp_path: Path) -> None:
     port = free_port()
     with (tmp_path / "progress").open("w+") as progress:
         run = start_demo(tmp_path, progress, "--port", str(port), events=EVENTS)
         seen = watch_topic(
             run, url=f"http://127.0.0.1:{port}", path="public/default/flights", data_directory=tmp_path
         )
-        result = end_of(run, tmp_path)
+        result = wait_for_result(run, tmp_path)
     assert list(result) == [
         *("produced", "consumed", "lost", "duplicated", "out_of_order", "splits", "merges"),
         *("epoch", "active_segments", "load_reports", "seconds"),
@@ -83,8 +81,8 @@ def test_a_stream_of_flights_splits_and_merges_its_topic_while_a_browser_shows_i
         assert "split" in seen.marks
 
 
-def test_a_short_run_where_spark_measures_already_has_a_report_of_its_own(launched: Launched) -> None:
-    """The first run waits for Spark's start; the second is over before its topic was measured."""
+def test_short_demo_waits_for_its_own_load_report(launched: Launched) -> None:
+    """Spark is already running for the second run, which finishes publishing before any report."""
     launched.start(without="--no-demo")
     for events in (FEW_EVENTS, FEWER_EVENTS):
         with (launched.data / "progress").open("w+") as progress:
@@ -96,8 +94,7 @@ def test_a_short_run_where_spark_measures_already_has_a_report_of_its_own(launch
         assert result["load_reports"] >= 1
 
 
-def test_everything_shows_an_encrypted_node_its_certificate(tmp_path: Path) -> None:
-    """The producers and the group, the worker, and Spark with its load reports."""
+def test_demo_works_with_mutual_tls(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "authority")
     node = authority.issue("node", *LOCAL)
     files = ("--tls-cert", str(node.cert), "--tls-key", str(node.key), "--tls-client-ca", str(authority.file))
@@ -106,7 +103,7 @@ def test_everything_shows_an_encrypted_node_its_certificate(tmp_path: Path) -> N
     with (data / "progress").open("w+") as progress:
         port = free_port()
         run = start_demo(data, progress, "--port", str(port), *files, events=FEW_EVENTS)
-        result = end_of(run, data)
+        result = wait_for_result(run, data)
     assert result["produced"] == result["consumed"] == FEW_EVENTS
     assert (result["lost"], result["duplicated"], result["out_of_order"]) == (0, 0, 0)
     assert result["load_reports"] >= 1

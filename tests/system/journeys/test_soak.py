@@ -1,4 +1,4 @@
-"""A short soak with real processes: consumers, workers and nodes die while clients work."""
+"""A short end-to-end run of `./run soak`."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from pathlib import Path
 import pytest
 
 from launch.processes.process import ROOT
-from tests.system.launch.children import environment_of_a_user
+from tests.system.launch.children import user_environment
 
 LIMIT_SECONDS = 780
-"""A soak bounds its phases itself; this is far more than they take, for a machine that is very slow."""
+"""A generous limit for slow machines. The soak test has its own timeouts per phase."""
 STOP_SECONDS = 60
 
 
 def soak(folder: Path, *options: str) -> tuple[str, str, int]:
-    """Run a soak; one that hangs is interrupted as by Ctrl-C, then killed, and shows what it wrote."""
+    """Return the stdout, stderr and exit status of a run. A hung run is interrupted, then killed."""
     with (folder / "output").open("w+") as output, (folder / "errors").open("w+") as errors:
         run = subprocess.Popen(
             [sys.executable, "-m", "launch", "soak", *options],
             cwd=ROOT,
-            env=environment_of_a_user(),
+            env=user_environment(),
             stdout=output,
             stderr=errors,
             start_new_session=True,
@@ -38,7 +38,7 @@ def soak(folder: Path, *options: str) -> tuple[str, str, int]:
             with suppress(subprocess.TimeoutExpired):
                 run.wait(STOP_SECONDS)
         finally:
-            with suppress(ProcessLookupError):  # its guard stops what has a session of its own
+            with suppress(ProcessLookupError):  # The watchdog stops the children in other sessions.
                 os.killpg(run.pid, signal.SIGKILL)
             run.wait()
     return (folder / "output").read_text(), (folder / "errors").read_text(), run.returncode
@@ -46,7 +46,7 @@ def soak(folder: Path, *options: str) -> tuple[str, str, int]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_SECONDS + 2 * STOP_SECONDS)
-def test_whatever_dies_nothing_is_lost_reordered_or_doubled_and_no_assignment_is_wrong(
+def test_delivery_guarantees_hold_under_random_faults(
     tmp_path: Path,
 ) -> None:
     output, errors, status = soak(tmp_path, "--minutes", "0.75", "--seed", "7", "--json")

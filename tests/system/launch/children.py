@@ -1,4 +1,4 @@
-"""Small real children, and ways to see what became of them."""
+"""Helpers to start and inspect child processes."""
 
 import os
 import signal
@@ -10,30 +10,29 @@ from pathlib import Path
 import psutil
 
 from launch.processes.logs import RotatingLog
-from launch.processes.process import Guard, ManagedProcess, ProcessSpec
+from launch.processes.process import ManagedProcess, ProcessSpec, Watchdog
 
 MARK = "LAUNCH_TEST_MARK"
-OF_THE_TESTS = frozenset(
+SANDBOX_VARIABLES = frozenset(
     ("DATABASE_URL", "REDIS_URL", "SCALABLE_DATA_DIR", "SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET")
 )
-"""What the sandbox of the tests sets in their environment; its servers run only where a test wants them."""
+"""Variables set by the test sandbox. The servers they point to may not be running."""
 
 
-def environment_of_a_user() -> dict[str, str]:
-    """Return this environment without what the tests set: an instance then has servers of its own."""
-    return {name: value for name, value in os.environ.items() if name not in OF_THE_TESTS}
+def user_environment() -> dict[str, str]:
+    """Return the environment without the sandbox variables, so that an instance starts its own servers."""
+    return {name: value for name, value in os.environ.items() if name not in SANDBOX_VARIABLES}
 
 
 def wait_until(condition: Callable[[], bool], *, seconds: float = 10) -> None:
-    """Wait for something that happens in another process, by its visible effect."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.02)
 
 
 def marked(mark: str) -> list[psutil.Process]:
-    """Return the living processes that inherited the mark in their environment."""
+    """Return the running processes whose `LAUNCH_TEST_MARK` variable equals `mark`."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -69,15 +68,15 @@ def child(
     folder: Path,
     on_exit: Callable[[ManagedProcess], None] | None = None,
     *,
-    guard: Guard | None = None,
+    watchdog: Watchdog | None = None,
 ) -> ManagedProcess:
     """Return a child that is not started yet, with a log in `folder`."""
     log = RotatingLog(folder / "child.log", name="child")
-    return ManagedProcess(process_spec, log=log, guard=guard, on_exit=on_exit)
+    return ManagedProcess(process_spec, log=log, watchdog=watchdog, on_exit=on_exit)
 
 
 def alive(pid: int) -> bool:
-    """Tell whether a process runs; one that was not waited for by its parent does not count."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:

@@ -1,4 +1,4 @@
-"""The data directory of an instance, where it cannot be one."""
+"""Errors for unusable data directories."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from launch.data_directory import DataDirectory
 from launch.processes.process import LaunchError
 
 
-def test_a_folder_that_cannot_be_used_is_named_with_a_way_out(tmp_path: Path) -> None:
+def test_unusable_directory_is_reported_with_hint(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("no folder")
     with pytest.raises(LaunchError, match=r"file/data cannot be used \(Not a directory\)") as caught:
         DataDirectory(tmp_path / "file" / "data").acquire(print)

@@ -1,4 +1,4 @@
-"""The embedded servers: passwords, restarts over the same data, and a place that their account can reach."""
+"""Authentication, persistence and file placement of the embedded servers."""
 
 import os
 import stat
@@ -18,8 +18,8 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQ
 
 
 @pytest.fixture
-def closed(tmp_path: Path) -> Iterator[Path]:
-    """A folder that nobody but its owner can enter."""
+def private_dir(tmp_path: Path) -> Iterator[Path]:
+    """A directory that only its owner can access."""
     folder = tmp_path / "closed"
     folder.mkdir(mode=0o700)
     yield folder
@@ -30,17 +30,17 @@ def running(spec: ProcessSpec, folder: Path) -> ManagedProcess:
     return ManagedProcess(spec, log=RotatingLog(folder / f"{spec.name}.log", name=spec.name))
 
 
-def test_postgres_keeps_its_rows_over_restarts_and_wants_its_password(closed: Path) -> None:
-    first = embedded_postgres(directory=closed / "postgres", durable=False)
-    with running(first.spec, closed), psycopg.connect(first.url) as connection:
+def test_postgres_persists_data_and_requires_password(private_dir: Path) -> None:
+    first = embedded_postgres(directory=private_dir / "postgres", durable=False)
+    with running(first.spec, private_dir), psycopg.connect(first.url) as connection:
         connection.execute("create table kept as select 42 as value")
-    second = embedded_postgres(directory=closed / "postgres", durable=False)
-    with running(second.spec, closed):
+    second = embedded_postgres(directory=private_dir / "postgres", durable=False)
+    with running(second.spec, private_dir):
         with psycopg.connect(second.url) as connection:
             assert connection.execute("select value from kept").fetchone() == (42,)
         with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
             psycopg.connect(second.url, password="wrong")
-    assert stat.S_IMODE((closed / "postgres" / "password").stat().st_mode) == 0o600
+    assert stat.S_IMODE((private_dir / "postgres" / "password").stat().st_mode) == 0o600
 
 
 ODD_NAMES = [
@@ -57,7 +57,7 @@ ODD_NAMES = [
 
 
 @pytest.mark.parametrize("name", ODD_NAMES)
-def test_a_data_directory_may_have_any_name(tmp_path: Path, name: str) -> None:
+def test_directory_name_may_contain_special_characters(tmp_path: Path, name: str) -> None:
     directory = tmp_path / name
     servers = (
         embedded_postgres(directory=directory / "postgres", durable=False),
@@ -72,54 +72,56 @@ def test_a_data_directory_may_have_any_name(tmp_path: Path, name: str) -> None:
     remove_postgres(directory=directory / "postgres")
 
 
-def test_modes_of_the_users_folders_stay_as_they_are(closed: Path) -> None:
-    embedded_postgres(directory=closed / "postgres", durable=False)
-    assert stat.S_IMODE(closed.stat().st_mode) == 0o700
+def test_directory_permissions_are_unchanged(private_dir: Path) -> None:
+    embedded_postgres(directory=private_dir / "postgres", durable=False)
+    assert stat.S_IMODE(private_dir.stat().st_mode) == 0o700
 
 
 @as_root
-def test_a_cluster_that_nobody_remembers_is_swept(closed: Path) -> None:
-    embedded_postgres(directory=closed / "postgres", durable=False)
-    forgotten = placement.STATE_HOME / "clusters" / (closed / "postgres" / "cluster").read_text()
-    assert (forgotten / "data" / "PG_VERSION").exists()
-    (closed / "postgres" / "cluster").unlink()
-    embedded_postgres(directory=closed / "postgres", durable=False)
-    assert not forgotten.exists()
-    assert (closed / "postgres" / "cluster").exists()
+def test_orphaned_cluster_is_deleted(private_dir: Path) -> None:
+    embedded_postgres(directory=private_dir / "postgres", durable=False)
+    orphaned = placement.STATE_HOME / "clusters" / (private_dir / "postgres" / "cluster").read_text()
+    assert (orphaned / "data" / "PG_VERSION").exists()
+    (private_dir / "postgres" / "cluster").unlink()
+    embedded_postgres(directory=private_dir / "postgres", durable=False)
+    assert not orphaned.exists()
+    assert (private_dir / "postgres" / "cluster").exists()
 
 
 @as_root
-def test_a_prepared_place_is_refused(monkeypatch: pytest.MonkeyPatch, closed: Path, tmp_path: Path) -> None:
+def test_world_writable_state_home_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, private_dir: Path, tmp_path: Path
+) -> None:
     trap = tmp_path / "trap"
     trap.mkdir()
     trap.chmod(0o777)
     monkeypatch.setattr(placement, "STATE_HOME", trap)
-    with pytest.raises(LaunchError, match="is not root's alone"):
-        embedded_postgres(directory=closed / "postgres", durable=False)
+    with pytest.raises(LaunchError, match="writable only by root"):
+        embedded_postgres(directory=private_dir / "postgres", durable=False)
 
 
-def test_a_start_that_died_in_initdb_is_repeated(closed: Path) -> None:
+def test_interrupted_initdb_is_retried(private_dir: Path) -> None:
     account = placement.server_account()
-    home = placement.cluster_home(closed / "postgres", account)
+    home = placement.cluster_home(private_dir / "postgres", account)
     (home / "data.new").mkdir()
     (home / "data.new" / "half").write_text("of a cluster")
-    service = embedded_postgres(directory=closed / "postgres", durable=False)
-    with running(service.spec, closed), psycopg.connect(service.url) as connection:
+    service = embedded_postgres(directory=private_dir / "postgres", durable=False)
+    with running(service.spec, private_dir), psycopg.connect(service.url) as connection:
         assert connection.execute("show server_encoding").fetchone() == ("UTF8",)
 
 
-def test_valkey_keeps_its_keys_and_wants_its_password(closed: Path) -> None:
+def test_valkey_persists_data_and_requires_password(private_dir: Path) -> None:
     for expected in (None, b"kept"):
-        service = embedded_valkey(directory=closed / "valkey")
-        with running(service.spec, closed), redis.Redis.from_url(service.url) as client:
+        service = embedded_valkey(directory=private_dir / "valkey")
+        with running(service.spec, private_dir), redis.Redis.from_url(service.url) as client:
             assert client.get("key") == expected
             client.set("key", "kept")
-            stranger = redis.Redis(port=urlsplit(service.url).port or 0)
-            with stranger, pytest.raises(redis.AuthenticationError):
-                stranger.ping()
+            anonymous = redis.Redis(port=urlsplit(service.url).port or 0)
+            with anonymous, pytest.raises(redis.AuthenticationError):
+                anonymous.ping()
 
 
-def test_an_account_without_a_name_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_user_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 4_123_456_789)
-    with pytest.raises(LaunchError, match="an account without a name"):
+    with pytest.raises(LaunchError, match="cannot run as unknown user"):
         placement.server_account()

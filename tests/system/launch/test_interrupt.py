@@ -1,4 +1,4 @@
-"""Ctrl-C while a command is only being loaded ends it: no traceback, and no import takes it."""
+"""Ctrl-C during the launcher's imports exits without a traceback."""
 
 import os
 import signal
@@ -29,10 +29,10 @@ else:
 """
 
 
-def python(*arguments: str, path: Path = ROOT, held_back: bool = False) -> subprocess.CompletedProcess[str]:
+def python(*arguments: str, path: Path = ROOT, blocked: bool = False) -> subprocess.CompletedProcess[str]:
     def before() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        if held_back:  # as by `./run`
+        if blocked:  # `./run` does the same.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
 
     return subprocess.run(
@@ -51,30 +51,30 @@ def python(*arguments: str, path: Path = ROOT, held_back: bool = False) -> subpr
     "name",
     ["sitecustomize", "argparse", "launch.commands", "launch.soak", "django.http.request", "scalable.replay"],
 )
-def test_ctrl_c_while_a_command_is_imported_ends_it_without_a_traceback(tmp_path: Path, name: str) -> None:
+def test_ctrl_c_during_import_exits_quietly(tmp_path: Path, name: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(INTERRUPTING.format(name=name))
-    ended = python("-m", "launch", "up", "--help", path=tmp_path, held_back=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (-signal.SIGINT, "", "")
+    result = python("-m", "launch", "up", "--help", path=tmp_path, blocked=True)
+    assert (result.returncode, result.stdout, result.stderr) == (-signal.SIGINT, "", "")
 
 
-def test_an_ignored_ctrl_c_stays_ignored(tmp_path: Path) -> None:
+def test_ignored_sigint_stays_ignored(tmp_path: Path) -> None:
     ignoring = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\n"
     (tmp_path / "sitecustomize.py").write_text(ignoring + INTERRUPTING.format(name="launch.soak"))
     assert python("-m", "launch", "up", "--help", path=tmp_path).returncode == 0
 
 
-def test_run_holds_ctrl_c_back_for_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_blocks_sigint_before_exec(monkeypatch: pytest.MonkeyPatch) -> None:
     loader = SourceFileLoader("run_script", str(ROOT / "run"))
     run: Any = ModuleType(loader.name)
     run.__file__ = str(ROOT / "run")
     loader.exec_module(run)
-    held_back: list[set[int]] = []
+    blocked: list[set[int]] = []
     monkeypatch.setattr(run, "set_up", lambda command: None)
     monkeypatch.setattr(
-        run.os, "execve", lambda *given: held_back.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+        run.os, "execve", lambda *args: blocked.append(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
     )
     try:
         run.main(["up"])
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    assert held_back == [{signal.SIGINT}]
+    assert blocked == [{signal.SIGINT}]

@@ -1,4 +1,4 @@
-"""Tests see what migrations wrote, and nothing of each other, in every table."""
+"""Each test starts with only the rows that the migrations created."""
 
 import pytest
 from django.db import connection
@@ -14,7 +14,7 @@ def count(query: str) -> int:
 
 
 @pytest.mark.parametrize("run", ["first", "second"])
-def test_rows_of_migrations_are_there_and_those_of_other_tests_are_gone(run: str) -> None:
+def test_database_is_reset_to_seeded_rows(run: str) -> None:
     assert count("SELECT count(*) FROM scalable_namespace") == 2
     assert count("SELECT count(*) FROM segment_log") == 1
     with connection.cursor() as cursor:

@@ -1,4 +1,4 @@
-"""Every process of an instance is killed, one by one and all at once; what was acknowledged stays."""
+"""Acknowledged messages survive restarts of single processes and of the whole instance."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.system.launch.children import kill_hard, wait_until
-from tests.system.launch.test_instance import Launched, launched, serves
+from tests.system.launch.test_instance import Launched, is_healthy, launched
 
 __all__ = ["launched"]
 
@@ -20,7 +20,7 @@ TOPIC = "topic://public/default/restarted"
 
 
 class Sender:
-    """Sends one message after the other until told to stop; `acknowledged` are those that are durable."""
+    """Publishes in a background thread and records the messages that got a receipt."""
 
     def __init__(self, urls: list[str], token: str) -> None:
         self.acknowledged: list[bytes] = []
@@ -36,8 +36,7 @@ class Sender:
                 producer.send(f"key-{len(self.acknowledged) % 5}", value)
                 self.acknowledged.append(value)
 
-    def sends_on(self) -> None:
-        """Wait until something more is acknowledged."""
+    def wait_for_progress(self) -> None:
         before = len(self.acknowledged)
         wait_until(lambda: len(self.acknowledged) > before, seconds=90)
 
@@ -47,7 +46,7 @@ class Sender:
         assert not self._thread.is_alive()
 
 
-def token_of(data: Path) -> str:
+def read_admin_token(data: Path) -> str:
     return (data / "admin-token").read_text().strip()
 
 
@@ -57,13 +56,13 @@ def kill_and_wait(instance: Launched, *words: str) -> None:
     wait_until(partial(instance.replaced, before, *words), seconds=60)
 
 
-def test_rolling_and_full_restarts_lose_nothing_and_need_no_repair(launched: Launched) -> None:
+def test_rolling_and_full_restarts_lose_no_messages(launched: Launched) -> None:
     launched.start("--nodes", "2")
-    urls, token = launched.urls, token_of(launched.data)
+    urls, token = launched.urls, read_admin_token(launched.data)
     with Admin(urls, token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
     sender = Sender(urls, token)
-    sender.sends_on()
+    sender.wait_for_progress()
     ports = [url.rpartition(":")[2] for url in urls]
     for words in (
         *(("uvicorn", port) for port in ports),
@@ -73,19 +72,19 @@ def test_rolling_and_full_restarts_lose_nothing_and_need_no_repair(launched: Lau
         ("postgres", "-D"),
     ):
         kill_and_wait(launched, *words)
-        sender.sends_on()
+        sender.wait_for_progress()
     assert launched.signal(signal.SIGTERM) == 0
     launched.start("--nodes", "2")
-    sender.sends_on()
+    sender.wait_for_progress()
     launched.signal(signal.SIGKILL)
     launched.start("--nodes", "2")
     assert launched.urls == urls
-    assert all(serves(url) for url in urls)
-    sender.sends_on()
+    assert all(is_healthy(url) for url in urls)
+    sender.wait_for_progress()
     sender.stop()
-    left = set(sender.acknowledged)
+    missing = set(sender.acknowledged)
     with StreamConsumer(urls, TOPIC, "afterwards", token) as consumer:
-        while left:
+        while missing:
             message = consumer.receive(timeout_seconds=60)
             consumer.acknowledge(message)
-            left.discard(message.value)
+            missing.discard(message.value)

@@ -1,4 +1,4 @@
-"""`./run` sets up with nothing but a bare Python, and says in one line what is missing."""
+"""Environment setup and error messages of the `run` script."""
 
 import os
 import re
@@ -29,7 +29,7 @@ def run() -> Any:
 
 
 def call(*arguments: str) -> subprocess.CompletedProcess[str]:
-    # Without site-packages: it must work before anything is installed.
+    # Disable site-packages: the script must work before anything is installed.
     command = [sys.executable, "-I", "-S", str(RUN), *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
@@ -41,9 +41,7 @@ def test_help_needs_no_environment() -> None:
 
 
 @pytest.mark.parametrize("command", ["up", "demo", "soak"])
-def test_the_help_names_every_option_of_a_command(
-    run: Any, command: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_help_lists_every_option(run: Any, command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         commands.COMMANDS[command](["--help"])
     options = set(re.findall(r"--[a-z][a-z-]+", capsys.readouterr().out)) - {"--help"}
@@ -52,50 +50,48 @@ def test_the_help_names_every_option_of_a_command(
     assert options <= named
 
 
-def test_an_unknown_command_is_refused_with_the_help() -> None:
+def test_unknown_command_is_rejected() -> None:
     result = call("dance")
     assert result.returncode == 2
-    assert result.stderr.startswith("error: no command 'dance'")
+    assert result.stderr.startswith("error: unknown command 'dance'")
     assert "hint:" not in result.stderr
 
 
-def test_an_option_without_a_command_is_told_its_place() -> None:
+def test_option_without_command_gets_hint() -> None:
     result = call("--port", "21300")
     assert result.returncode == 2
     assert result.stderr.startswith(
-        "error: no command '--port'\nhint: options stand behind a command: ./run up --port"
+        "error: unknown command '--port'\nhint: put options after a command: ./run up --port"
     )
 
 
-def test_an_old_python_is_told_what_it_lacks(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_python_is_rejected(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run.sys, "version_info", (3, 9, 6))
     monkeypatch.setattr(run.shutil, "which", lambda name: None)
-    with pytest.raises(run.SetupError, match=r"Python 3\.11 or newer is needed") as caught:
+    with pytest.raises(run.SetupError, match=r"Python 3\.11 or newer is required") as caught:
         run.python_for_environment()
     assert "python3-venv" in caught.value.hint
 
 
-def test_an_old_python_uses_a_newer_one_beside_it(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_python_on_path_is_used(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run.sys, "version_info", (3, 9, 6))
     monkeypatch.setattr(run.shutil, "which", lambda name: "/opt/python3.12" if name == "python3.12" else None)
     assert run.python_for_environment() == "/opt/python3.12"
 
 
-def test_a_python_without_ensurepip_is_told_what_to_install(
-    run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_missing_ensurepip_is_reported(run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def fails(command: list[str], **options: Any) -> bytes:
         raise subprocess.CalledProcessError(1, command)
 
     monkeypatch.setattr(run, "VENV", tmp_path / "venv")
     monkeypatch.setattr(run, "PYTHON", tmp_path / "venv" / "bin" / "python")
     monkeypatch.setattr(run.subprocess, "check_output", fails)
-    with pytest.raises(run.SetupError, match="cannot make virtual environments") as caught:
+    with pytest.raises(run.SetupError, match="cannot create virtual environments") as caught:
         run.make_environment(None, needs_pip=False)
     assert "apt-get install python3-venv" in caught.value.hint
 
 
-def test_uv_tries_the_certificates_of_the_system_when_its_own_do_not_do(
+def test_uv_retries_with_system_certificates(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("UV_SYSTEM_CERTS", raising=False)
@@ -109,11 +105,11 @@ def test_uv_tries_the_certificates_of_the_system_when_its_own_do_not_do(
     monkeypatch.setattr(run.subprocess, "call", call_with_its_environment)
     run.install_packages(["sh", "-c", script], "/usr/bin/uv")
     assert tried.read_text().split() == ["certs:", "certs:1"]
-    with pytest.raises(run.SetupError, match="installing failed"):
+    with pytest.raises(run.SetupError, match="could not install"):
         run.install_packages(["sh", "-c", "false"], "/usr/bin/uv")
 
 
-def test_a_changed_requirement_is_installed_anew(
+def test_changed_requirements_trigger_reinstall(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     for name in ("requirements.txt", "requirements-dev.txt", "constraints.txt"):
@@ -128,7 +124,7 @@ def test_a_changed_requirement_is_installed_anew(
     assert not run.is_installed(developer=False)
 
 
-def test_the_environment_of_a_broken_interpreter_is_made_again(
+def test_venv_with_broken_interpreter_is_recreated(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     venv = tmp_path / "venv"
@@ -141,14 +137,14 @@ def test_the_environment_of_a_broken_interpreter_is_made_again(
 
 
 @pytest.mark.parametrize("needs_pip", [True, False])
-def test_an_environment_without_pip_is_made_again_where_pip_is_needed(
+def test_venv_with_partial_pip_is_recreated_if_pip_is_needed(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, needs_pip: bool
 ) -> None:
     venv = tmp_path / "venv"
     subprocess.check_call([sys.executable, "-m", "venv", "--without-pip", str(venv)])
-    (begun,) = venv.glob("lib/python*/site-packages")
-    (begun / "pip").mkdir()
-    (begun / "pip" / "__init__.py").write_text("")
+    (site_packages,) = venv.glob("lib/python*/site-packages")
+    (site_packages / "pip").mkdir()
+    (site_packages / "pip" / "__init__.py").write_text("")
     monkeypatch.setattr(run, "VENV", venv)
     monkeypatch.setattr(run, "PYTHON", venv / "bin" / "python")
     run.make_environment(None, needs_pip=needs_pip)
@@ -159,9 +155,7 @@ def test_an_environment_without_pip_is_made_again_where_pip_is_needed(
     assert found is needs_pip
 
 
-def test_a_link_to_an_environment_that_is_gone_is_replaced(
-    run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_dangling_venv_symlink_is_replaced(run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     venv = tmp_path / "venv"
     venv.symlink_to("/nowhere/venv")
     monkeypatch.setattr(run, "VENV", venv)
@@ -170,13 +164,13 @@ def test_a_link_to_an_environment_that_is_gone_is_replaced(
     assert subprocess.check_output([venv / "bin" / "python", "-c", "print('ok')"], text=True) == "ok\n"
 
 
-def test_an_environment_of_another_account_is_one_line(
+def test_inaccessible_interpreter_is_reported(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def refuse(command: list[str], **options: Any) -> int:
+    def deny(command: list[str], **options: Any) -> int:
         raise PermissionError(13, "Permission denied", command[0])
 
     monkeypatch.setattr(run, "PYTHON", Path(sys.executable))
-    monkeypatch.setattr(run.subprocess, "call", refuse)
-    with pytest.raises(run.SetupError, match="may not run"):
+    monkeypatch.setattr(run.subprocess, "call", deny)
+    with pytest.raises(run.SetupError, match="cannot execute"):
         run.make_environment(None, needs_pip=False)

@@ -1,4 +1,4 @@
-"""The tokens that `./run` keeps in files: listed, kept over restarts, replaced when they hold no longer."""
+"""The token files that the launcher writes to the data directory."""
 
 from pathlib import Path
 
@@ -25,14 +25,14 @@ def read(directory: Path) -> dict[str, str]:
     return {role: (directory / f"{role}-token").read_text().strip() for role in ("admin", "system")}
 
 
-def test_the_tokens_of_the_files_are_listed(directory: Path) -> None:
+def test_tokens_are_registered_and_private(directory: Path) -> None:
     listed = {each.role: each.token_id for each in tokens.list_tokens(limit=9)[0]}
     subjects = {role: authorization.authenticate(token=token) for role, token in read(directory).items()}
     assert {role: subject.token_id for role, subject in subjects.items()} == listed
     assert {file.stat().st_mode & 0o777 for file in directory.iterdir()} == {0o600}
 
 
-def test_a_restart_keeps_what_holds(directory: Path) -> None:
+def test_restart_keeps_valid_tokens(directory: Path) -> None:
     before = read(directory)
     write_tokens(directory)
     assert read(directory) == before
@@ -40,7 +40,7 @@ def test_a_restart_keeps_what_holds(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("former", ["", "no token", "unlisted", "of another role", "revoked"])
-def test_a_restart_replaces_what_does_not(directory: Path, former: str) -> None:
+def test_restart_replaces_invalid_token(directory: Path, former: str) -> None:
     file = directory / "admin-token"
     if former == "revoked":
         subject = authorization.authenticate(token=file.read_text().strip())
@@ -59,7 +59,7 @@ def test_a_restart_replaces_what_does_not(directory: Path, former: str) -> None:
     assert after["system"] == before["system"]
 
 
-def test_a_full_table_stops_no_start(directory: Path, settings: Settings) -> None:
+def test_token_quota_does_not_block_startup(directory: Path, settings: Settings) -> None:
     settings.SCALABLE_MAX_TOKENS = 2
     revoked = authorization.authenticate(token=read(directory)["admin"])
     tokens.revoke_token(token_id=revoked.token_id, actor="test")

@@ -1,4 +1,4 @@
-"""What the tests fork is a child as any other, with output, environment, signals and exit code of its own."""
+"""Processes from the test fork server behave like ordinary child processes."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ from launch.processes.logs import RotatingLog
 from launch.processes.process import ManagedProcess, ProcessSpec
 from tests.support.warm_processes import WarmProcess, WarmStarter
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="adopts as only Linux can")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires Linux child subreapers")
 WAIT_SECONDS = 60
 Program = Callable[..., ManagedProcess]
 PROGRAM = """
@@ -34,15 +34,15 @@ def starter() -> Iterator[WarmStarter]:
 
 @pytest.fixture
 def program(starter: WarmStarter, tmp_path: Path) -> Program:
-    """Make a program with its words; it sleeps when it is told to, and is not started."""
+    """Return a factory for unstarted processes. The argument `sleep` keeps a process running."""
     (tmp_path / "program.py").write_text(PROGRAM)
 
-    def make(*words: str) -> ManagedProcess:
+    def make(*arguments: str) -> ManagedProcess:
         spec = ProcessSpec(
             name="program",
-            argv=(sys.executable, "-m", "program", *words),
+            argv=(sys.executable, "-m", "program", *arguments),
             environment={"COLOUR": "red"},
-            withheld=("HOME",),
+            excluded_env=("HOME",),
             directory=tmp_path,
         )
         return WarmProcess(spec, log=RotatingLog(tmp_path / "log", name="program"), starter=starter)
@@ -50,7 +50,7 @@ def program(starter: WarmStarter, tmp_path: Path) -> Program:
     return make
 
 
-def test_it_runs_with_its_own_words_and_environment_and_its_exit_code_is_known(program: Program) -> None:
+def test_child_has_own_arguments_environment_and_exit_code(program: Program) -> None:
     child = program("one", "two")
     child.spawn()
     assert child.wait(WAIT_SECONDS) == 7
@@ -58,7 +58,7 @@ def test_it_runs_with_its_own_words_and_environment_and_its_exit_code_is_known(p
     assert "one two red False True" in child.log.tail()
 
 
-def test_it_can_be_waited_for_in_vain_and_is_ended_by_signals(program: Program) -> None:
+def test_wait_times_out_and_signal_ends_child(program: Program) -> None:
     child = program("sleep")
     child.spawn()
     assert child.wait(0.1) is None
@@ -67,7 +67,7 @@ def test_it_can_be_waited_for_in_vain_and_is_ended_by_signals(program: Program) 
     child.stop()
 
 
-def test_it_outlives_whoever_forked_it_and_is_reaped(program: Program, starter: WarmStarter) -> None:
+def test_child_outlives_fork_server_and_is_reaped(program: Program, starter: WarmStarter) -> None:
     child = program("sleep")
     child.spawn()
     starter.stop()
@@ -78,7 +78,7 @@ def test_it_outlives_whoever_forked_it_and_is_reaped(program: Program, starter: 
         os.waitpid(child.pid, os.WNOHANG)
 
 
-def test_its_waits_end_as_those_of_subprocess_do(program: Program) -> None:
+def test_wait_raises_timeout_expired(program: Program) -> None:
     child = program("sleep")
     child.spawn()
     assert child._process is not None

@@ -1,6 +1,6 @@
-"""The floor of fan-out: a bare ASGI application that sends one ready frame to every open socket.
+"""Baseline for fan-out: a minimal ASGI application.
 
-`POST /push` sends, `GET /livez` answers. No framework, no queue, nothing read.
+`POST /push` sends one prebuilt frame to every open WebSocket. All HTTP requests return 200.
 """
 
 import os
@@ -10,23 +10,21 @@ from typing import Any
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 
-FRAME = "x" * int(os.environ.get("BARE_FRAME_BYTES", "1024"))
+FRAME = "x" * int(os.environ.get("BROADCAST_FRAME_BYTES", "1024"))
 
 sockets: set[Send] = set()
 
 
 async def application(scope: Any, receive: Receive, send: Send) -> None:
-    """Serve one connection."""
     if scope["type"] == "websocket":
-        await hold_socket(receive, send)
+        await handle_websocket(receive, send)
     elif scope["type"] == "http":
-        await answer(scope, send)
+        await handle_http(scope, send)
     else:
-        await live(receive, send)
+        await handle_lifespan(receive, send)
 
 
-async def hold_socket(receive: Receive, send: Send) -> None:
-    """Keep a socket until its peer leaves."""
+async def handle_websocket(receive: Receive, send: Send) -> None:
     await receive()
     await send({"type": "websocket.accept"})
     sockets.add(send)
@@ -37,8 +35,7 @@ async def hold_socket(receive: Receive, send: Send) -> None:
         sockets.discard(send)
 
 
-async def answer(scope: Any, send: Send) -> None:
-    """Push when asked to, and say how it went."""
+async def handle_http(scope: Any, send: Send) -> None:
     if scope["path"] == "/push":
         message = {"type": "websocket.send", "text": FRAME}
         for send_to_socket in tuple(sockets):
@@ -47,8 +44,7 @@ async def answer(scope: Any, send: Send) -> None:
     await send({"type": "http.response.body", "body": b""})
 
 
-async def live(receive: Receive, send: Send) -> None:
-    """Start and stop with the server."""
+async def handle_lifespan(receive: Receive, send: Send) -> None:
     for phase in ("startup", "shutdown"):
         await receive()
         await send({"type": f"lifespan.{phase}.complete"})

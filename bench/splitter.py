@@ -1,6 +1,6 @@
-"""`python -m bench.splitting TOPIC`: splits the segment of each hash that a line names, and says when it did.
+"""A helper process that reads hashes from stdin and splits the segments that contain them.
 
-A process of its own, so that what it costs to ask and to look keeps no producer of the bench from running.
+Using a separate process keeps requests and polling from delaying the producers being measured.
 """
 
 import subprocess
@@ -15,14 +15,13 @@ WAIT_SECONDS = 60
 
 
 class Splitter:
-    """The process, for the one who asks; `split` blocks."""
+    """A blocking client for the helper process."""
 
     def __init__(self, topic: TopicName) -> None:
-        argv = [sys.executable, "-m", "bench.splitting", str(topic)]
+        argv = [sys.executable, "-m", "bench.splitter", str(topic)]
         self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def close(self) -> None:
-        """End the process."""
         self._process.communicate()
 
     def split(self, hash16: int) -> None:
@@ -32,11 +31,10 @@ class Splitter:
         self._process.stdin.write(f"{hash16}\n")
         self._process.stdin.flush()
         if not self._process.stdout.readline():
-            raise RuntimeError("the splitting process ended")
+            raise RuntimeError("the splitter process exited unexpectedly")
 
 
 def main(argv: Sequence[str]) -> None:
-    """Split as long as lines come."""
     import django
 
     django.setup()
@@ -54,7 +52,7 @@ def main(argv: Sequence[str]) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
         while read(request.operation_id).phase not in (Phase.COMMITTED, Phase.NOTIFIED):
             if time.monotonic() > deadline:
-                raise TimeoutError(f"split {request.operation_id} was not done in {WAIT_SECONDS} seconds")
+                raise TimeoutError(f"split {request.operation_id} timed out after {WAIT_SECONDS} s")
             time.sleep(POLL_SECONDS)
         print("done", flush=True)
 

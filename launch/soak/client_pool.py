@@ -1,4 +1,4 @@
-"""The client processes of a soak: started, killed, and started again under their names."""
+"""Start, kill and restart the client processes of a soak test."""
 
 import signal
 import sys
@@ -10,16 +10,16 @@ from pathlib import Path
 
 from launch.data_directory import RunningServices
 from launch.processes.logs import RotatingLog
-from launch.processes.process import Guard, ManagedProcess, ProcessSpec
-from launch.soak.journal import JournalReader, Line
+from launch.processes.process import ManagedProcess, ProcessSpec, Watchdog
+from launch.soak.journal import Entry, JournalReader
 from launch.soak.plan import CONSUMERS, PRODUCERS, Role, SoakPlan
 
 STOP_SECONDS = 45.0
 
 
 @dataclass
-class Member:
-    """One client; without a process it is dead until `restart_at`, by the monotonic clock."""
+class ClientProcess:
+    """One client. After a kill, `process` is None until the monotonic time `restart_at`."""
 
     role: Role
     name: str
@@ -29,81 +29,81 @@ class Member:
     retired: bool = False
 
 
-class Crew:
-    """All clients; `crashes` are those that ended although nobody killed them."""
+class ClientPool:
+    """All client processes. `crashes` lists their unexpected exits."""
 
     def __init__(self, plan: SoakPlan, services: RunningServices, folder: Path) -> None:
         self._plan, self._services, self._folder = plan, services, folder
-        self._guard = Guard()
+        self._watchdog = Watchdog()
         self.members = [
-            Member(role, name, JournalReader(folder / f"{name}.journal")) for role, name in _everybody()
+            ClientProcess(role, name, JournalReader(folder / f"{name}.journal"))
+            for role, name in _roles_and_names()
         ]
         self.crashes: list[str] = []
-        self._lock = threading.Lock()  # kills come from threads
+        self._lock = threading.Lock()  # `kill` is called from other threads.
 
-    def of(self, role: Role) -> list[Member]:
-        """Give the members of a role."""
+    def with_role(self, role: Role) -> list[ClientProcess]:
         return [member for member in self.members if member.role is role]
 
-    def journals(self, role: Role) -> list[list[Line]]:
-        """Read the journals of a role up to now."""
-        for member in self.of(role):
+    def journals(self, role: Role) -> list[list[Entry]]:
+        """Return the complete, current journal of each client with this role."""
+        for member in self.with_role(role):
             member.journal.read()
-        return [member.journal.lines for member in self.of(role)]
+        return [member.journal.lines for member in self.with_role(role)]
 
-    def kill(self, member: Member, *, away_seconds: float) -> bool:
-        """Kill a client that runs; it comes back after a while."""
+    def kill(self, member: ClientProcess, *, downtime_seconds: float) -> bool:
+        """Kill a client and schedule its restart. Return False if it is not running."""
         with self._lock:
             process = member.process
             if process is None or process.returncode is not None:
                 return False
-            member.process, member.restart_at = None, time.monotonic() + away_seconds
+            member.process, member.restart_at = None, time.monotonic() + downtime_seconds
             process.kill_group()
         process.wait(STOP_SECONDS)
         return True
 
-    def mend(self) -> None:
-        """Start who is to be back by now, and who crashed."""
+    def restart_due(self) -> None:
+        """Start the clients that have crashed or whose downtime is over."""
         for member in self.members:
             if not member.retired:
                 with self._lock:
-                    self._mend(member)
+                    self._restart_if_due(member)
 
-    def _mend(self, member: Member) -> None:
+    def _restart_if_due(self, member: ClientProcess) -> None:
         process = member.process
         if process is not None and process.returncode is not None:
-            self._note_crash(process)
+            self._record_crash(process)
             member.process = None
         if member.process is None and member.restart_at <= time.monotonic():
             self._start(member)
 
-    def _note_crash(self, process: ManagedProcess) -> None:
+    def _record_crash(self, process: ManagedProcess) -> None:
         self.crashes.append(
-            f"{process.spec.name} ended with status {process.returncode}:\n{process.log.tail()}"
+            f"{process.spec.name} exited with status {process.returncode}:\n{process.log.tail()}"
         )
 
     def stop(self, role: Role) -> None:
-        """Ask the members of a role to finish, and wait until they have; they do not come back."""
-        for member in self.of(role):
+        """Stop the clients with this role gracefully and permanently."""
+        for member in self.with_role(role):
             member.retired = True
-        running = [member.process for member in self.of(role) if member.process is not None]
+        running = [member.process for member in self.with_role(role) if member.process is not None]
         for process in running:
             process.send_signal(process.spec.stop_signal)
         for process in running:
             process.stop()
-            # One that has only just been started does not know the signal yet.
+            # A client that has just started has no SIGTERM handler yet.
             if process.returncode not in (0, -signal.SIGTERM):
-                self._note_crash(process)
+                self._record_crash(process)
 
     def close(self) -> None:
-        """Stop whoever still runs."""
+        """Kill all remaining clients."""
         for member in self.members:
             if member.process is not None:
                 member.process.kill_group()
                 member.process.stop()
-        self._guard.close()
+        self._watchdog.close()
 
-    def _start(self, member: Member) -> None:
+    def _start(self, member: ClientProcess) -> None:
         log = RotatingLog(self._folder / f"{member.name}.log", name=member.name)
         spec = ProcessSpec(
             name=member.name,
@@ -117,11 +117,11 @@ class Crew:
             environment={"PYTHONUNBUFFERED": "1"},
             stop_timeout_seconds=STOP_SECONDS,
         )
-        member.process = ManagedProcess(spec, log=log, guard=self._guard)
+        member.process = ManagedProcess(spec, log=log, watchdog=self._watchdog)
         member.process.spawn()
 
 
-def _everybody() -> Iterator[tuple[Role, str]]:
+def _roles_and_names() -> Iterator[tuple[Role, str]]:
     for role, count in {Role.PRODUCER: PRODUCERS, **CONSUMERS}.items():
         for number in range(1, count + 1):
             yield role, f"{role}-{number}"

@@ -1,4 +1,4 @@
-"""A browser that looks on while the product runs."""
+"""Watch a topic's dashboard page in a browser while the demo runs."""
 
 from __future__ import annotations
 
@@ -11,30 +11,29 @@ from playwright.sync_api import Page, sync_playwright
 
 from tests.system.browser.conftest import ARGUMENTS, CHROMIUM
 
-LOOK_MS = 300
-SHOWN = "all => all.map(one => Number(one.dataset.segment))"
+POLL_INTERVAL_MS = 300
+SEGMENT_IDS_SCRIPT = "all => all.map(one => Number(one.dataset.segment))"
 
 
 @dataclass
-class Witness:
-    """What was seen on a topic's page that was opened once and never loaded again."""
+class MapHistory:
+    """Everything that the topic map displayed, and whether the page was reloaded."""
 
     segments: set[int] = field(default_factory=set)
     marks: set[str] = field(default_factory=set)
     reloaded: bool = False
 
-    def look(self, page: Page) -> None:
-        """Note what the map shows now."""
-        self.segments |= set(page.eval_on_selector_all(".segment", SHOWN))
+    def sample(self, page: Page) -> None:
+        self.segments |= set(page.eval_on_selector_all(".segment", SEGMENT_IDS_SCRIPT))
         self.marks |= set(page.eval_on_selector_all(".mark", "all => all.map(one => one.dataset.mark)"))
         self.reloaded = self.reloaded or not page.evaluate("() => window.untouched === true")
 
 
-def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_directory: Path) -> Witness:
-    """Log in as soon as the topic exists, and look at its page until the process has ended."""
-    witness = Witness()
-    if CHROMIUM is None or not _exists(process, f"{url}/admin/v2/scalable/{path}", data_directory):
-        return witness
+def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_directory: Path) -> MapHistory:
+    """Log in once the topic exists, and sample its page until the process exits."""
+    history = MapHistory()
+    if CHROMIUM is None or not _wait_for_topic(process, f"{url}/admin/v2/scalable/{path}", data_directory):
+        return history
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         page = browser.new_page()
@@ -45,14 +44,14 @@ def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_dir
         page.wait_for_selector("#live.live")
         page.evaluate("() => { window.untouched = true; }")
         while process.poll() is None:
-            witness.look(page)
-            page.wait_for_timeout(LOOK_MS)
+            history.sample(page)
+            page.wait_for_timeout(POLL_INTERVAL_MS)
         browser.close()
-    return witness
+    return history
 
 
-def _exists(process: subprocess.Popen[str], url: str, data_directory: Path) -> bool:
-    """Ask for the topic until it is there; tell False when the process ends before."""
+def _wait_for_topic(process: subprocess.Popen[str], url: str, data_directory: Path) -> bool:
+    """Poll until the topic exists. Return False if the process exits first."""
     while process.poll() is None:
         try:
             token = (data_directory / "admin-token").read_text().strip()
@@ -61,7 +60,7 @@ def _exists(process: subprocess.Popen[str], url: str, data_directory: Path) -> b
         except (OSError, httpx.TransportError):
             pass
         try:
-            process.wait(LOOK_MS / 1000)
+            process.wait(POLL_INTERVAL_MS / 1000)
         except subprocess.TimeoutExpired:
             continue
     return False

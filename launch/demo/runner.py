@@ -1,4 +1,4 @@
-"""One run of the demo: produce hot, then cold; a group of two reads; wait for what must happen."""
+"""Run the demo: publish at a high rate, then a low rate, while two consumers read."""
 
 import asyncio
 import json
@@ -7,11 +7,11 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-from launch.data_directory import RunningServices, alone
+from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo.audit import Audit
 from launch.demo.events import Event
 from launch.demo.observer import Observer
-from launch.demo.plan import FAST_SHARE, MERGES_WANTED, SPLITS_WANTED, Plan
+from launch.demo.plan import FAST_SHARE, MIN_MERGES, MIN_SPLITS, Plan
 from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
 from scalable.domain.errors import TopicNotFound
@@ -19,16 +19,16 @@ from scalable.domain.errors import TopicNotFound
 SUBSCRIPTION = "demo"
 PREPARING = "preparing"
 PACE_SECONDS = 0.02
-LONGEST_CATCH_UP_SECONDS = 0.2
+MAX_CATCH_UP_SECONDS = 0.2
 PIPELINE_SECONDS = 360.0
 MERGE_SECONDS = 180.0
 STALL_SECONDS = 60.0
-MAP_SECONDS = 24 * 3600
-"""How long segments stay on the map of the topic after they were sealed."""
+RETENTION_SECONDS = 24 * 3600
+"""Keeps sealed segments visible on the dashboard's map."""
 
 
-class Journey:
-    """The state of a run, read by the display while it goes on."""
+class Demo:
+    """One run of the demo. The progress display reads its public attributes."""
 
     def __init__(self, plan: Plan, services: RunningServices) -> None:
         self.plan = plan
@@ -39,94 +39,93 @@ class Journey:
         self._topic = plan.stream.topic
         self._admin = Admin(services.url, services.admin_token)
         self.observer = Observer(self._admin, ServiceAddress(services.url, services.admin_token), self._topic)
-        self._heat_is_over = False
-        self._begun = time.monotonic()
-        self._progress = time.monotonic()
+        self._hot_phase_done = False
+        self._started_at = time.monotonic()
+        self._last_delivery_at = time.monotonic()
 
     @property
     def seconds(self) -> float:
-        """Return the seconds since the beginning."""
-        return time.monotonic() - self._begun
+        return time.monotonic() - self._started_at
 
     async def run(self) -> None:
-        """Go through all phases; raises LaunchError when something that must happen does not."""
+        """Run all phases. Raise LaunchError if one times out or the topic is in use."""
         lock = self._services.data_directory / f"demo-{self._topic.name}.lock"
-        hint = "wait for its end, or let the demo send another stream (--stream)"
-        with alone(lock, f"a demo with {self._topic}", hint):
+        hint = "wait for it to finish, or choose another data set with --stream"
+        with exclusive_lock(lock, f"a demo with {self._topic}", hint):
             await self._run()
 
     async def _run(self) -> None:
         events = asyncio.create_task(asyncio.to_thread(self.plan.stream.read, self.plan.events))
         helpers: list[asyncio.Task[None]] = []
         try:
-            await asyncio.to_thread(self._make_topic)
+            await asyncio.to_thread(self._recreate_topic)
             helpers.append(asyncio.create_task(self.observer.run()))
             helpers.append(asyncio.create_task(self._consume("reader-1")))
             helpers.append(asyncio.create_task(self._join_later()))
-            await first_failure(self._travel(await events), helpers)
+            await run_with_helpers(self._run_phases(await events), helpers)
         finally:
             for task in helpers:
                 task.cancel()
             await asyncio.gather(*helpers, return_exceptions=True)
             self._admin.close()
 
-    def _make_topic(self) -> None:
+    def _recreate_topic(self) -> None:
         with suppress(TopicNotFound):
             if "demo" not in self._admin.get_topic(self._topic)["properties"]:
                 raise LaunchError(
-                    f"{self._topic} was not made by a demo, which would delete it with all its messages;"
-                    " delete it yourself, or let the demo send another stream (--stream)"
+                    f"{self._topic} exists and was not created by the demo; "
+                    "delete it, or choose another data set with --stream"
                 )
             self._admin.delete_topic(self._topic, force=True)
         self._admin.create_topic(self._topic, properties={"demo": self._topic.name})
         self._admin.set_policy(self._topic, self.plan.policy)
-        self._admin.set_lifetimes(self._topic, retention_seconds=MAP_SECONDS)
+        self._admin.set_retention(self._topic, RETENTION_SECONDS)
         self._admin.create_subscription(self._topic, SUBSCRIPTION)
 
-    async def _travel(self, events: Iterator[Event]) -> None:
+    async def _run_phases(self, events: Iterator[Event]) -> None:
         async with AsyncProducer(
             self._services.url, self._topic, self._services.admin_token, name="demo"
         ) as producer:
-            await self._trickle(producer, events)
-            await self._heat(producer, events)
-            await self._cool(producer, events)
+            await self._warm_up(producer, events)
+            await self._publish_hot(producer, events)
+            await self._publish_cold(producer, events)
             self.phase = "flushing"
-        self.phase = "reading the rest"
+        self.phase = "consuming the backlog"
         await self._until_all_consumed()
         await self._wait_for_scaling()
-        await self._wait_for_a_report()
+        await self._wait_for_load_report()
         self.phase = "done"
 
-    async def _trickle(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
-        """Heat is of no use before somebody measures it; a trickle keeps the measuring going."""
+    async def _warm_up(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
+        """Publish slowly until Spark reports load, because the autoscaler cannot react before then."""
         self.phase = "waiting for Spark's first load report"
         measured = asyncio.create_task(
             self.observer.until(
-                lambda: self.observer.sight.load_known,
+                lambda: self.observer.stats.load_known,
                 timeout_seconds=PIPELINE_SECONDS,
-                what="a load report of the Spark job (an instance that was started with --no-spark has none)",
+                description="a load report from Spark (not available with --no-spark)",
             )
         )
-        most = self.plan.events // 4
-        await self._pace(producer, events, most, self.plan.trickle_rate, enough=measured.done)
+        max_events = self.plan.events // 4
+        await self._pace(producer, events, max_events, self.plan.warm_up_rate, should_stop=measured.done)
         await measured
 
-    async def _heat(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
-        """Send fast; in the second half only as fast as is needed while splits are late."""
+    async def _publish_hot(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
+        """Publish at the full rate. If splits are late, slow down to make the remaining events last."""
         self.phase = "hot"
         last = self.plan.events - self.plan.cold_events
         fast = int((last - self.sent) * FAST_SHARE)
         await self._pace(producer, events, fast, self.plan.hot_rate)
-        if self.plan.wants_scaling:
-            rate = self.plan.lasting_rate
-            await self._pace(producer, events, last - self.sent, rate, enough=self._has_split_enough)
+        if self.plan.expects_scaling:
+            rate = self.plan.sustained_rate
+            await self._pace(producer, events, last - self.sent, rate, should_stop=self._has_split_enough)
         await self._pace(producer, events, last - self.sent, self.plan.hot_rate)
-        self._heat_is_over = True
+        self._hot_phase_done = True
 
     def _has_split_enough(self) -> bool:
-        return self.observer.sight.splits >= SPLITS_WANTED
+        return self.observer.stats.splits >= MIN_SPLITS
 
-    async def _cool(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
+    async def _publish_cold(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
         self.phase = "cold"
         await self._pace(producer, events, self.plan.events - self.sent, self.plan.cold_rate)
 
@@ -137,39 +136,37 @@ class Journey:
         count: int,
         rate: float,
         *,
-        enough: Callable[[], bool] = lambda: False,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Send up to `count` events at `rate` per second; a machine that is slower sets the pace itself."""
-        last, due, then = self.sent + count, float(self.sent + 1), time.monotonic()
-        while self.sent < last and not enough():
+        """Publish up to `count` events at no more than `rate` per second."""
+        last, due, previous = self.sent + count, float(self.sent + 1), time.monotonic()
+        while self.sent < last and not should_stop():
             while self.sent < min(last, int(due)):
                 await self._send(producer, next(events))
             await asyncio.sleep(PACE_SECONDS)
             now = time.monotonic()
-            # What a busy moment held up is not caught up with: a burst would starve the readers beside it.
-            due, then = due + rate * min(now - then, LONGEST_CATCH_UP_SECONDS), now
+            # Limit catching up after a stall. A burst would starve the consumers on this event loop.
+            due, previous = due + rate * min(now - previous, MAX_CATCH_UP_SECONDS), now
 
     async def _send(self, producer: AsyncProducer, event: Event) -> None:
         delivered = await producer.submit(event.key, event.value)
         self.sent += 1
-        delivered.add_done_callback(lambda done: self._note_durable(event, done))
+        delivered.add_done_callback(lambda done: self._on_receipt(event, done))
 
-    def _note_durable(self, event: Event, done: "asyncio.Future[MessageId]") -> None:
+    def _on_receipt(self, event: Event, done: "asyncio.Future[MessageId]") -> None:
         if done.cancelled() or done.exception() is not None:
             self.audit.failures.append(
                 f"event {event.number}: {done if done.cancelled() else done.exception()}"
             )
         else:
-            self.audit.note_produced(event)
-
-    # Reading
+            self.audit.record_produced(event)
 
     async def _join_later(self) -> None:
-        """Join when there is a segment for a second reader, so that load alone asks for the first split."""
+        """Start the second consumer after the first split, so that the consumer count cannot cause it."""
         await self.observer.until(
-            lambda: self.observer.active_segments > 1 or self._heat_is_over,
+            lambda: self.observer.active_segments > 1 or self._hot_phase_done,
             timeout_seconds=3_600,
-            what="a second segment",
+            description="a second segment",
         )
         await self._consume("reader-2")
 
@@ -178,39 +175,43 @@ class Journey:
             self._services.url, self._topic, SUBSCRIPTION, self._services.admin_token, name=name
         ) as consumer:
             async for message in consumer:
-                self.audit.note_consumed(message.key, int(json.loads(message.value)["number"]))
+                self.audit.record_consumed(message.key, int(json.loads(message.value)["number"]))
                 consumer.acknowledge(message)
-                self._progress = time.monotonic()
+                self._last_delivery_at = time.monotonic()
 
     async def _until_all_consumed(self) -> None:
-        self._progress = time.monotonic()
+        self._last_delivery_at = time.monotonic()
         while self.audit.lost:
-            if time.monotonic() - self._progress > STALL_SECONDS:
-                raise LaunchError(f"nothing arrived for {STALL_SECONDS:.0f} s; {self.audit.lost} are missing")
+            if time.monotonic() - self._last_delivery_at > STALL_SECONDS:
+                raise LaunchError(
+                    f"no event arrived for {STALL_SECONDS:.0f} s; {self.audit.lost} are missing"
+                )
             await asyncio.sleep(PACE_SECONDS)
 
     async def _wait_for_scaling(self) -> None:
-        if not self.plan.wants_scaling:
+        if not self.plan.expects_scaling:
             return
         self.phase = "waiting for a merge"
-        sight = self.observer.sight
+        stats = self.observer.stats
         await self.observer.until(
-            lambda: sight.merges >= MERGES_WANTED, timeout_seconds=MERGE_SECONDS, what="a merge by load"
+            lambda: stats.merges >= MIN_MERGES,
+            timeout_seconds=MERGE_SECONDS,
+            description="an automatic merge",
         )
 
-    async def _wait_for_a_report(self) -> None:
-        """Where Spark measures already, a short run is over before its own topic was measured."""
+    async def _wait_for_load_report(self) -> None:
+        """Wait for a report on this topic. If Spark was already running, a short run can finish first."""
         self.phase = "waiting for a load report"
-        sight = self.observer.sight
+        stats = self.observer.stats
         await self.observer.until(
-            lambda: bool(sight.load_reports),
+            lambda: bool(stats.load_reports),
             timeout_seconds=PIPELINE_SECONDS,
-            what="a load report of its own",
+            description="a load report for the demo topic",
         )
 
 
-async def first_failure(work: Coroutine[Any, Any, None], helpers: Sequence[asyncio.Task[None]]) -> None:
-    """Run the work to its end, or raise what a helper failed with before."""
+async def run_with_helpers(work: Coroutine[Any, Any, None], helpers: Sequence[asyncio.Task[None]]) -> None:
+    """Await `work`. If a helper task fails first, cancel `work` and raise that error."""
     task = asyncio.create_task(work)
     try:
         while not task.done():

@@ -1,4 +1,4 @@
-"""What a soak does to the product while it works: kills, splits and merges, all by one seed."""
+"""Random process kills, splits and merges, chosen from the soak test's seed."""
 
 import asyncio
 import random
@@ -8,108 +8,106 @@ from typing import Any
 import httpx
 
 from launch.instance import Instance
-from launch.services import serves
-from launch.soak.crew import Crew
+from launch.services import is_healthy
+from launch.soak.client_pool import ClientPool
 from launch.soak.journal import Journal
 from launch.soak.plan import CONSUMERS, MAX_ACTIVE_SEGMENTS, MIN_ACTIVE_SEGMENTS, TOPIC, SoakPlan
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
-SHORT_ABSENCE_SECONDS = (0.2, 2.0)
-LONG_ABSENCE_SECONDS = (8.0, 12.0)
-"""Longer than the grace period: the others get what the absent one had."""
-LONG_ABSENCES = 0.2
+SHORT_DOWNTIME_SECONDS = (0.2, 2.0)
+LONG_DOWNTIME_SECONDS = (8.0, 12.0)
+"""Exceeds the session grace period, so the consumer's segments are reassigned."""
+LONG_DOWNTIME_PROBABILITY = 0.2
 
 
 class Killer:
-    """Kills clients, workers and nodes at random; what it killed comes back by itself."""
+    """Kills random consumers, workers and nodes. The client pool or the supervisor restarts them."""
 
-    def __init__(self, plan: SoakPlan, crew: Crew, instance: Instance, journal: Journal) -> None:
+    def __init__(self, plan: SoakPlan, clients: ClientPool, instance: Instance, journal: Journal) -> None:
         self._random = random.Random(f"{plan.seed}/kills")
         self._pause_seconds = plan.mean_kill_pause_seconds
-        self._crew, self._instance, self._journal = crew, instance, journal
+        self._clients, self._instance, self._journal = clients, instance, journal
         self.kills: dict[str, int] = {"consumer": 0, "worker": 0, "node": 0}
 
     async def run(self) -> None:
-        """Kill until cancelled."""
-        strikes: list[tuple[str, Callable[[], bool]]] = [
+        actions: list[tuple[str, Callable[[], bool]]] = [
             *[("consumer", self._kill_consumer)] * 3,
             ("worker", self._kill_worker),
             *[("node", self._kill_node)] * 2,
         ]
         while True:
             await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
-            kind, strike = self._random.choice(strikes)
-            self.kills[kind] += await asyncio.to_thread(strike)
+            kind, action = self._random.choice(actions)
+            self.kills[kind] += await asyncio.to_thread(action)
 
     def _kill_consumer(self) -> bool:
         role = self._random.choice(list(CONSUMERS))
-        member = self._random.choice(self._crew.of(role))
-        long = self._random.random() < LONG_ABSENCES
-        away_seconds = self._random.uniform(*(LONG_ABSENCE_SECONDS if long else SHORT_ABSENCE_SECONDS))
-        self._journal.struck(member.name, away_seconds)
-        return self._crew.kill(member, away_seconds=away_seconds)
+        member = self._random.choice(self._clients.with_role(role))
+        long = self._random.random() < LONG_DOWNTIME_PROBABILITY
+        downtime_seconds = self._random.uniform(*(LONG_DOWNTIME_SECONDS if long else SHORT_DOWNTIME_SECONDS))
+        self._journal.record_fault(member.name, downtime_seconds)
+        return self._clients.kill(member, downtime_seconds=downtime_seconds)
 
     def _kill_worker(self) -> bool:
         return self._kill_process(self._random.choice(self._instance.workers))
 
     def _kill_node(self) -> bool:
-        """Kill a node while another one serves; with none at all nothing would be tried but waiting."""
+        """Kill a node only if another is ready. A full outage would not exercise failover."""
         victim = self._random.randrange(len(self._instance.nodes))
         others = [url for number, url in enumerate(self._instance.running.urls) if number != victim]
-        if not any(serves(f"{url}/readyz") for url in others):
+        if not any(is_healthy(f"{url}/readyz") for url in others):
             return False
         return self._kill_process(self._instance.nodes[victim])
 
     def _kill_process(self, name: str) -> bool:
-        self._journal.struck(name)
+        self._journal.record_fault(name)
         return self._instance.kill(name)
 
 
-class Reshaper:
-    """Asks for splits and merges at random, by REST."""
+class LayoutChanger:
+    """Requests random splits and merges through the REST API."""
 
     def __init__(self, plan: SoakPlan, admin: Admin) -> None:
         self._random = random.Random(f"{plan.seed}/shapes")
-        self._pause_seconds = plan.mean_reshape_pause_seconds
+        self._pause_seconds = plan.mean_layout_change_pause_seconds
         self._admin = admin
         self.splits = self.merges = self.unfinished = 0
 
     async def run(self) -> None:
-        """Reshape until cancelled."""
         while True:
             await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
-            await asyncio.to_thread(self._try)
+            await asyncio.to_thread(self._try_change)
 
-    def _try(self) -> None:
-        """Ask for something; a node that died or a segment that is taken means another try later."""
+    def _try_change(self) -> None:
+        """Request a change. Dead nodes and busy segments are expected, so errors are ignored."""
         try:
-            self._reshape()
-            self.count()
+            self._request_change()
+            self.refresh_counts()
         except (ScalableError, ConnectionLost, httpx.HTTPError):
             return
 
-    def _reshape(self) -> None:
+    def _request_change(self) -> None:
         segments = self._admin.get_topic(TOPIC)["segments"].items()
         active = sorted(
             (each["hashRange"]["start"], int(key)) for key, each in segments if each["state"] == "ACTIVE"
         )
-        if self._splits_next(len(active)):
+        if self._should_split(len(active)):
             self._admin.split(TOPIC, self._random.choice(active)[1], wait=False)
         else:
             left = self._random.randrange(len(active) - 1)
             self._admin.merge(TOPIC, [active[left][1], active[left + 1][1]], wait=False)
 
-    def _splits_next(self, active: int) -> bool:
-        """Choose between a split and a merge; the first merge does not wait for its luck."""
+    def _should_split(self, active: int) -> bool:
+        """Choose between a split and a merge. The first merge is forced so that short runs include one."""
         if active <= MIN_ACTIVE_SEGMENTS:
             return True
         if active >= MAX_ACTIVE_SEGMENTS or not self.merges:
             return False
         return self._random.random() < 0.5
 
-    def count(self) -> None:
-        """Count what has come to its end, and what has not."""
+    def refresh_counts(self) -> None:
+        """Refresh the counts of successful and unfinished operations."""
         operations: list[dict[str, Any]] = self._admin.list_operations(TOPIC, limit=1_000)
         done = [each["kind"] for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits, self.merges = done.count("SPLIT"), done.count("MERGE")

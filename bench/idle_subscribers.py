@@ -1,0 +1,28 @@
+"""Simulate idle nodes that receive, decode and discard every pub/sub event.
+
+Each has its own Redis connection. They share one process because 100 real nodes need too much memory.
+
+Usage: python -m bench.idle_subscribers COUNT REDIS_URL CHANNEL
+"""
+
+import asyncio
+import sys
+
+import msgspec
+import redis.asyncio
+
+
+async def listen(url: str, channel: str) -> None:
+    async with redis.asyncio.Redis.from_url(url) as client, client.pubsub() as pubsub:
+        await pubsub.subscribe(channel)
+        async for message in pubsub.listen():
+            if message["type"] == "message":
+                msgspec.json.decode(message["data"])
+
+
+async def main(count: int, url: str, channel: str) -> None:
+    await asyncio.gather(*(listen(url, channel) for _ in range(count)))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(int(sys.argv[1]), sys.argv[2], sys.argv[3]))

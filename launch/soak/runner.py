@@ -1,0 +1,202 @@
+"""Run a soak test: inject faults under load, drain the topic, then verify the journals."""
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from launch.instance import Instance
+from launch.processes.process import LaunchError
+from launch.soak import verification
+from launch.soak.client_pool import ClientPool
+from launch.soak.faults import Killer, LayoutChanger
+from launch.soak.infrastructure_faults import Interrupter
+from launch.soak.inspector import Inspector
+from launch.soak.journal import Journal
+from launch.soak.plan import CONSUMERS, DRAIN_SECONDS, STALL_SECONDS, TOPIC, Role, SoakPlan
+from launch.soak.verification import DeliveryReport, MessageKey
+from scalable.client import Admin
+from scalable.client.admin.subscriptions import Kind
+
+POLL_INTERVAL_SECONDS = 0.2
+WAIT_SECONDS = 60.0
+LAYOUT_CHANGE_SECONDS = 180.0
+"""Extra time without faults for a slow machine to complete at least one split and one merge."""
+MUST_BE_POSITIVE = ("produced", "kills", "splits", "merges")
+KINDS: dict[Role, Kind] = {Role.STREAM: "STREAM", Role.QUEUE: "QUEUE", Role.CHECKPOINT: "CHECKPOINT"}
+PROCESSED = {
+    Role.STREAM: verification.received,
+    Role.QUEUE: verification.received,
+    Role.CHECKPOINT: verification.checkpointed,
+}
+VERIFIERS = {
+    Role.STREAM: verification.verify_stream,
+    Role.QUEUE: verification.verify_queue,
+    Role.CHECKPOINT: verification.verify_checkpoint,
+}
+
+
+class Soak:
+    """One soak test run. The progress display reads its public attributes."""
+
+    def __init__(self, plan: SoakPlan, instance: Instance, folder: Path) -> None:
+        self.plan = plan
+        self._folder = folder
+        services = instance.running
+        self._admin = Admin(services.urls, services.admin_token)
+        self.clients = ClientPool(plan, services, folder)
+        faults = Journal(folder / "faults.journal")
+        self.killer = Killer(plan, self.clients, instance, faults)
+        self.interrupter = Interrupter(plan, instance, faults)
+        self.layout_changer = LayoutChanger(plan, self._admin)
+        self.inspector = Inspector(self._admin)
+        self.phase = "starting"
+        self.reports: dict[Role, DeliveryReport] = {}
+        self.produced: set[MessageKey] = set()
+        self._started_at = time.monotonic()
+
+    @property
+    def seconds(self) -> float:
+        return time.monotonic() - self._started_at
+
+    def received(self, role: Role) -> set[MessageKey]:
+        return verification.received(self.clients.journals(role))
+
+    async def run(self) -> None:
+        """Run all phases. Raise LaunchError if a split or merge never finishes."""
+        try:
+            await asyncio.to_thread(self._set_up)
+            await self._work()
+            await self._finish()
+        finally:
+            await asyncio.to_thread(self.clients.close)
+            self._admin.close()
+
+    def _set_up(self) -> None:
+        self._admin.create_topic(TOPIC)
+        self._admin.set_policy(TOPIC, {"enabled": False})
+        for role in CONSUMERS:
+            self._admin.create_subscription(TOPIC, role, kind=KINDS[role])
+
+    async def _work(self) -> None:
+        """Inject faults for the planned duration, then drain the topic."""
+        self.phase = "injecting faults"
+        inspecting = asyncio.create_task(self.inspector.run())
+        restarting = asyncio.create_task(self._restart_clients())
+        changing_layout = asyncio.create_task(self.layout_changer.run())
+        injecting = [asyncio.create_task(each.run()) for each in (self.killer, self.interrupter)]
+        tasks = [inspecting, restarting, changing_layout, *injecting]
+        try:
+            done, _ = await asyncio.wait(
+                tasks, timeout=self.plan.seconds, return_when=asyncio.FIRST_EXCEPTION
+            )
+            for task in done:
+                task.result()
+            await _until(lambda: any(self.killer.kills.values()), WAIT_SECONDS)
+            await _cancel(injecting)
+            await _until(
+                lambda: self.layout_changer.splits > 0 and self.layout_changer.merges > 0,
+                LAYOUT_CHANGE_SECONDS,
+            )
+            await _cancel([changing_layout])
+            await self._drain()
+        finally:
+            await _cancel(tasks)
+
+    async def _restart_clients(self) -> None:
+        while True:
+            self.clients.restart_due()
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    async def _drain(self) -> None:
+        """Stop the producers and wait for every subscription to catch up."""
+        self.phase = "draining"
+        await asyncio.to_thread(self.clients.stop, Role.PRODUCER)
+        self.produced = verification.sent(self.clients.journals(Role.PRODUCER))
+        await _until(_Drain(self._missing), DRAIN_SECONDS)
+        if self._missing():
+            # Save the backlogs to help diagnose the lost messages.
+            stats = await asyncio.to_thread(self._admin.get_stats, TOPIC)
+            (self._folder / "stats.json").write_text(json.dumps(stats, indent=1))
+        await self._wait_for_operations()
+
+    def _missing(self) -> int:
+        """Count the unprocessed messages across all subscriptions."""
+        return sum(len(self.produced - done(self.clients.journals(role))) for role, done in PROCESSED.items())
+
+    async def _wait_for_operations(self) -> None:
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                while True:
+                    await asyncio.to_thread(self.layout_changer.refresh_counts)
+                    if not self.layout_changer.unfinished:
+                        return
+                    await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        except TimeoutError:
+            raise LaunchError(f"{self.layout_changer.unfinished} operations did not finish in time") from None
+
+    async def _finish(self) -> None:
+        self.phase = "verifying"
+        for role in CONSUMERS:
+            await asyncio.to_thread(self.clients.stop, role)
+        for role in CONSUMERS:
+            self.reports[role] = VERIFIERS[role](self.produced, self.clients.journals(role))
+        self.phase = "done"
+
+    def result(self) -> dict[str, Any]:
+        """Return the result in the format of `./run soak --json`."""
+        found = self.reports.values()
+        return {
+            "produced": len(self.produced),
+            "lost": sum(each.lost for each in found),
+            "reordered": sum(each.reordered for each in found),
+            "duplicated_beyond_window": sum(each.duplicated for each in found),
+            "assignment_violations": len(self.inspector.violations),
+            "kills": sum(self.killer.kills.values()),
+            "splits": self.layout_changer.splits,
+            "merges": self.layout_changer.merges,
+        }
+
+    def problems(self) -> list[str]:
+        """Return examples of delivery errors, invariant violations and client crashes."""
+        found = [f"{role}: {example}" for role, each in self.reports.items() for example in each.examples]
+        found += self.inspector.violations[:10] + self.clients.crashes[:5]
+        result = self.result()
+        return found + [
+            f"{name} is 0, so the run is inconclusive" for name in MUST_BE_POSITIVE if not result[name]
+        ]
+
+
+class _Drain:
+    """A condition that becomes true when no messages are missing or progress has stalled."""
+
+    def __init__(self, missing: Callable[[], int]) -> None:
+        self._missing = missing
+        self._min_missing: int | None = None
+        self._progress_at = time.monotonic()
+
+    def __call__(self) -> bool:
+        now, missing = time.monotonic(), self._missing()
+        if self._min_missing is None or missing < self._min_missing:
+            self._min_missing, self._progress_at = missing, now
+        return not missing or now - self._progress_at > STALL_SECONDS
+
+
+async def _until(done: Callable[[], bool], seconds: float) -> bool:
+    """Poll until `done` returns True. Return False on timeout."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while True:
+                if done():
+                    return True
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+    return False
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
