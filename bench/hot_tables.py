@@ -21,7 +21,7 @@ from django.core.management import call_command
 from bench.report import machine
 from launch.sandbox import Sandbox
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.base import NewStore, SegmentKey, SegmentStorage
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 
@@ -56,7 +56,7 @@ Appends leave no dead rows, so a long transaction does not slow them down. The r
 counter update has more dead versions to skip. An acknowledgement leaves one dead row, the previous cursor
 position, which vacuum removes after the transaction ends. See the [storage design](../design/storage.md).
 """
-LOG_TABLES = ("segment_log", "segment_batch", "segment_mark", "segment_cursor")
+LOG_TABLES = ("segment_log", "segment_batch", "segment_sequence", "segment_cursor")
 WATCHED = (*LOG_TABLES, "segment_position", "bench_counter")
 DEAD_ROWS = "SELECT relname, n_dead_tup FROM pg_stat_user_tables WHERE relname = ANY(%s)"
 
@@ -88,7 +88,9 @@ class HotTables:
         self._connection = psycopg.connect(url, autocommit=True)
         self._connection.execute("CREATE TABLE bench_counter (id integer PRIMARY KEY, next_offset bigint)")
         self._connection.execute("INSERT INTO bench_counter VALUES (0, 0)")
-        self._storage.create(KEY, hash_range=FULL_RANGE, subscriptions=["s"], fence=None)
+        self._storage.create(
+            incarnation=KEY.incarnation, stores=[NewStore(KEY.segment_id, FULL_RANGE, ["s"])]
+        )
         self._sequence = 0
 
     def run(self, seconds: float) -> Iterator[Sample]:

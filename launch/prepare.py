@@ -9,7 +9,7 @@ from pathlib import Path
 
 import django
 from django.contrib.auth import get_user_model
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from launch.embedded.service import write_private_file
 
@@ -43,7 +43,10 @@ def ensure_superuser(directory: Path) -> None:
 
 def main(directory: Path) -> None:
     django.setup()
-    call_command("migrate", interactive=False, verbosity=1)
+    try:
+        call_command("migrate", interactive=False, verbosity=1)
+    except CommandError as error:
+        sys.exit(str(error))
     write_tokens(directory)
     ensure_superuser(directory)
 

@@ -17,13 +17,10 @@ from pytest_django import DjangoDbBlocker
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
-from tests.support.databases import external_database, external_port
 from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
 from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
 from tests.support.warm_processes import WarmSandbox
-
-__all__ = ["external_database", "external_port"]
 
 SANDBOX = pytest.StashKey[Sandbox]()
 FAILED = pytest.StashKey[bool]()
@@ -146,7 +143,7 @@ def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[s
         cursor.execute("SELECT tablename FROM pg_tables WHERE schemaname = current_schema()")
         names = tuple(sorted({name for (name,) in cursor.fetchall()} - {"django_migrations"}))
         # Clean-up must be able to delete audit events. The test of this trigger enables it again.
-        cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_stays")
+        cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_no_truncate")
         cursor.execute("CREATE SCHEMA pristine")
         for name in names:
             cursor.execute(f"CREATE TABLE pristine.{name} AS TABLE {name}")

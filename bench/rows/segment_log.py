@@ -15,7 +15,7 @@ from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.base import NewStore, SegmentKey, SegmentStorage
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 
@@ -107,8 +107,8 @@ class Log:
         self._storage: SegmentStorage = get_storage()
 
     def reset(self) -> None:
-        self._storage.delete(KEY)
-        self._storage.create(KEY, hash_range=FULL_RANGE, subscriptions=[], fence=None)
+        self._storage.delete(incarnation=KEY.incarnation, segment_ids=[KEY.segment_id])
+        self._storage.create(incarnation=KEY.incarnation, stores=[NewStore(KEY.segment_id, FULL_RANGE, [])])
 
     def append(self, batches: Sequence[bytes]) -> None:
         """Append `BATCHES_PER_CALL` batches per commit."""
@@ -126,7 +126,7 @@ class Log:
             offset = page.next_offset
 
     def drop(self) -> None:
-        self._storage.delete(KEY)
+        self._storage.delete(incarnation=KEY.incarnation, segment_ids=[KEY.segment_id])
 
 
 def messages_per_second(work: Callable[[], None]) -> float:

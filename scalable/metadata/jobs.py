@@ -1,4 +1,4 @@
-"""Rows of batch jobs on Spark."""
+"""Queries for Spark batch jobs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from scalable.models.jobs import SparkJob
 
 @dataclass(frozen=True, slots=True)
 class JobRecord:
-    """A batch job: what was asked for, how far it is, and what came of it."""
+    """A batch job with its options, progress and result."""
 
     job_id: str
     kind: JobKind
@@ -37,7 +37,7 @@ class JobRecord:
 
 
 def insert(kind: JobKind, options: Mapping[str, Any], *, actor: str) -> JobRecord | None:
-    """Add a job that waits; None when one of its kind is not over."""
+    """Queue a job. Return None if a job of this kind is already queued or running."""
     row = SparkJob(
         id=uuid4(), kind=kind, state=JobState.QUEUED, options=dict(options), actor=actor[:300],
         created_at=ClockTimestamp(),
@@ -48,71 +48,71 @@ def insert(kind: JobKind, options: Mapping[str, Any], *, actor: str) -> JobRecor
     except IntegrityError:
         return None
     row.refresh_from_db()
-    return _view(row)
+    return _to_record(row)
 
 
 def unfinished(kind: JobKind) -> JobRecord | None:
-    """Give the job of a kind that is not over."""
+    """Return the queued or running job of this kind, if any."""
     row = SparkJob.objects.filter(kind=kind, state__in=UNFINISHED).first()
-    return None if row is None else _view(row)
+    return None if row is None else _to_record(row)
 
 
 def read(job_id: str, *, lock: bool = False) -> JobRecord:
-    """Read a job, and lock it until the transaction ends; raises JobNotFound."""
-    rows = SparkJob.objects.filter(pk=_key(job_id))
+    """Return a job, optionally locking it, or raise JobNotFound."""
+    rows = SparkJob.objects.filter(pk=_parse_id(job_id))
     row = (rows.select_for_update(no_key=True) if lock else rows).first()
     if row is None:
         raise JobNotFound(job_id=job_id[:100])
-    return _view(row)
+    return _to_record(row)
 
 
 def page(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobRecord]:
-    """Give jobs, the newest first."""
+    """Return a page of jobs, newest first."""
     rows = SparkJob.objects.order_by("-created_at", "id")
     if kind is not None:
         rows = rows.filter(kind=kind)
     if state is not None:
         rows = rows.filter(state=state)
-    return [_view(row) for row in rows[offset : offset + limit]]
+    return [_to_record(row) for row in rows[offset : offset + limit]]
 
 
 def claim(job_id: str, *, runner: str) -> bool:
-    """Let a runner have a job that waits, when it is the next one and no other runs."""
-    if next_in_line() != str(_key(job_id)):
+    """Assign a job to a runner. Return False unless it is first in the queue and no job is running."""
+    if next_queued() != str(_parse_id(job_id)):
         return False
-    waiting = SparkJob.objects.filter(pk=_key(job_id), state=JobState.QUEUED)
-    attempts = waiting.values_list("attempts", flat=True).first()
+    queued = SparkJob.objects.filter(pk=_parse_id(job_id), state=JobState.QUEUED)
+    attempts = queued.values_list("attempts", flat=True).first()
     if attempts is None:
         return False
     try:
         with transaction.atomic():
             return bool(
-                waiting.filter(attempts=attempts).update(
+                queued.filter(attempts=attempts).update(
                     state=JobState.RUNNING, runner=runner[:300], attempts=attempts + 1,
-                    started_at=ClockTimestamp(), seen_at=ClockTimestamp(), **_counted(Counts()),
+                    started_at=ClockTimestamp(), seen_at=ClockTimestamp(), **_progress_columns(Counts()),
                 )
             )  # fmt: skip
     except IntegrityError:
         return False
 
 
-def mark(job_id: str, *, runner: str, counts: Counts) -> bool:
-    """Note that a job's runner lives, and how far it is; False when it is no longer this runner's.
+def heartbeat(job_id: str, *, runner: str, counts: Counts) -> bool:
+    """Record a runner's heartbeat and progress. Return False if the runner no longer owns the job.
 
-    Counts that the database refuses are left as they were: for them no runner is taken for lost.
+    Invalid counts are ignored, so that they cannot make a healthy runner appear dead.
     """
     rows = _running(job_id, runner)
     try:
         with transaction.atomic():
-            return bool(rows.update(seen_at=ClockTimestamp(), **_counted(counts)))
+            return bool(rows.update(seen_at=ClockTimestamp(), **_progress_columns(counts)))
     except (IntegrityError, DataError):
         return bool(rows.update(seen_at=ClockTimestamp()))
 
 
-def put_back(job_id: str, *, runner: str) -> bool:
-    """Let a job wait again that its runner cannot go on with; False when it is no longer this runner's.
+def release(job_id: str, *, runner: str) -> bool:
+    """Requeue a job that its runner gives up voluntarily, without counting the attempt.
 
-    That was no attempt: nobody was lost.
+    Return False if the runner no longer owns the job.
     """
     rows = _running(job_id, runner)
     return bool(
@@ -122,7 +122,7 @@ def put_back(job_id: str, *, runner: str) -> bool:
     )
 
 
-def end(
+def finish(
     job_id: str,
     state: JobState,
     *,
@@ -130,55 +130,57 @@ def end(
     result: Mapping[str, Any] | None = None,
     error: str = "",
 ) -> bool:
-    """End a job that is not over; a runner ends only what is its own."""
-    rows = SparkJob.objects.filter(pk=_key(job_id), state__in=UNFINISHED)
+    """Move an unfinished job to a final state and return whether it changed.
+
+    If `runner` is set, it must own the job.
+    """
+    rows = SparkJob.objects.filter(pk=_parse_id(job_id), state__in=UNFINISHED)
     if runner is not None:
         rows = _running(job_id, runner)
     return bool(rows.update(state=state, ended_at=ClockTimestamp(), result=result, error=error))
 
 
 def request_cancel(job_id: str) -> None:
-    """Ask the runner of a job to end it."""
-    SparkJob.objects.filter(pk=_key(job_id)).update(cancel_requested=True)
+    """Set the flag that makes the runner cancel the job."""
+    SparkJob.objects.filter(pk=_parse_id(job_id)).update(cancel_requested=True)
 
 
-def lost(*, lease_seconds: float) -> list[JobRecord]:
-    """Lock and give the running job whose runner has shown no life for so long."""
-    silent = SparkJob.objects.filter(state=JobState.RUNNING, seen_at__lt=seconds_from_now(-lease_seconds))
-    return [_view(row) for row in silent.select_for_update(no_key=True, skip_locked=True)]
+def lock_expired(*, lease_seconds: float) -> list[JobRecord]:
+    """Lock and return running jobs with no heartbeat in the last `lease_seconds`."""
+    expired = SparkJob.objects.filter(state=JobState.RUNNING, seen_at__lt=seconds_from_now(-lease_seconds))
+    return [_to_record(row) for row in expired.select_for_update(no_key=True, skip_locked=True)]
 
 
 def requeue(job_id: str) -> None:
-    """Let a job wait again whose runner was lost; the caller holds its lock."""
-    SparkJob.objects.filter(pk=_key(job_id)).update(state=JobState.QUEUED, runner="", seen_at=None)
+    """Requeue a job whose runner died. The caller must hold the job's lock."""
+    SparkJob.objects.filter(pk=_parse_id(job_id)).update(state=JobState.QUEUED, runner="", seen_at=None)
 
 
-def next_in_line() -> str | None:
-    """Give the job that waits for longest, unless one runs."""
+def next_queued() -> str | None:
+    """Return the id of the oldest queued job, or None if there is none or a job is running."""
     if SparkJob.objects.filter(state=JobState.RUNNING).exists():
         return None
-    waiting = SparkJob.objects.filter(state=JobState.QUEUED).order_by("created_at")
-    key = waiting.values_list("pk", flat=True).first()
+    queued = SparkJob.objects.filter(state=JobState.QUEUED).order_by("created_at")
+    key = queued.values_list("pk", flat=True).first()
     return None if key is None else str(key)
 
 
-def forget(*, kept: int) -> int:
-    """Delete all but the newest jobs of those that are over."""
-    over = SparkJob.objects.exclude(state__in=UNFINISHED).order_by("-created_at", "id")
-    old = list(over.values_list("pk", flat=True)[kept : kept + 1_000])
+def delete_finished(*, kept: int) -> int:
+    """Delete up to 1,000 finished jobs, sparing the newest `keep`. Return the count."""
+    finished = SparkJob.objects.exclude(state__in=UNFINISHED).order_by("-created_at", "id")
+    old = list(finished.values_list("pk", flat=True)[kept : kept + 1_000])
     return SparkJob.objects.filter(Q(pk__in=old)).delete()[0]
 
 
 def ids() -> set[str]:
-    """Give the ids of all jobs."""
     return {str(key) for key in SparkJob.objects.values_list("pk", flat=True)}
 
 
 def _running(job_id: str, runner: str) -> Any:
-    return SparkJob.objects.filter(pk=_key(job_id), state=JobState.RUNNING, runner=runner[:300])
+    return SparkJob.objects.filter(pk=_parse_id(job_id), state=JobState.RUNNING, runner=runner[:300])
 
 
-def _counted(counts: Counts) -> dict[str, int]:
+def _progress_columns(counts: Counts) -> dict[str, int]:
     return {
         "stages_done": counts.stages_done,
         "stages_total": counts.stages_total,
@@ -187,14 +189,14 @@ def _counted(counts: Counts) -> dict[str, int]:
     }
 
 
-def _key(job_id: str) -> UUID:
+def _parse_id(job_id: str) -> UUID:
     try:
         return UUID(job_id)
     except ValueError:
         raise JobNotFound(job_id=job_id[:100]) from None
 
 
-def _view(row: SparkJob) -> JobRecord:
+def _to_record(row: SparkJob) -> JobRecord:
     return JobRecord(
         job_id=str(row.pk),
         kind=JobKind(row.kind),

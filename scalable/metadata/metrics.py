@@ -1,4 +1,4 @@
-"""Figures of the whole installation, for Prometheus: sums over the tables, and a bounded number of topics."""
+"""Queries behind the cluster-wide Prometheus metrics."""
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -30,8 +30,8 @@ SELECT
     (SELECT count(*) FROM scalable_evaluation WHERE load_known = false),
     (SELECT count(*) FROM scalable_evaluation WHERE failures > 0)
 """
-# One statement, so that what goes meanwhile is counted once: as a row, or in what rows that are gone counted.
-_COUNTED = """
+# A single snapshot counts a concurrently deleted row exactly once: in its own table or in RetiredCount.
+_COUNTERS = """
 SELECT name, sum(count) FROM (
     SELECT 'flaps' AS name, coalesce(sum(flaps), 0) AS count FROM scalable_evaluation
     UNION ALL
@@ -47,13 +47,13 @@ SELECT name, sum(count) FROM (
      WHERE outcome IS NOT NULL GROUP BY kind, outcome
     UNION ALL
     SELECT name, count FROM scalable_retiredcount
-) AS told GROUP BY name
+) AS counters GROUP BY name
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """Sums over everything; ages in seconds, None where there is nothing that ages."""
+    """Cluster-wide gauges. An age is None if there is nothing to measure."""
 
     topics: int
     active_segments: int
@@ -68,8 +68,8 @@ class Totals:
 
 
 @dataclass(frozen=True, slots=True)
-class TopicFigures:
-    """What the autoscaler has counted of a topic."""
+class TopicMetricsRecord:
+    """The autoscaler metrics of one topic."""
 
     incarnation: int
     name: str
@@ -81,8 +81,8 @@ class TopicFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
-    """What only rises, of what exists and of what is gone; operations by kind and outcome."""
+class ClusterCounters:
+    """Monotonic counters that include deleted rows. `operations` is keyed by (kind, outcome)."""
 
     flaps: int
     seals: int
@@ -91,8 +91,7 @@ class Counted:
     operations: Mapping[tuple[str, str], int]
 
 
-def totals() -> Totals:
-    """Sum everything up."""
+def read_totals() -> Totals:
     with connection.cursor() as cursor:
         cursor.execute(_TOTALS)
         row: tuple[Any, ...] = cursor.fetchone()
@@ -100,21 +99,21 @@ def totals() -> Totals:
     return Totals(*(int(value) for value in row[:5]), *ages, *row[8:])
 
 
-def counted() -> Counted:
-    """Sum up what only rises; each kind of operation and outcome has its number, 0 before the first."""
+def read_counters() -> ClusterCounters:
+    """Return the cluster-wide counters, with a zero for operation outcomes that have not occurred."""
     with connection.cursor() as cursor:
-        cursor.execute(_COUNTED)
-        told = {name: int(count) for name, count in cursor.fetchall()}
-    ended = {
-        (kind.value, outcome.value): told.get(f"operations.{kind.value}.{outcome.value}", 0)
+        cursor.execute(_COUNTERS)
+        counts = {name: int(count) for name, count in cursor.fetchall()}
+    operations = {
+        (kind.value, outcome.value): counts.get(f"operations.{kind.value}.{outcome.value}", 0)
         for kind, outcome in product(OperationKind, Outcome)
     }
-    return Counted(
-        flaps=told["flaps"],
-        seals=told["seals"],
-        assignment_changes=told["assignment_changes"],
-        failovers=told["failovers"],
-        operations=ended,
+    return ClusterCounters(
+        flaps=counts["flaps"],
+        seals=counts["seals"],
+        assignment_changes=counts["assignment_changes"],
+        failovers=counts["failovers"],
+        operations=operations,
     )
 
 
@@ -124,12 +123,12 @@ def running_operations() -> dict[str, int]:
     return {kind.value: 0 for kind in OperationKind} | dict(rows)
 
 
-def topics(*, limit: int) -> list[TopicFigures]:
-    """Give the busiest topics that are scaled, and of equals the oldest."""
+def topics(*, limit: int) -> list[TopicMetricsRecord]:
+    """Return metrics for the `limit` busiest non-system topics. Older topics win ties."""
     rows = Topic.objects.filter(evaluation__isnull=False).select_related("namespace", "evaluation")
     now = database_now()
     return [
-        TopicFigures(
+        TopicMetricsRecord(
             row.pk,
             str(TopicName(row.namespace.tenant, row.namespace.name, row.name)),
             row.active_segments,
@@ -145,13 +144,13 @@ def topics(*, limit: int) -> list[TopicFigures]:
 def segment_rates(
     incarnations: Collection[int], *, limit: int
 ) -> Iterator[tuple[int, int, tuple[float, ...]]]:
-    """Give (incarnation, segment id, rates) of active segments whose loads are known, the busiest first."""
+    """Yield (incarnation, segment id, rates) for the `limit` busiest active segments."""
     active = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
     keys = set(active.values_list("topic_id", "segment_id"))
     rows = SegmentLoad.objects.filter(topic_id__in=incarnations).order_by(F("msg_rate_in").desc(), "pk")
     fields = ("topic_id", "segment_id", "msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out")
-    shown = 0
+    count = 0
     for topic_id, segment_id, *rates in rows.values_list(*fields):
-        if (topic_id, segment_id) in keys and shown < limit:
-            shown += 1
+        if (topic_id, segment_id) in keys and count < limit:
+            count += 1
             yield topic_id, segment_id, tuple(rates)

@@ -1,0 +1,1 @@
+"""Table and data migrations. See `scalable.metadata.schema` for SQL functions and triggers."""

@@ -1,7 +1,7 @@
-"""Tables and constraints of the control plane; values and decisions live in `scalable.domain`.
+"""Django models for the metadata store.
 
-The database refuses a corrupt DAG by itself: see the exclusion constraint on `Segment`, the tiling trigger in
-the migrations, and the unique claim of unfinished operations.
+The database enforces the invariants of the segment DAG. Rules that Django cannot express as constraints
+are triggers, defined in `sql/triggers.sql`. Business logic is in `scalable.domain`.
 """
 
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
@@ -9,9 +9,9 @@ from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.controller import ControllerLease, Node
 from scalable.models.jobs import SparkJob
-from scalable.models.load import LoadTile, LoadWatermark, SegmentLoad
+from scalable.models.load import LoadRollup, LoadWatermark, SegmentLoad
 from scalable.models.operations import Operation, OperationClaim
-from scalable.models.subscriptions import Assignment, ConsumerRegistration, CursorMove, Subscription
+from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic
 
 __all__ = [
@@ -20,12 +20,11 @@ __all__ = [
     "AuditEvent",
     "ConsumerRegistration",
     "ControllerLease",
-    "CursorMove",
     "Decision",
     "Evaluation",
     "Grant",
     "IdempotentRequest",
-    "LoadTile",
+    "LoadRollup",
     "LoadWatermark",
     "Namespace",
     "Node",

@@ -1,7 +1,4 @@
-"""Tables of access: tenants, what roles were granted where, and the tokens that were given out.
-
-Triggers of the migration stamp every change of these tables, so that nodes notice it whoever made it.
-"""
+"""Tenants, grants and service tokens."""
 
 from django.contrib.postgres.fields import ArrayField
 from django.db import models
@@ -12,7 +9,7 @@ ACTIONS = ["produce", "consume", "lookup", "admin"]
 
 
 class Tenant(models.Model):
-    """A tenant; its admin roles may do all in its namespaces, and make and delete them."""
+    """A tenant. Its admin roles can create, manage and delete its namespaces."""
 
     name = models.CharField(max_length=255, unique=True)
     admin_roles = ArrayField(models.CharField(max_length=255), default=list)
@@ -26,9 +23,12 @@ class Tenant(models.Model):
             ),
         ]
 
+    def __str__(self) -> str:
+        return self.name
+
 
 class Grant(models.Model):
-    """What a role may do in a tenant, a namespace or a topic, which are named and need not exist."""
+    """A role's permissions on a tenant, namespace or topic. The namespace and topic need not exist yet."""
 
     tenant = models.CharField(max_length=255)
     namespace = models.CharField(max_length=255, default="", blank=True)
@@ -39,7 +39,7 @@ class Grant(models.Model):
 
     class Meta:
         constraints = [
-            # Four names of 255 characters would not fit into an entry of an index.
+            # Four 255-character names can exceed the size limit of an index entry, so three are hashed.
             models.UniqueConstraint(
                 F("tenant"),
                 MD5(Concat("namespace", Value("/"), "topic", Value("/"), "role")),
@@ -55,9 +55,12 @@ class Grant(models.Model):
         ]
         indexes = [models.Index(fields=["tenant", "namespace"], name="grant_by_scope")]
 
+    def __str__(self) -> str:
+        return f"{self.role} on {'/'.join(filter(None, (self.tenant, self.namespace, self.topic)))}"
+
 
 class ServiceToken(models.Model):
-    """A token that was given out, or is revoked, by its id (`jti`); the token itself is kept nowhere."""
+    """Metadata of an issued or revoked token, identified by its `jti` claim. The token is not stored."""
 
     token_id = models.CharField(max_length=64, unique=True)
     role = models.CharField(max_length=255)
@@ -78,11 +81,20 @@ class ServiceToken(models.Model):
             models.Index(fields=["token_id"], condition=Q(revoked_at__isnull=False), name="revoked_tokens")
         ]
 
+    def __str__(self) -> str:
+        return f"{self.token_id} ({self.role})"
+
 
 class AccessStamp(models.Model):
-    """The one row that changes with every change of access."""
+    """The version of the access rules, which nodes compare to invalidate their caches.
+
+    Triggers update this single row whenever a tenant, grant or existing token changes.
+    """
 
     stamp = models.UUIDField()
 
     class Meta:
-        constraints = [models.CheckConstraint(condition=Q(id=1), name="access_stamp_once")]
+        constraints = [models.CheckConstraint(condition=Q(id=1), name="access_stamp_singleton")]
+
+    def __str__(self) -> str:
+        return str(self.stamp)

@@ -1,16 +1,14 @@
-"""The table of the audit: who did what to what, when, with which outcome; rows are added and never changed.
-
-A trigger of the migration refuses to change or delete a row that is younger than thirty days.
-
-Tables of the administrative doors.
-"""
+"""The audit log and idempotency keys."""
 
 from django.db import models
 from django.db.models import Q
 
 
 class AuditEvent(models.Model):
-    """One thing that somebody did or tried; `outcome` is `done`, or the code of the error."""
+    """An action that was performed or attempted. `outcome` is `done` or an error code.
+
+    A trigger rejects all updates, and deletions of events that are less than 30 days old.
+    """
 
     at = models.DateTimeField()
     actor = models.CharField(max_length=300)
@@ -30,12 +28,15 @@ class AuditEvent(models.Model):
             models.Index(fields=["outcome", "-id"], name="audit_by_outcome"),
         ]
 
+    def __str__(self) -> str:
+        return f"{self.actor}: {self.action} {self.target}"
+
 
 class IdempotentRequest(models.Model):
-    """A request that came with an idempotency key, and its answer once there is one.
+    """A request with an idempotency key, and its stored response.
 
-    While it is worked on, `status` is NULL; what is not answered by `expires_at` may be done again, unless
-    `is_done` tells that its effect was committed.
+    `status` is NULL while the request is in progress. A request with no response by `expires_at` may run
+    again, unless `is_done` shows that its change was committed.
     """
 
     role = models.CharField(max_length=255)
@@ -55,3 +56,6 @@ class IdempotentRequest(models.Model):
                 name="idempotent_request_status",
             ),
         ]
+
+    def __str__(self) -> str:
+        return f"{self.key} ({self.role})"

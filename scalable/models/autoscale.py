@@ -1,4 +1,4 @@
-"""Models for autoscale."""
+"""The autoscaler's decision log, schedule and counters."""
 
 from django.contrib.postgres.fields import ArrayField
 from django.db import models
@@ -9,7 +9,7 @@ from scalable.models.topics import Topic
 
 
 class Decision(models.Model):
-    """A decision of the autoscaler, kept when it differs from the one before."""
+    """An autoscaler decision. It is logged only if it differs from the previous one."""
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="decisions")
     at = models.DateTimeField()
@@ -22,27 +22,31 @@ class Decision(models.Model):
     class Meta:
         indexes = [models.Index(fields=["topic", "-at"], name="decision_by_topic")]
 
+    def __str__(self) -> str:
+        return f"{self.action or 'No action'} ({self.rule})"
+
 
 class Evaluation(models.Model):
-    """When the autoscaler looks at a topic next, and what it has counted; a trigger makes the row.
+    """A topic's autoscaler schedule and counters. A trigger creates the row together with the topic.
 
-    Whoever changes what a decision is made from raises `marks` and brings `due_at` forward, in the
-    transaction of the change; one of loads not before `not_before`. An evaluation that finds other marks than
-    it began with leaves `due_at` alone, so that there is one more. `load_known` is what the last one assumed,
-    true as long as the pipeline's watermark is not older than `stale_after_seconds`; `settings_key` stands
-    for the settings that it was made under.
+    A transaction that changes an autoscaler input increments `input_version` and moves `due_at` earlier.
+    Load changes move it no earlier than `not_before`. If the version changes during an evaluation, the
+    topic stays due and is evaluated again.
+
+    `load_known` records whether the load watermark was younger than `stale_after_seconds` at the last
+    evaluation. `settings_key` identifies the server settings that it used.
     """
 
     topic = models.OneToOneField(Topic, on_delete=models.CASCADE, primary_key=True, related_name="evaluation")
     due_at = models.DateTimeField(db_index=True)
     not_before = models.DateTimeField()
-    marks = models.BigIntegerField(db_default=1)
+    input_version = models.BigIntegerField(db_default=1)
     evaluated_at = models.DateTimeField(null=True)
     failures = models.IntegerField(db_default=0)
     decision_key = models.TextField(null=True)
     load_known = models.BooleanField(null=True)
     stale_after_seconds = models.FloatField(db_default=0)
-    wants_tiles = models.BooleanField(db_default=False)
+    uses_rollups = models.BooleanField(db_default=False)
     settings_key = models.CharField(max_length=64, null=True)
     is_split_capped = models.BooleanField(db_default=False)
     is_merge_capped = models.BooleanField(db_default=False)
@@ -65,9 +69,18 @@ class Evaluation(models.Model):
             models.Index(fields=["settings_key"], name="evaluation_by_settings"),
         ]
 
+    def __str__(self) -> str:
+        return f"Evaluation of topic #{self.topic_id}"
+
 
 class RetiredCount(models.Model):
-    """What rows that are gone had counted, kept by triggers: the installation's counters never fall."""
+    """The contribution of deleted rows to a Prometheus counter.
+
+    Triggers maintain these totals so that the counters never decrease.
+    """
 
     name = models.CharField(max_length=64, primary_key=True)
     count = models.BigIntegerField()
+
+    def __str__(self) -> str:
+        return f"{self.name}: {self.count}"

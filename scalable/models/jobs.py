@@ -1,4 +1,4 @@
-"""The table of batch jobs on Spark: what was asked for, how far it is, and what came of it."""
+"""Spark batch jobs."""
 
 from django.db import models
 from django.db.models import F, Q
@@ -9,9 +9,9 @@ UNFINISHED = ["QUEUED", "RUNNING"]
 
 
 class SparkJob(models.Model):
-    """A batch job; while it is `RUNNING` its `runner` alone writes to it, and shows life by `seen_at`.
+    """A batch job. While it runs, `runner` owns it and updates `seen_at` as a heartbeat.
 
-    One job of a kind is unfinished at a time, and one of all runs.
+    Only one job runs at a time, and each kind has at most one unfinished job.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -38,17 +38,17 @@ class SparkJob(models.Model):
             models.CheckConstraint(condition=Q(kind__in=KINDS), name="job_kind"),
             models.CheckConstraint(condition=Q(state__in=STATES), name="job_state"),
             models.UniqueConstraint(
-                fields=["kind"], condition=Q(state__in=UNFINISHED), name="job_one_of_a_kind"
+                fields=["kind"], condition=Q(state__in=UNFINISHED), name="job_one_unfinished_per_kind"
             ),
-            models.UniqueConstraint(fields=["state"], condition=Q(state="RUNNING"), name="job_one_runs"),
+            models.UniqueConstraint(fields=["state"], condition=Q(state="RUNNING"), name="job_one_running"),
             models.CheckConstraint(
                 condition=Q(state__in=UNFINISHED, ended_at=None)
                 | (~Q(state__in=UNFINISHED) & Q(ended_at__isnull=False)),
-                name="job_end_has_a_time",
+                name="job_finished_has_end_time",
             ),
             models.CheckConstraint(
                 condition=~Q(state="RUNNING") | (~Q(runner="") & Q(seen_at__isnull=False)),
-                name="job_runs_by_somebody",
+                name="job_running_has_runner",
             ),
             models.CheckConstraint(
                 condition=Q(stages_done__lte=F("stages_total"), tasks_done__lte=F("tasks_total")),
@@ -56,3 +56,6 @@ class SparkJob(models.Model):
             ),
         ]
         indexes = [models.Index(fields=["-created_at", "id"], name="job_by_time")]
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.id}"

@@ -1,4 +1,4 @@
-"""Models for load."""
+"""Current and historical segment load."""
 
 from django.contrib.postgres.fields import ArrayField
 from django.db import models
@@ -8,7 +8,10 @@ from scalable.models.topics import Topic
 
 
 class SegmentLoad(models.Model):
-    """The last materially different rates of a segment (PIP-483); windows are measured from `modified_at`."""
+    """A segment's rates, updated only when they change significantly (PIP-483).
+
+    The autoscaler measures how long a load has lasted from `modified_at`.
+    """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
     segment_id = models.BigIntegerField()
@@ -21,17 +24,23 @@ class SegmentLoad(models.Model):
     class Meta:
         constraints = [models.UniqueConstraint(fields=["topic", "segment_id"], name="segment_load_unique")]
 
+    def __str__(self) -> str:
+        return f"Segment {self.segment_id} of topic #{self.topic_id}"
+
 
 class LoadWatermark(models.Model):
-    """How far the load pipeline has come: loads are complete up to `watermark`."""
+    """A load reporter's progress. Its reports are complete up to `watermark`."""
 
     reporter = models.CharField(max_length=255, primary_key=True)
     watermark = models.DateTimeField()
     updated_at = models.DateTimeField()
 
+    def __str__(self) -> str:
+        return self.reporter
 
-class LoadTile(models.Model):
-    """Incoming messages per second of a segment, by 1/32 of its range, in the minutes from `minute` on."""
+
+class LoadRollup(models.Model):
+    """Incoming messages per second for each 1/32 of a segment's range, over `span_minutes` from `minute`."""
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
     segment_id = models.BigIntegerField()
@@ -44,12 +53,15 @@ class LoadTile(models.Model):
     class Meta:
         constraints = [
             models.UniqueConstraint(
-                fields=["topic", "span_minutes", "minute", "segment_id"], name="load_tile_in_its_ring"
+                fields=["topic", "span_minutes", "minute", "segment_id"], name="load_rollup_unique"
             ),
-            models.CheckConstraint(condition=Q(span_minutes__in=[1, 10, 60]), name="load_tile_span"),
+            models.CheckConstraint(condition=Q(span_minutes__in=[1, 10, 60]), name="load_rollup_span"),
             models.CheckConstraint(
                 condition=Q(observed_ms__gt=0, observed_ms__lte=F("span_minutes") * 60_000),
-                name="load_tile_observed",
+                name="load_rollup_observed",
             ),
         ]
-        indexes = [models.Index(fields=["span_minutes", "minute"], name="load_tile_by_age")]
+        indexes = [models.Index(fields=["span_minutes", "minute"], name="load_rollup_by_age")]
+
+    def __str__(self) -> str:
+        return f"Segment {self.segment_id} of topic #{self.topic_id} at {self.minute:%Y-%m-%d %H:%M}"

@@ -1,4 +1,4 @@
-"""Models for operations."""
+"""Durable operations that change a topic's layout."""
 
 from django.db import models
 from django.db.models import Q
@@ -7,16 +7,15 @@ from scalable.models.topics import Topic
 
 
 class Operation(models.Model):
-    """A split, merge or rebucket: its plan, how far it got, and who drives it (`scalable.domain.topics.operations`).
+    """A split, merge or rebucket with its plan, progress and worker lease.
 
-    `results` keeps what a phase found out and a later one compares with, `timings` the milliseconds of each.
+    `timings` maps each phase to its duration in milliseconds.
     """
 
     id = models.UUIDField(primary_key=True)
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="operations")
     kind = models.CharField(max_length=8)
     plan = models.JSONField()
-    results = models.JSONField(default=dict)
     phase = models.CharField(max_length=20)
     outcome = models.CharField(max_length=9, null=True)
     error = models.JSONField(null=True)
@@ -39,13 +38,16 @@ class Operation(models.Model):
             models.Index(
                 fields=["topic", "finished_at"],
                 condition=Q(outcome__in=["FAILED", "ABORTED"]),
-                name="operation_in_vain_by_topic",
+                name="operation_failed_by_topic",
             ),
         ]
 
+    def __str__(self) -> str:
+        return f"{self.kind} {self.id}"
+
 
 class OperationClaim(models.Model):
-    """A segment that an unfinished operation works on: one operation each, disjoint ones side by side."""
+    """Reserves a segment for one unfinished operation. Operations on other segments can run concurrently."""
 
     operation = models.ForeignKey(Operation, on_delete=models.CASCADE, related_name="claims")
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
@@ -53,3 +55,6 @@ class OperationClaim(models.Model):
 
     class Meta:
         constraints = [models.UniqueConstraint(fields=["topic", "segment_id"], name="operation_claim_unique")]
+
+    def __str__(self) -> str:
+        return f"Segment {self.segment_id} of topic #{self.topic_id}"

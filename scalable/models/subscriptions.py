@@ -1,4 +1,4 @@
-"""Models for subscriptions."""
+"""Subscriptions, their consumers and segment assignments."""
 
 from django.db import models
 from django.db.models import Q
@@ -7,11 +7,11 @@ from scalable.models.topics import Topic
 
 
 class Subscription(models.Model):
-    """A named position on a topic; `assignment_generation` rises with any change of its assignment.
+    """A subscription to a topic. `assignment_generation` increases whenever its assignments change.
 
-    A CHECKPOINT group is a subscription whose cursors are what its last commit needs kept; those that do not
-    `holds_pruning` lose data that retention lets go. Commits of checkpoints from before its last restore,
-    which made `restored_generation`, are refused.
+    A CHECKPOINT group is a subscription whose cursors follow its last committed checkpoint. Unless
+    `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
+    before `restored_generation` cannot be committed.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -33,12 +33,8 @@ class Subscription(models.Model):
             ),
         ]
 
-
-class CursorMove(models.Model):
-    """A seek or skip that is under way on cursors outside this database, or that ended in the middle."""
-
-    subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="cursor_moves")
-    noted_at = models.DateTimeField()
+    def __str__(self) -> str:
+        return self.name
 
 
 class ConsumerRegistration(models.Model):
@@ -51,12 +47,15 @@ class ConsumerRegistration(models.Model):
     class Meta:
         constraints = [models.UniqueConstraint(fields=["subscription", "name"], name="consumer_unique")]
 
+    def __str__(self) -> str:
+        return self.name
+
 
 class Assignment(models.Model):
-    """Who owns a segment, or an entry bucket of it, for a subscription: one row, so never two owners.
+    """The consumer that owns a segment or entry bucket. The primary key rules out a second owner.
 
-    `bucket` is the index of the entry bucket on a key-shared subscription, else 0. `position` is where the
-    last owner in a CHECKPOINT group stopped.
+    `bucket` is 0 unless the subscription is key-shared. `position` is the offset at which the last owner
+    in a CHECKPOINT group stopped.
     """
 
     pk = models.CompositePrimaryKey("subscription_id", "segment_id", "bucket")
@@ -69,3 +68,6 @@ class Assignment(models.Model):
     release_deadline = models.DateTimeField(null=True)
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)
+
+    def __str__(self) -> str:
+        return f"Segment {self.segment_id}, bucket {self.bucket}: {self.owner or 'unassigned'}"

@@ -1,4 +1,4 @@
-"""Models for topics."""
+"""Namespaces, topics and segments."""
 
 from django.contrib.postgres.constraints import ExclusionConstraint
 from django.contrib.postgres.fields import ArrayField, RangeOperators
@@ -13,9 +13,9 @@ def _hash_range() -> Func:
 
 
 class Namespace(models.Model):
-    """A tenant's namespace with its settings; `retention_seconds` of -1 is for ever, NULL is inherited.
+    """A namespace and the defaults for its topics. It rejects new topics while `deleting` is set.
 
-    While it is `deleting`, no topic is made in it.
+    A NULL setting inherits the server default. A `retention_seconds` of -1 keeps messages forever.
     """
 
     tenant = models.CharField(max_length=255)
@@ -38,12 +38,14 @@ class Namespace(models.Model):
             ),
         ]
 
+    def __str__(self) -> str:
+        return f"{self.tenant}/{self.name}"
+
 
 class Topic(models.Model):
-    """One scalable topic; its primary key is the topic's incarnation and is never used again.
+    """A scalable topic. Its primary key, called the incarnation, is never reused.
 
-    What lists are sorted by is kept here with its source: the segments as of the layout, and the rate of
-    messages in as of the last load that was written.
+    The segment counts and `msg_rate_in` are denormalized so that topic lists can be sorted by index.
     """
 
     namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
@@ -60,7 +62,7 @@ class Topic(models.Model):
     last_merge_at = models.DateTimeField(null=True)
     last_rebucket_at = models.DateTimeField(null=True)
     next_sweep_at = models.DateTimeField(null=True, db_index=True)
-    quiet_sweeps = models.PositiveSmallIntegerField(db_default=0)
+    idle_sweeps = models.PositiveSmallIntegerField(db_default=0)
     active_segments = models.IntegerField(db_default=0)
     sealed_segments = models.IntegerField(db_default=0)
     msg_rate_in = models.FloatField(db_default=0)
@@ -79,15 +81,18 @@ class Topic(models.Model):
         ]
         indexes = [
             GinIndex(fields=["properties"], name="topic_properties", opclasses=["jsonb_path_ops"]),
-            GinIndex(OpClass(Upper("name"), name="gin_trgm_ops"), name="topic_name_parts"),
+            GinIndex(OpClass(Upper("name"), name="gin_trgm_ops"), name="topic_name_trigrams"),
             models.Index(fields=["namespace", "created_at", "name"], name="topic_by_creation"),
             models.Index(fields=["namespace", "active_segments", "name"], name="topic_by_segments"),
             models.Index(fields=["namespace", "msg_rate_in", "name"], name="topic_by_rate"),
         ]
 
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
 
 class Segment(models.Model):
-    """A node of a topic's DAG."""
+    """A node in a topic's segment DAG. The active segments cover the hash space without overlapping."""
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="segments")
     segment_id = models.BigIntegerField()
@@ -121,9 +126,12 @@ class Segment(models.Model):
             ),
         ]
 
+    def __str__(self) -> str:
+        return f"Segment {self.segment_id} of topic #{self.topic_id}"
+
 
 class PrunedSegment(models.Model):
-    """What is remembered of a segment that was pruned, for "where was this key then" (`Segment`)."""
+    """The history record of a pruned segment, used to find where a key was stored in the past."""
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="pruned_segments")
     segment_id = models.BigIntegerField()
@@ -140,3 +148,6 @@ class PrunedSegment(models.Model):
 
     class Meta:
         constraints = [models.UniqueConstraint(fields=["topic", "segment_id"], name="pruned_segment_unique")]
+
+    def __str__(self) -> str:
+        return f"Segment {self.segment_id} of topic #{self.topic_id}"

@@ -1,8 +1,7 @@
-"""Lets messages go that are old enough and that nobody needs: sealed segments whole, others from the front.
+"""Delete expired, consumed messages by pruning sealed segments and trimming the start of others.
 
-What holds something back is read twice: at a first look without a lock, and again under the topic's lock, in
-the transaction that lets it go. Whoever makes a subscription or moves one back takes that lock first, so that
-none can come between the second look and the deletion.
+Eligibility is checked first without a lock, then again under the topic lock in the deleting transaction.
+Seeks and new subscriptions take the same lock, so they cannot race with a deletion.
 """
 
 import logging
@@ -22,7 +21,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SegmentName
 from scalable.domain.topics.layout import Layout, Segment
-from scalable.domain.topics.pruning import LONGEST_PAUSE, Pruning, pause_seconds, prune_oldest
+from scalable.domain.topics.pruning import MAX_PAUSE_INTERVALS, Pruning, pause_seconds, prune_oldest
 from scalable.domain.topics.retention import is_past_retention
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
@@ -52,109 +51,111 @@ def _no_probe() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
-    """What holds messages of a topic back: their age, cursors that count, segments at work.
+class Constraints:
+    """The retention period, cursors and unfinished operations that protect a topic's messages.
 
-    `aged` has the offset by segment below which messages are old enough, where a time is set at all.
+    `expired_offsets` maps each segment to the offset below which messages are past retention.
     """
 
     retention_seconds: int
     now_ms: int
     holders: list[SubscriptionRecord]
     cursors: Mapping[tuple[int, str], CursorBacklog]
-    aged: Mapping[int, int]
+    expired_offsets: Mapping[int, int]
     claimed: frozenset[int]
 
-    def lets_go(self, segment: Segment) -> bool:
-        """Tell whether a sealed segment is old enough, drained by all, and no longer an operation's."""
+    def may_prune(self, segment: Segment) -> bool:
+        """Return whether a sealed segment is past retention, drained and not claimed by an operation."""
         old = is_past_retention(self.retention_seconds, since_ms=segment.sealed_at_ms, now_ms=self.now_ms)
         if not old or segment.segment_id in self.claimed:
             return False
         return all(cursor and cursor.position >= cursor.end_offset for cursor in self._cursors(segment))
 
     def trim_point(self, segment: Segment) -> int:
-        """Give the offset below which messages may go; 0 for none.
+        """Return the offset below which messages can be deleted.
 
-        Without a time it takes a subscription to be done with messages: what nobody has subscribed to yet,
-        the first that comes will find.
+        Without a retention period or any subscription, messages are kept for the first subscriber.
         """
         if self.retention_seconds < 0:
             return 0
         points = [cursor.position if cursor else 0 for cursor in self._cursors(segment)]
         if self.retention_seconds > 0:
-            points.append(self.aged.get(segment.segment_id, 0))
+            points.append(self.expired_offsets.get(segment.segment_id, 0))
         return min(points, default=0)
 
     def may_trim(self, segment: Segment) -> bool:
-        """Tell whether messages may go that are still there, as far as cursors tell where it begins."""
+        """Return whether the trim point is past the segment's known start offset."""
         starts = [cursor.start_offset for cursor in self._cursors(segment) if cursor]
         return self.trim_point(segment) > max(starts, default=0)
 
     def _cursors(self, segment: Segment) -> list[CursorBacklog | None]:
-        """Give the cursors that count; one that is missing (None) holds everything."""
+        """Return the cursors that block deletion. A missing cursor (None) protects the whole segment."""
         named = [cursor for holder in self.holders for cursor in cursors_in(holder, segment)]
         return [self.cursors.get((segment.segment_id, cursor.name)) for cursor in named]
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """A topic's layout and what holds its messages back, at a first look without a lock."""
+class RetentionState:
+    """A topic's layout and retention constraints, read without a lock."""
 
     incarnation: int
     layout: Layout
-    needs: Needs
+    constraints: Constraints
 
 
 def sweep_due_topics(*, seconds: float = 0) -> list[int]:
-    """Prune and trim the topics whose time has come, some and then more for so long; give their incarnations.
+    """Sweep batches of due topics for about `seconds`, and return their incarnations.
 
-    The failure of one stops no other: the next time is committed first, so that it waits like all.
+    At least one batch is swept. Each topic is rescheduled first, so a failing topic cannot starve the
+    others.
     """
     swept: list[int] = []
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while due := metadata.take_due(limit=TOPICS_AT_ONCE, interval_seconds=_interval_seconds()):
-        for incarnation, quiet_sweeps in due.items():
-            _try_to_sweep(incarnation, quiet_sweeps)
+        for incarnation, idle_sweeps in due.items():
+            _try_to_sweep(incarnation, idle_sweeps)
         swept += due
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             break
     return swept
 
 
-def sweep_topic(*, incarnation: int, quiet_sweeps: int = 0) -> None:
-    """Prune and trim one topic, a bounded part of it; what is left is due at once. Raises TopicNotFound.
+def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
+    """Prune and trim a bounded amount. If work remains, the topic is due again immediately.
 
-    `quiet_sweeps` is how often in a row there was nothing to do for it.
+    `idle_sweeps` counts the consecutive sweeps that found nothing to do.
+
+    Raises TopicNotFound.
     """
-    look = _look(incarnation)
-    trimmed = trim_topic(incarnation=incarnation, look=look)
-    pruned = prune_topic(incarnation=incarnation, look=look)
-    metadata.forget_operations(incarnation)
+    state = _read_state(incarnation)
+    trimmed = trim_topic(incarnation=incarnation, state=state)
+    pruned = prune_topic(incarnation=incarnation, state=state)
+    metadata.trim_operations(incarnation)
     if trimmed >= ROUNDS_PER_SWEEP or len(pruned) >= PRUNED_PER_SWEEP:
         metadata.sweep_soon(incarnation)
     else:
-        has_sealed = len(look.layout.active) < len(look.layout.segments)
-        _pause(look, 0 if trimmed or has_sealed else quiet_sweeps + 1, before=quiet_sweeps)
+        has_sealed = len(state.layout.active) < len(state.layout.segments)
+        _reschedule(state, 0 if trimmed or has_sealed else idle_sweeps + 1, before=idle_sweeps)
 
 
-def _try_to_sweep(incarnation: int, quiet_sweeps: int) -> None:
+def _try_to_sweep(incarnation: int, idle_sweeps: int) -> None:
     try:
-        sweep_topic(incarnation=incarnation, quiet_sweeps=quiet_sweeps)
+        sweep_topic(incarnation=incarnation, idle_sweeps=idle_sweeps)
     except TopicNotFound:
         logger.info("Topic %s was deleted before its sweep", incarnation)
     except Exception:
-        logger.exception("The sweep of topic %s failed", incarnation)
+        logger.exception("Retention sweep of topic %s failed", incarnation)
 
 
-def _pause(look: Look, quiet_sweeps: int, *, before: int) -> None:
-    if quiet_sweeps == before:
+def _reschedule(state: RetentionState, idle_sweeps: int, *, before: int) -> None:
+    if idle_sweeps == before:
         return
     pause = pause_seconds(
-        quiet_sweeps=quiet_sweeps,
+        idle_sweeps=idle_sweeps,
         interval_seconds=_interval_seconds(),
-        retention_seconds=look.needs.retention_seconds,
+        retention_seconds=state.constraints.retention_seconds,
     )
-    metadata.write_quiet_sweeps(look.incarnation, min(quiet_sweeps, LONGEST_PAUSE), pause_seconds=pause)
+    metadata.write_idle_sweeps(state.incarnation, min(idle_sweeps, MAX_PAUSE_INTERVALS), pause_seconds=pause)
 
 
 def _interval_seconds() -> float:
@@ -162,61 +163,64 @@ def _interval_seconds() -> float:
     return seconds
 
 
-# Whole segments
+# Pruning
 
 
 def prune_topic(
-    *, incarnation: int, look: Look | None = None, probe: Callable[[], object] = _no_probe
+    *, incarnation: int, state: RetentionState | None = None, probe: Callable[[], object] = _no_probe
 ) -> tuple[int, ...]:
-    """Prune the sealed segments that nothing holds back, and give their ids; raises TopicNotFound.
+    """Prune eligible sealed segments and return their ids.
 
-    `probe` is called between the first look and the second, which is the one that counts.
+    `probe` lets tests act between the unlocked and the locked check.
+
+    Raises TopicNotFound.
     """
-    look = look or _look(incarnation)
-    if not _prunable(look.layout, look.needs).segments:
+    state = state or _read_state(incarnation)
+    if not _prunable(state.layout, state.constraints).segments:
         return ()
     probe()
     with transaction.atomic():
         topic = topics.lock_incarnation(incarnation)
-        pruning = _prunable(topic.layout, _needs(incarnation))
+        pruning = _prunable(topic.layout, _read_constraints(incarnation))
         if pruning.segments:
-            _forget(topic, pruning)
+            _remove_segments(topic, pruning)
     pruned = tuple(segment.segment_id for segment in pruning.segments)
     _finish(incarnation, pruned)
     return pruned
 
 
 def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> None:
-    """Prune one sealed segment that nothing holds back, by force one that is not drained.
+    """Prune one sealed segment. `force` ignores subscriptions and the retention period.
 
-    Raises TopicNotFound, SegmentNotFound, SegmentNotPrunable, SegmentClaimed.
+    Raises TopicNotFound, SegmentNotFound, SegmentNotPrunable or SegmentClaimed.
     """
     with transaction.atomic():
         topic = topics.lock_incarnation(incarnation)
         segment, layout = topic.layout.get(segment_id), topic.layout.prune(segment_id)
-        claimed = operations.claiming(incarnation, [segment_id])
+        claimed = operations.find_claims(incarnation, [segment_id])
         if claimed:
             raise SegmentClaimed(segment_id=segment_id, operation_id=claimed[segment_id].operation_id)
-        if not force and not _needs(incarnation).lets_go(segment):
+        if not force and not _read_constraints(incarnation).may_prune(segment):
             raise SegmentNotPrunable(
-                segment_id=segment_id, problem="a subscription or its retention holds it"
+                segment_id=segment_id,
+                problem="it has unacknowledged messages or is within its retention period",
             )
-        _forget(topic, Pruning(layout, (segment,)))
+        _remove_segments(topic, Pruning(layout, (segment,)))
         name = SegmentName(topic.name, segment.hash_range, segment_id)
         audit_log.record("segment.delete", f"{topic.name}/segments/{name.descriptor}")
     _finish(incarnation, (segment_id,))
 
 
-def _prunable(layout: Layout, needs: Needs) -> Pruning:
-    return prune_oldest(layout, needs.lets_go, limit=PRUNED_PER_SWEEP)
+def _prunable(layout: Layout, constraints: Constraints) -> Pruning:
+    return prune_oldest(layout, constraints.may_prune, limit=PRUNED_PER_SWEEP)
 
 
-def _forget(topic: TopicRecord, pruning: Pruning) -> None:
+def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
     incarnation = topic.incarnation
     pruned = [segment.segment_id for segment in pruning.segments]
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
-    for subscription_id in metadata.forget_segments(incarnation, pruned):
-        subscriptions.raise_generations([subscription_id])
+    for subscription_id in metadata.delete_segment_state(incarnation, pruned):
+        subscriptions.increment_generations([subscription_id])
         events.publish(events.AssignmentChanged(subscription_id, incarnation))
     revision = topics.write_layout(topic, pruning.layout, end_offsets=ends)
     events.publish(events.TopicChanged(incarnation, str(topic.name), revision))
@@ -225,28 +229,29 @@ def _forget(topic: TopicRecord, pruning: Pruning) -> None:
 def _end_offset(key: SegmentKey) -> int:
     try:
         return get_storage().stats(key).end_offset
-    except SegmentStoreMissing:  # nobody needs a segment that lost its store
+    except SegmentStoreMissing:  # A missing store must not block pruning.
         return 0
 
 
 def _finish(incarnation: int, pruned: tuple[int, ...]) -> None:
-    """Delete the stores, which are orphans by now, and open what waited for the segments to be drained."""
+    """Delete the stores of the pruned segments and unblock their children."""
     delete_stores(incarnation, pruned)
     if pruned:
         reconcile_subscriptions(topic_id=incarnation)
 
 
-# The front of segments
+# Trimming
 
 
-def trim_topic(*, incarnation: int, look: Look | None = None) -> int:
-    """Delete the oldest messages of all segments as far as nothing holds them; raises TopicNotFound.
+def trim_topic(*, incarnation: int, state: RetentionState | None = None) -> int:
+    """Delete eligible messages from the start of each segment, and return the number of rounds.
 
-    A first look takes no lock. Then it goes on in rounds, each under the topic's lock for a moment, and gives
-    how many it took.
+    Each round holds the topic lock only briefly.
+
+    Raises TopicNotFound.
     """
-    look = look or _look(incarnation)
-    due = [key for key, segment in look.layout.segments.items() if look.needs.may_trim(segment)]
+    state = state or _read_state(incarnation)
+    due = [key for key, segment in state.layout.segments.items() if state.constraints.may_trim(segment)]
     rounds = 0
     for start in range(0, len(due), SEGMENTS_PER_ROUND):
         group = due[start : start + SEGMENTS_PER_ROUND]
@@ -257,20 +262,20 @@ def trim_topic(*, incarnation: int, look: Look | None = None) -> int:
 
 
 def _trim_round(incarnation: int, segment_ids: Sequence[int]) -> list[int]:
-    """Delete some batches of these segments, and give those that may have more to delete."""
+    """Trim each segment once and return those that may need another round."""
     with transaction.atomic():
-        topics.hold(incarnation)
-        needs, layout = _needs(incarnation), subscriptions.read_layout(incarnation)
+        topics.lock_row(incarnation)
+        constraints, layout = _read_constraints(incarnation), subscriptions.read_layout(incarnation)
         kept = [layout.segments[key] for key in segment_ids if key in layout.segments]
         return [
             segment.segment_id
             for segment in kept
-            if _trim(SegmentKey(incarnation, segment.segment_id), needs.trim_point(segment))
+            if _trim(SegmentKey(incarnation, segment.segment_id), constraints.trim_point(segment))
         ]
 
 
 def _trim(key: SegmentKey, before_offset: int) -> bool:
-    """Delete some batches below an offset and tell whether there may be more; a batch goes whole or not."""
+    """Delete a limited number of whole batches below an offset. Return whether more may remain."""
     try:
         start_offset = get_storage().stats(key).start_offset
         if before_offset <= start_offset:
@@ -281,19 +286,21 @@ def _trim(key: SegmentKey, before_offset: int) -> bool:
         return False
 
 
-def _look(incarnation: int) -> Look:
-    return Look(incarnation, subscriptions.read_layout(incarnation), _needs(incarnation))
+def _read_state(incarnation: int) -> RetentionState:
+    return RetentionState(incarnation, subscriptions.read_layout(incarnation), _read_constraints(incarnation))
 
 
-def _needs(incarnation: int) -> Needs:
+def _read_constraints(incarnation: int) -> Constraints:
     retention_seconds, now_ms = resolve_retention(incarnation=incarnation).value, milliseconds(database_now())
-    port, running = get_storage(), operations.unfinished([incarnation])
+    storage, running = get_storage(), operations.unfinished([incarnation])
     oldest_ms = now_ms - retention_seconds * 1000
-    return Needs(
+    return Constraints(
         retention_seconds=retention_seconds,
         now_ms=now_ms,
-        holders=[each for each in subscriptions.of_topic(incarnation) if each.holds_pruning],
-        cursors={(each.segment_id, each.cursor): each for each in port.backlogs(incarnation=incarnation)},
-        aged=port.offsets_at(incarnation=incarnation, time_ms=oldest_ms) if retention_seconds > 0 else {},
+        holders=[each for each in subscriptions.list_for_topic(incarnation) if each.holds_pruning],
+        cursors={(each.segment_id, each.cursor): each for each in storage.backlogs(incarnation=incarnation)},
+        expired_offsets=storage.offsets_at(incarnation=incarnation, time_ms=oldest_ms)
+        if retention_seconds > 0
+        else {},
         claimed=frozenset(key for operation in running for key in operation.plan.parent_ids),
     )

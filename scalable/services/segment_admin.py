@@ -1,7 +1,7 @@
-"""Single segments, for the system role: what Pulsar's brokers ask of one another (PIP-468, Segments API).
+"""Per-segment administration for the system role (PIP-468, Segments API).
 
-Here a segment's place is decided by the layout and its cursors by the topic's subscriptions, so that these
-calls heal, look and move; they make nothing that the topic does not know. All take the topic's lock first.
+These calls inspect and repair existing segments and cursors. They cannot add a segment or subscription to
+a topic. Every write takes the topic lock first.
 """
 
 from collections.abc import Collection
@@ -36,15 +36,16 @@ from scalable.storage.registry import get_storage
 
 
 def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> None:
-    """Make the store of an active segment if it is missing, with the cursors of the topic's subscriptions.
+    """Create an active segment's store and cursors if they are missing.
 
-    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound for one that the topic does not have, and
-    SegmentStoreMissing for a sealed segment, whose messages would not come back.
+    A sealed segment's store is never recreated, because its messages cannot be recovered.
+
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound or SegmentStoreMissing.
     """
     with transaction.atomic():
         topic, segment = _lock(name)
-        for each in subscribed:
-            _subscription(topic, each)
+        for subscription in subscribed:
+            _subscription(topic, subscription)
         if not segment.is_active:
             get_storage().stats(_key(topic, segment))
         create_stores(topic, [segment])
@@ -52,27 +53,29 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
 
 
 def terminate_segment(*, name: SegmentName) -> None:
-    """Refuse messages from now on; again is fine.
+    """Stop a segment from accepting messages. Idempotent.
 
-    Raises TopicNotFound, SegmentsProtected, SegmentNotFound, SegmentNotLoaded. A segment that is still active in
-    the layout has no successor: who writes to it waits until a split or merge replaces it.
+    If the segment is active, its producers wait until a split or merge replaces it.
+
+    Raises TopicNotFound, SegmentsProtected, SegmentNotFound or SegmentNotLoaded.
     """
     with transaction.atomic():
         topic, segment = _lock(name)
-        if name.topic == SAMPLES_TOPIC:  # nothing replaces it, and the load pipeline has no other
+        if name.topic == SAMPLES_TOPIC:  # The load pipeline needs this segment, and it cannot be split.
             raise SegmentsProtected(topic=str(name.topic))
         try:
-            get_storage().terminate(_key(topic, segment), fence=None)
+            get_storage().terminate(_key(topic, segment))
         except SegmentStoreMissing as error:
             raise SegmentNotLoaded(segment_id=segment.segment_id) from error
         audit_log.record("segment.terminate", _target(name))
 
 
 def delete_segment(*, name: SegmentName, force: bool = False) -> None:
-    """Prune a sealed segment that nothing holds back, or by force one that subscriptions have not drained.
+    """Prune a sealed segment. `force` ignores subscriptions and the retention period.
 
-    One that is gone already is fine, and what is left of its store goes. Raises SegmentNotPrunable (active,
-    held back, or its parents are still kept), SegmentClaimed by an unfinished operation.
+    If the segment is no longer in the layout, any leftover store is deleted.
+
+    Raises SegmentNotPrunable or SegmentClaimed.
     """
     try:
         topic = topics.read(name.topic)
@@ -93,14 +96,14 @@ def _delete_leftover(incarnation: int, name: SegmentName) -> None:
             if segment_id in operation.plan.child_ids:
                 raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
         if segment_id not in topic.layout.segments:
-            get_storage().delete(SegmentKey(incarnation, segment_id))
+            get_storage().delete(incarnation=incarnation, segment_ids=[segment_id])
             audit_log.record("segment.delete", _target(name))
 
 
 def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
-    """Make the cursors that a subscription of the topic lacks in a segment, at earliest.
+    """Create a subscription's missing cursors at the start of a segment.
 
-    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound, SegmentNotLoaded.
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound or SegmentNotLoaded.
     """
     with transaction.atomic():
         topic, segment = _lock(name)
@@ -113,9 +116,9 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
 
 
 def delete_cursor(*, name: SegmentName, subscription: str) -> None:
-    """Remove what is left of a deleted subscription in a segment; nothing left is fine.
+    """Delete any cursors that a deleted subscription left in a segment.
 
-    Raises CursorInUse while the topic has the subscription: it reads all segments or none.
+    Raises CursorInUse if the subscription still exists.
     """
     with transaction.atomic():
         try:
@@ -124,18 +127,17 @@ def delete_cursor(*, name: SegmentName, subscription: str) -> None:
             return
         if subscriptions.find(topic.incarnation, subscription) is not None:
             raise CursorInUse(subscription=subscription, segment_id=segment.segment_id)
-        key, port = _key(topic, segment), get_storage()
-        for cursor in port.cursors(key):
+        key, storage = _key(topic, segment), get_storage()
+        for cursor in storage.cursors(key):
             if cursor.subscription.partition("/")[0] == subscription:
-                port.delete_cursor(key, subscription=cursor.subscription)
+                storage.delete_cursor(key, subscription=cursor.subscription)
         audit_log.record("segment.cursor.delete", _target(name, subscription))
 
 
 def segment_backlog(*, name: SegmentName, subscription: str) -> int:
-    """Count what a subscription has still to receive of a segment.
+    """Return the number of unacknowledged messages in a segment.
 
-    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound, SegmentStoreMissing: none of them proves that
-    the segment is drained.
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound or SegmentStoreMissing.
     """
     topic = topics.read(name.topic)
     segment = _find(topic, name)
@@ -146,14 +148,15 @@ def segment_backlog(*, name: SegmentName, subscription: str) -> int:
 
 
 def seek_segment(*, name: SegmentName, subscription: str, time_ms: int) -> None:
-    """Go on from a time in one segment alone; raises as `skip_segment`."""
+    """Seek to a timestamp in one segment. Raises the same errors as `skip_segment`."""
     _move(name, subscription, AtTime(time_ms))
 
 
 def skip_segment(*, name: SegmentName, subscription: str) -> None:
-    """Skip what one segment has.
+    """Skip the backlog of one segment.
 
-    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound, SubscriptionTypeMismatch, SegmentNotLoaded.
+    Raises TopicNotFound, SegmentNotFound, SubscriptionNotFound, SubscriptionTypeMismatch or
+    SegmentNotLoaded.
     """
     _move(name, subscription, "latest")
 
@@ -167,7 +170,7 @@ def _move(name: SegmentName, subscription: str, start: Start) -> None:
 
 
 def _target(name: SegmentName, subscription: str = "") -> str:
-    """What the audit calls a segment, or a subscription in it: below its topic, where it is looked for."""
+    """Return the audit target. The topic prefix lets searches by topic find it."""
     segment = f"{name.topic}/segments/{name.descriptor}"
     return f"{segment}/subscriptions/{subscription}" if subscription else segment
 

@@ -1,0 +1,1 @@
+"""Storage for the messages, cursors and deduplication state of segments."""

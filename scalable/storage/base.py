@@ -1,8 +1,11 @@
-"""The data plane port: what the control plane asks of whatever keeps the segments' messages.
+"""The segment storage interface, split by role.
 
-One suite (`tests/integration/storage/suite.py`) runs against every adapter. A port is *transactional* when its rows are
-in the metadata database and it joins the caller's transaction: then a split commits in one step. Others are
-walked through the phases of `scalable.domain.topics.operations`, so each of their effects must be safe to repeat.
+A store holds one segment's messages, cursors and deduplication state. Every method joins the caller's
+database transaction, so storage and metadata changes commit together.
+
+Unless documented otherwise, a method that takes a `SegmentKey` raises SegmentStoreMissing if the store
+does not exist, and SubscriptionNotFound if it needs a cursor that does not exist. These errors leave the
+transaction usable.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,23 +14,29 @@ from typing import NamedTuple, Protocol
 
 from scalable.domain.keyspace import HashRange
 
-MAX_ACKNOWLEDGED = 1_000
-"""So many ranges above its position does a cursor's state name."""
+MAX_ACKNOWLEDGED_RANGES = 1_000
+"""The maximum length of `CursorState.acknowledged`."""
 
-STORES_AT_ONCE = 500
-"""So many stores are made or deleted in one statement."""
+MAX_PENDING_RANGES = 100_000
+"""A cursor with this many unacknowledged ranges stops dispatching new messages."""
+
+STORE_BATCH_SIZE = 500
+"""The batch size for creating or deleting all stores of a topic."""
+
+Ranges = Sequence[tuple[int, int]]
+"""Half-open offset ranges [first, end)."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class SegmentKey:
-    """Names one segment store for ever: the topic's incarnation and the segment's id within it."""
+    """Identifies a store by topic incarnation and segment id. Keys are never reused."""
 
     incarnation: int
     segment_id: int
 
 
 class NewStore(NamedTuple):
-    """A store to be made, and the names of its cursors."""
+    """A store to create, with the names of its cursors."""
 
     segment_id: int
     hash_range: HashRange
@@ -35,20 +44,8 @@ class NewStore(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Fence:
-    """Who asks for an effect: an operation and the token of the lease under which it runs.
-
-    A store remembers the highest token of an operation that touched it and refuses lower ones (LeaseLost), so
-    that a runner that was paused past its lease changes nothing when it wakes up.
-    """
-
-    operation_id: str
-    token: int
-
-
-@dataclass(frozen=True, slots=True)
 class ProducerSequence:
-    """The last sequence accepted from a producer for the keys of a hash range."""
+    """The last sequence accepted from a producer for the keys in a hash range."""
 
     producer: str
     hash_range: HashRange
@@ -57,10 +54,10 @@ class ProducerSequence:
 
 @dataclass(frozen=True, slots=True)
 class AppendResult:
-    """Where a batch lies: its first offset, and whether it had been stored before (then nothing was written).
+    """The first offset of an appended batch, and whether it was dropped as a duplicate.
 
-    The offset of a duplicate is -1 when its batch is not here as it was sent: cut otherwise, trimmed, or
-    stored in an ancestor of the segment.
+    A duplicate has offset -1 if the original was batched differently, trimmed or stored in an ancestor
+    segment.
     """
 
     base_offset: int
@@ -69,7 +66,7 @@ class AppendResult:
 
 @dataclass(frozen=True, slots=True)
 class StoredBatch:
-    """One record batch as stored: `payload` is the encoded batch (`scalable.wire.records.batch`)."""
+    """A record batch. `payload` is encoded as described in `scalable.wire.records.batch`."""
 
     base_offset: int
     count: int
@@ -78,7 +75,7 @@ class StoredBatch:
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """A page of batches, where to read on, and whether the segment's end is known and reached."""
+    """A page of batches and the offset at which the next page starts."""
 
     batches: tuple[StoredBatch, ...]
     next_offset: int
@@ -87,17 +84,17 @@ class ReadResult:
 
     @property
     def at_end(self) -> bool:
-        """True when the segment takes no more messages and `next_offset` lies behind its last one."""
+        """Whether the segment is terminated and has been read completely."""
         return self.terminated and self.next_offset >= self.end_offset
 
 
 @dataclass(frozen=True, slots=True)
 class CursorState:
-    """A subscription's position in one segment: everything below `position` is acknowledged.
+    """A subscription's position in one segment. All messages below `position` are acknowledged.
 
-    `acknowledged` has the ranges [first, end) that are acknowledged above it, the lowest 1,000; only `cursor`
-    and `cursors` fill it. `incarnation` is below 2^53 and never that of another cursor, whatever segment and
-    subscription that has or had, those of the same names before included.
+    `acknowledged` lists the lowest acknowledged ranges [first, end) above the position. Only `cursor` and
+    `cursors` populate it. `incarnation` is less than 2**53 and unique across all cursors, including
+    deleted ones.
     """
 
     subscription: str
@@ -109,7 +106,7 @@ class CursorState:
 
 @dataclass(frozen=True, slots=True)
 class CursorBacklog:
-    """What a cursor has before it: `acknowledged` counts the messages acknowledged above its position."""
+    """The offsets that determine a backlog. `acknowledged` counts messages above `position`."""
 
     segment_id: int
     cursor: str
@@ -121,14 +118,14 @@ class CursorBacklog:
 
     @property
     def backlog(self) -> int:
-        """The number of messages that a consumer would still receive; never negative."""
+        """The number of retained messages that are not acknowledged."""
         return max(0, self.end_offset - max(self.position, self.start_offset) - self.acknowledged)
 
 
 class CursorUsage(NamedTuple):
-    """What lies behind a cursor: the bytes of the batches from `first_offset` on, as they are stored.
+    """A cursor's backlog in bytes and its number of currently claimed messages.
 
-    `claimed` counts the messages that consumers hold now.
+    `bytes_ahead` counts complete stored batches, starting with the one at `first_offset`.
     """
 
     segment_id: int
@@ -139,7 +136,7 @@ class CursorUsage(NamedTuple):
 
 
 class ClaimedRange(NamedTuple):
-    """Offsets [first, end) that one consumer got, and for the how manieth time they are delivered."""
+    """A claimed offset range [first, end) and its delivery count."""
 
     first: int
     end: int
@@ -148,7 +145,7 @@ class ClaimedRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClaimedBatch:
-    """One batch of which a consumer claimed the messages in `ranges`, and no others."""
+    """A complete batch, of which the consumer may process only the messages in `ranges`."""
 
     base_offset: int
     count: int
@@ -158,12 +155,12 @@ class ClaimedBatch:
 
 @dataclass(frozen=True, slots=True)
 class ClaimResult:
-    """What was claimed, and what is left.
+    """Claimed messages and the state of the cursor.
 
-    `incarnation` is the cursor's, to be named when these messages are acknowledged. `at_end`: sealed, and
-    every message was claimed or held back at least once. `drained`: sealed, and every message is
-    acknowledged. `next_due_seconds` is given when nothing was claimed: until then nothing that is there now
-    can be claimed (None: nothing is there).
+    Pass `incarnation` when acknowledging the messages. For a terminated segment, `at_end` means that every
+    message was claimed or deferred at least once, and `drained` that every message is acknowledged. If
+    nothing was claimed, `next_due_seconds` is the wait for the next pending message, or None if there is
+    none.
     """
 
     batches: tuple[ClaimedBatch, ...]
@@ -175,7 +172,7 @@ class ClaimResult:
 
 @dataclass(frozen=True, slots=True)
 class SegmentStats:
-    """Offsets, size and state of one store; offsets count messages and are gap-free."""
+    """The offsets, size and state of a store. Offsets count messages and have no gaps."""
 
     start_offset: int
     end_offset: int
@@ -185,83 +182,82 @@ class SegmentStats:
     terminated_at_ms: int | None
 
 
-class SegmentStorage(Protocol):
-    """Effects and questions on segment stores; every effect is safe to repeat."""
+class SegmentLifecycle(Protocol):
+    """Create, terminate, trim and delete stores."""
 
-    @property
-    def transactional(self) -> bool:
-        """True when effects take part in the metadata database's current transaction."""
+    def create(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
+        """Create the stores and cursors that do not exist yet. New cursors start at the earliest offset."""
 
-    def create(
-        self, key: SegmentKey, *, hash_range: HashRange, subscriptions: Sequence[str], fence: Fence | None
-    ) -> None:
-        """Make an empty store with a cursor at earliest for each subscription.
+    def terminate(self, key: SegmentKey) -> int:
+        """Reject all further appends and return the final end offset."""
 
-        An existing store is left as it is; cursors that it lacks are added. Raises LeaseLost.
+    def inherit_producer_sequences(self, parents: Sequence[SegmentKey], child: SegmentKey) -> None:
+        """Copy the parents' deduplication state for the child's hash range to the child.
+
+        Raises ValueError if a parent is not terminated.
         """
 
-    def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
-        """`create` for at most `STORES_AT_ONCE` stores of a topic, without a fence; one statement."""
+    def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
+        """Delete up to `max_batches` complete batches below an offset and return the new start offset.
 
-    def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
-        """Refuse appends from now on and return the end offset; raises SegmentStoreMissing, LeaseLost."""
-
-    def inherit_producer_sequences(
-        self, parents: Sequence[SegmentKey], child: SegmentKey, *, fence: Fence | None
-    ) -> None:
-        """Give the child the marks of its terminated parents, clipped to its range and united.
-
-        Raises SegmentStoreMissing, LeaseLost; ValueError when a parent still takes appends.
+        Deduplication state is preserved.
         """
 
-    def delete(self, key: SegmentKey) -> None:
-        """Remove a store with its batches, marks and cursors; a missing one is fine."""
-
-    def delete_all(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
-        """`delete` for at most `STORES_AT_ONCE` stores of a topic; one statement."""
+    def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
+        """Delete stores and all their contents, ignoring missing ones."""
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
-        """All stores (of one topic incarnation), for the sweep of orphans."""
+        """Return the sorted keys of all stores, or of one topic's stores."""
+
+
+class SegmentLog(Protocol):
+    """Append and read messages."""
 
     def append(
         self, key: SegmentKey, batches: Sequence[bytes], *, producer: str | None
     ) -> list[AppendResult]:
-        """Store encoded batches in order under one lock; all or none.
+        """Append encoded batches atomically and in order.
 
-        Raises SegmentTerminated (epoch 0: a store knows none), SegmentStoreMissing, BatchInvalid (header,
-        checksums, keys outside the segment's range), BatchPartlyDuplicate (with the marks as [start, end,
-        last sequence]). Batches without sequence or without `producer` are never checked for duplicates.
+        A batch is deduplicated only if it has sequence numbers and `producer` is set.
+
+        Raises BatchInvalid if a batch is corrupt or has keys outside the segment's range, and
+        BatchPartlyDuplicate if the producer must rebuild it. Raises SegmentTerminated with epoch 0,
+        because storage does not know the layout.
         """
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
-        """Batches with messages at or above `offset`: at least one if there is any, then up to the limits."""
+        """Read batches, starting with the one that contains `offset`. The first may exceed the limits."""
 
-    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
-        """The marks that an append of this producer is compared with."""
+    def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
+        """Map each segment id to the first offset appended at or after `time_ms`, or to its end offset.
 
-    def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
-        """Add a cursor at `position` (None: earliest); an existing one is left as it is."""
-
-    def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
-        """Remove a cursor; a missing one is fine."""
-
-    def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
-        """The cursor, or None."""
-
-    def cursors(self, key: SegmentKey) -> Sequence[CursorState]:
-        """All cursors of a segment."""
-
-    def own(self, key: SegmentKey, *, subscription: str, generation: int) -> None:
-        """Raise the cursor's ownership generation: acknowledgements of others are refused from now on.
-
-        A lower generation than the cursor's changes nothing. Raises SubscriptionNotFound,
-        SegmentStoreMissing.
+        `time_ms` is Unix time on the database clock.
         """
 
-    def own_all(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
-        """`own` for many cursors of a topic: (segment id, cursor, generation) each; missing ones are fine.
+    def producer_sequences(self, key: SegmentKey, *, producer: str) -> Sequence[ProducerSequence]:
+        """Return a producer's deduplication state as sorted, disjoint hash ranges."""
 
-        One statement.
+
+class CursorStore(Protocol):
+    """Track which messages each subscription has acknowledged."""
+
+    def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
+        """Create a cursor unless it exists. A `position` of None means the earliest retained offset."""
+
+    def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
+        """Delete a cursor. Do nothing if the cursor or the store is missing."""
+
+    def cursors(self, key: SegmentKey, *, subscription: str | None = None) -> Sequence[CursorState]:
+        """Return a store's cursors in name order, or only the one named `subscription`."""
+
+    def cursor(self, key: SegmentKey, *, subscription: str) -> CursorState | None:
+        """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
+        return next(iter(self.cursors(key, subscription=subscription)), None)
+
+    def advance_generations(self, *, incarnation: int, generations: Sequence[tuple[int, str, int]]) -> None:
+        """Fence off the previous owners of cursors, given (segment id, cursor name, generation) triples.
+
+        A generation never decreases. Missing cursors are ignored.
         """
 
     def acknowledge(
@@ -273,59 +269,11 @@ class SegmentStorage(Protocol):
         position: int,
         incarnation: int | None = None,
     ) -> CursorState:
-        """Acknowledge everything below `position`; never moves back.
+        """Acknowledge all messages below `position`. The cursor never moves back.
 
-        `incarnation`: the cursor's, under which the messages were delivered (None: any). Raises
-        GenerationSuperseded, CursorReset, PositionInvalid (behind the end), SubscriptionNotFound,
-        SegmentStoreMissing.
+        Raises GenerationSuperseded if the cursor has another generation, CursorReset if `incarnation` is
+        set and differs from the cursor's, and PositionInvalid if the position is negative or past the end.
         """
-
-    def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        """Set the position in either direction and raise the cursor's incarnation; raises PositionInvalid."""
-
-    def offset_at(self, key: SegmentKey, *, time_ms: int) -> int:
-        """The first offset that was appended at or after a time (Unix, the server's clock), else the end.
-
-        The times of a store never fall. Raises SegmentStoreMissing.
-        """
-
-    def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
-        """`offset_at` of every segment of a topic, by segment id."""
-
-    def backlog(self, key: SegmentKey, *, subscription: str) -> int:
-        """The number of messages that a consumer would still receive, those that others hold counted.
-
-        Raises SubscriptionNotFound, SegmentStoreMissing.
-        """
-
-    def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
-        """All cursors of a topic by segment id and name; or those of a subscription: its name and `name/...`.
-
-        One statement for a whole topic.
-        """
-
-    def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
-        """What the cursors of `backlogs` have before them in bytes, and how much is out; one statement."""
-
-    def sizes(self, *, incarnation: int) -> Mapping[int, int]:
-        """The bytes that each segment of a topic stores, by segment id; one statement."""
-
-    def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
-        """The last sequence of each producer of a topic, the first `limit` by name; one statement.
-
-        Of producers that give sequences. What left with a pruned segment is known by its children.
-        """
-
-    def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
-        """Acknowledge the next `count` messages that are not, at most to the end; others stay as they are.
-
-        Like a seek it raises the cursor's incarnation and takes back every claim; one that still lasts does
-        not count as a delivery. Raises SubscriptionNotFound, SegmentStoreMissing; ValueError for a negative
-        count.
-        """
-
-    def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        """Acknowledge all below `position`, at most to the end; never moves back, and is else as `skip`."""
 
     def acknowledge_ranges(
         self,
@@ -333,15 +281,35 @@ class SegmentStorage(Protocol):
         *,
         subscription: str,
         generation: int | None,
-        ranges: Sequence[tuple[int, int]],
+        ranges: Ranges,
         incarnation: int | None = None,
     ) -> CursorState:
-        """Acknowledge the messages of [first, end) each, all ranges or none, whoever holds them.
+        """Atomically acknowledge ranges [first, end), regardless of which session claimed them.
 
-        `generation` and `incarnation`: None for any. Raises GenerationSuperseded, CursorReset,
-        PositionInvalid (an empty range, one behind the end, or more than 1,000 batches above what was ever
-        claimed or acknowledged), SubscriptionNotFound, SegmentStoreMissing.
+        `generation` and `incarnation` are checked as in `acknowledge` unless they are None. Raises
+        PositionInvalid if a range is empty, ends past the log, or starts more than 1,000 batches after the
+        last claimed or acknowledged message.
         """
+
+    def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+        """Move a cursor in either direction and increment its incarnation.
+
+        Raises PositionInvalid if the position is outside the retained offsets.
+        """
+
+    def skip(self, key: SegmentKey, *, subscription: str, count: int) -> CursorState:
+        """Acknowledge up to `count` of the oldest unacknowledged messages.
+
+        This increments the cursor's incarnation and revokes all claims. An unexpired claim does not count
+        as a delivery. Raises ValueError if `count` is negative.
+        """
+
+    def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+        """Like `skip`, but acknowledge all messages below `position`. The cursor never moves back."""
+
+
+class QueueDispatch(Protocol):
+    """Distribute messages among consumers that share a cursor."""
 
     def claim(
         self,
@@ -354,12 +322,11 @@ class SegmentStorage(Protocol):
         max_bytes: int,
         lease_seconds: float,
     ) -> ClaimResult:
-        """Give messages to a session until they are acknowledged or the lease is over, never to two at once.
+        """Lease messages exclusively to a session until they are acknowledged or the lease expires.
 
-        First what was claimed or held back and is due, in that order; then messages that were never claimed.
-        A batch whose time of delivery lies ahead is held back until then. Bounded by all limits, but one
-        message at least if any is due; with 100,000 ranges unacknowledged no new ones are begun. Raises
-        SubscriptionNotFound, SegmentStoreMissing.
+        Redeliveries and delayed messages come first, in the order they became due, followed by new
+        messages. If any message is due, at least one is claimed despite the limits. No new messages are
+        claimed while the cursor has `MAX_PENDING_RANGES` unacknowledged ranges.
         """
 
     def renew(
@@ -369,12 +336,9 @@ class SegmentStorage(Protocol):
         subscription: str,
         session: str,
         lease_seconds: float,
-        ranges: Sequence[tuple[int, int]] | None = None,
+        ranges: Ranges | None = None,
     ) -> int:
-        """Let the session's claims (in `ranges`) last from now on; give the number of messages it still has.
-
-        Raises SubscriptionNotFound, SegmentStoreMissing.
-        """
+        """Restart the lease on a session's claims in `ranges` (default: all). Return the message count."""
 
     def return_claims(
         self,
@@ -382,18 +346,38 @@ class SegmentStorage(Protocol):
         *,
         subscription: str,
         session: str,
-        ranges: Sequence[tuple[int, int]] | None,
+        ranges: Ranges | None,
         delay_seconds: float = 0,
         count_delivery: bool = True,
     ) -> int:
-        """Take claims back from a session, in `ranges` or (None) all; they are due again after a delay.
+        """Release a session's claims in `ranges` (None: all) and return the message count.
 
-        Without `count_delivery` they count as not delivered this time. Gives the number of messages; what
-        the session does not hold is left alone. Raises SubscriptionNotFound, SegmentStoreMissing.
+        The messages can be claimed again after `delay_seconds`. If `count_delivery` is false, this
+        delivery does not add to their delivery count.
         """
 
-    def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
-        """Delete whole batches below an offset, at most `max_batches`; give the new start. Marks stay."""
+
+class StorageStats(Protocol):
+    """Report sizes and backlogs, with one query per call."""
 
     def stats(self, key: SegmentKey) -> SegmentStats:
-        """Offsets and size; raises SegmentStoreMissing."""
+        """Return the offsets and size of one store."""
+
+    def sizes(self, *, incarnation: int) -> Mapping[int, int]:
+        """Return the stored bytes of each of a topic's segments."""
+
+    def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
+        """Return the backlog of each of a topic's cursors, sorted by segment id and cursor name.
+
+        `subscription` selects one subscription, including its entry bucket cursors (`name/...`).
+        """
+
+    def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
+        """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
+
+    def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
+        """Return the last sequence of a topic's first `limit` deduplicating producers, by name."""
+
+
+class SegmentStorage(SegmentLifecycle, SegmentLog, CursorStore, QueueDispatch, StorageStats, Protocol):
+    """All storage roles combined."""

@@ -1,4 +1,4 @@
-"""What every adapter refuses, and by which name."""
+"""Validate storage requests and build the errors for rejected ones."""
 
 from collections.abc import Iterable, Sequence
 
@@ -13,38 +13,38 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import HashRange
 from scalable.storage.base import CursorState, SegmentKey
 from scalable.wire.records.batch import BatchHeader, check_batch
-from scalable.wire.records.deduplication import Mark, flatten
+from scalable.wire.records.deduplication import SequenceRange, flatten
 
 MAX_BATCHES_PER_APPEND = 1_000
 MAX_BATCHES_AHEAD = 1_000
-"""So far above the frontier an acknowledgement may reach, and so many batches one claim looks at."""
+"""How many batches past the frontier one claim or acknowledgement may reach."""
 
 
-def checked_headers(batches: Sequence[bytes]) -> list[BatchHeader]:
-    """Check the batches of one append; raises BatchInvalid."""
+def validate_batches(batches: Sequence[bytes]) -> list[BatchHeader]:
+    """Return the headers of the batches in one append, or raise BatchInvalid."""
     if not 1 <= len(batches) <= MAX_BATCHES_PER_APPEND:
         raise BatchInvalid(
-            problem=f"an append takes 1 to {MAX_BATCHES_PER_APPEND} batches, not {len(batches)}"
+            problem=f"an append must contain 1 to {MAX_BATCHES_PER_APPEND} batches, not {len(batches)}"
         )
     return [check_batch(batch) for batch in batches]
 
 
-def outside_range(header: BatchHeader, hash_range: HashRange) -> BatchInvalid:
-    """Make the error of a batch whose keys belong to another segment."""
-    found = f"{header.hash_min:04x}-{header.hash_max:04x}"
-    return BatchInvalid(problem=f"it has keys of {found}, and the segment covers {hash_range.hex}")
+def outside_range_error(header: BatchHeader, hash_range: HashRange) -> BatchInvalid:
+    bounds = f"{header.hash_min:04x}-{header.hash_max:04x}"
+    return BatchInvalid(problem=f"its keys hash to {bounds}, but the segment covers {hash_range.hex}")
 
 
-def partly_duplicate(key: SegmentKey, header: BatchHeader, marks: Iterable[Mark]) -> BatchPartlyDuplicate:
-    """Make the error of a batch that its producer must cut again."""
+def partly_duplicate_error(
+    key: SegmentKey, header: BatchHeader, sequences: Iterable[SequenceRange]
+) -> BatchPartlyDuplicate:
     return BatchPartlyDuplicate(
         segment_id=key.segment_id,
         sequence=header.first_sequence,
-        marks=[list(mark) for mark in flatten(marks)],
+        marks=[list(entry) for entry in flatten(sequences)],
     )
 
 
-def ack_refusal(
+def find_ack_error(
     key: SegmentKey,
     cursor: CursorState,
     *,
@@ -53,15 +53,14 @@ def ack_refusal(
     incarnation: int | None,
     end_offset: int,
 ) -> ScalableError | None:
-    """Name why an acknowledgement must be refused, if it must."""
-    refusal = fence_refusal(key, cursor, generation=generation, incarnation=incarnation)
-    return refusal or position_refusal(key, position=position, low=0, high=end_offset)
+    error = find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
+    return error or find_position_error(key, position=position, low=0, high=end_offset)
 
 
-def fence_refusal(
+def find_fencing_error(
     key: SegmentKey, cursor: CursorState, *, generation: int | None, incarnation: int | None
 ) -> ScalableError | None:
-    """Name which fence of a cursor does not let the caller through, if one does not; None passes any."""
+    """Return the error for a stale generation or incarnation. A value of None is not checked."""
     if generation is not None and generation != cursor.generation:
         return GenerationSuperseded(
             segment_id=key.segment_id, generation=generation, current_generation=cursor.generation
@@ -76,26 +75,24 @@ def fence_refusal(
     return None
 
 
-def range_refusal(
+def find_range_error(
     key: SegmentKey, ranges: Iterable[tuple[int, int]], *, end_offset: int
 ) -> PositionInvalid | None:
-    """Name the first range that cannot be acknowledged, if there is one."""
+    """Return the error for the first range that is empty or outside the log, if any."""
     for first, end in ranges:
-        refusal = position_refusal(key, position=end, low=max(0, first) + 1, high=end_offset)
-        if refusal or first < 0:
-            return refusal or position_refusal(key, position=first, low=0, high=end_offset)
+        error = find_position_error(key, position=end, low=max(0, first) + 1, high=end_offset)
+        if error or first < 0:
+            return error or find_position_error(key, position=first, low=0, high=end_offset)
     return None
 
 
-def too_far_ahead(key: SegmentKey, position: int) -> PositionInvalid:
-    """Make the error of an acknowledgement far above everything that was delivered."""
-    problem = f"it lies more than {MAX_BATCHES_AHEAD} batches above what was delivered"
+def too_far_ahead_error(key: SegmentKey, position: int) -> PositionInvalid:
+    problem = f"it is more than {MAX_BATCHES_AHEAD} batches past the last delivered message"
     return PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
 
 
-def position_refusal(key: SegmentKey, *, position: int, low: int, high: int) -> PositionInvalid | None:
-    """Name why a position cannot be taken, if it cannot."""
+def find_position_error(key: SegmentKey, *, position: int, low: int, high: int) -> PositionInvalid | None:
     if low <= position <= high:
         return None
-    problem = f"positions from {low} to {high} are possible here"
+    problem = f"it must be between {low} and {high}"
     return PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)

@@ -1,4 +1,4 @@
-"""Which segments leave a layout: sealed ones, oldest first, as far as somebody lets them go."""
+"""Select sealed segments for pruning and schedule retention sweeps."""
 
 from __future__ import annotations
 
@@ -9,47 +9,46 @@ from dataclasses import dataclass
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment
 
-LONGEST_PAUSE = 16
-"""So many intervals at most lie between two sweeps of a topic that keeps quiet."""
+MAX_PAUSE_INTERVALS = 16
+"""The maximum number of intervals between two sweeps of an idle topic."""
 SHARE_OF_RETENTION = 0.1
-"""Where age lets messages go, none stays longer for a pause than this share of what it may stay."""
+"""A pause delays the deletion of expired messages by at most this fraction of the retention period."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pruning:
-    """The layout without the segments that leave it, and these as they were, oldest first."""
+    """The pruned layout and the removed segments, oldest first."""
 
     layout: Layout
     segments: tuple[Segment, ...]
 
 
-def prune_oldest(layout: Layout, may_go: Callable[[Segment], bool], *, limit: int) -> Pruning:
-    """Prune the sealed segments that may go and of which no parent is kept, one epoch each.
+def prune_oldest(layout: Layout, can_prune: Callable[[Segment], bool], *, limit: int) -> Pruning:
+    """Prune up to `limit` sealed segments that satisfy `can_prune`, parents first.
 
-    A chain goes at once: with its last parent gone a segment is asked about too. At most `limit` segments.
+    One call can remove a whole chain. Each removed segment increments the epoch.
     """
-    waiting = deque(sorted(segment.segment_id for segment in layout.segments.values() if _is_oldest(segment)))
-    gone: list[Segment] = []
-    while waiting and len(gone) < limit:
-        segment = layout.segments[waiting.popleft()]
-        if not may_go(segment):
+    candidates = deque(
+        sorted(segment.segment_id for segment in layout.segments.values() if _is_sealed_root(segment))
+    )
+    pruned: list[Segment] = []
+    while candidates and len(pruned) < limit:
+        segment = layout.segments[candidates.popleft()]
+        if not can_prune(segment):
             continue
         layout = layout.prune(segment.segment_id)
-        gone.append(segment)
-        waiting.extend(key for key in segment.child_ids if _is_oldest(layout.segments[key]))
-    return Pruning(layout, tuple(gone))
+        pruned.append(segment)
+        candidates.extend(key for key in segment.child_ids if _is_sealed_root(layout.segments[key]))
+    return Pruning(layout, tuple(pruned))
 
 
-def pause_seconds(*, quiet_sweeps: int, interval_seconds: float, retention_seconds: int) -> float:
-    """Give how long a topic is left alone after so many sweeps in a row for which there was nothing to do.
-
-    It doubles from the interval on.
-    """
-    longest = interval_seconds * LONGEST_PAUSE
+def pause_seconds(*, idle_sweeps: int, interval_seconds: float, retention_seconds: int) -> float:
+    """Return the delay before the next sweep. It doubles with each consecutive sweep that found no work."""
+    max_seconds = interval_seconds * MAX_PAUSE_INTERVALS
     if retention_seconds > 0:
-        longest = min(longest, max(interval_seconds, retention_seconds * SHARE_OF_RETENTION))
-    return min(interval_seconds * 2.0 ** min(quiet_sweeps, LONGEST_PAUSE), longest)
+        max_seconds = min(max_seconds, max(interval_seconds, retention_seconds * SHARE_OF_RETENTION))
+    return min(interval_seconds * 2.0 ** min(idle_sweeps, MAX_PAUSE_INTERVALS), max_seconds)
 
 
-def _is_oldest(segment: Segment) -> bool:
+def _is_sealed_root(segment: Segment) -> bool:
     return not segment.is_active and not segment.parent_ids

@@ -1,0 +1,1 @@
+"""Queries for tenants, grants, tokens and login sessions."""

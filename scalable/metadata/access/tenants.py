@@ -1,4 +1,4 @@
-"""Rows of tenants."""
+"""Queries for tenants."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from scalable.models.access import Grant, Tenant
 
 @dataclass(frozen=True, slots=True)
 class TenantRecord:
-    """A tenant with the roles that administer it."""
+    """A tenant and its admin roles."""
 
     name: str
     admin_roles: tuple[str, ...]
@@ -21,41 +21,41 @@ class TenantRecord:
 
 
 def insert(name: str, admin_roles: Sequence[str]) -> bool:
-    """Add a tenant; False when it exists, which then stays as it is."""
-    _, made = Tenant.objects.get_or_create(
+    """Create a tenant unless it exists. Return whether it was created."""
+    _, created = Tenant.objects.get_or_create(
         name=name, defaults={"admin_roles": list(admin_roles), "created_at": ClockTimestamp()}
     )
-    return made
+    return created
 
 
 def read(name: str) -> TenantRecord:
-    """Read a tenant; raises TenantNotFound."""
+    """Return a tenant or raise TenantNotFound."""
     row = Tenant.objects.filter(name=name).first()
     if row is None:
         raise TenantNotFound(tenant=name)
-    return _view(row)
+    return _to_record(row)
 
 
 def lock(name: str) -> TenantRecord:
-    """Lock a tenant until the transaction ends: no namespace or grant is made in it meanwhile.
+    """Lock and return a tenant, or raise TenantNotFound.
 
-    Raises TenantNotFound.
+    The lock blocks the creation of namespaces and grants in the tenant.
     """
     row = Tenant.objects.select_for_update().filter(name=name).first()
     if row is None:
         raise TenantNotFound(tenant=name)
-    return _view(row)
+    return _to_record(row)
 
 
-def lock_of_roles(roles: Collection[str]) -> list[TenantRecord]:
-    """Lock the tenants that any of these roles administers or was granted anything in, by name."""
+def lock_for_roles(roles: Collection[str]) -> list[TenantRecord]:
+    """Lock, in name order, the tenants in which any of these roles is an admin or has a grant."""
     granted = Grant.objects.filter(role__in=list(roles)).values("tenant")
-    concerned = Q(admin_roles__overlap=list(roles)) | Q(name__in=granted)
-    return [_view(row) for row in Tenant.objects.select_for_update().filter(concerned).order_by("name")]
+    affected = Q(admin_roles__overlap=list(roles)) | Q(name__in=granted)
+    return [_to_record(row) for row in Tenant.objects.select_for_update().filter(affected).order_by("name")]
 
 
-def hold(*names: str) -> None:
-    """Keep tenants from being deleted until the transaction ends; raises TenantNotFound."""
+def prevent_deletion(*names: str) -> None:
+    """Prevent these tenants from being deleted until the transaction ends, or raise TenantNotFound."""
     rows = Tenant.objects.select_for_update(no_key=True).filter(name__in=names).order_by("name")
     found = set(rows.values_list("name", flat=True))
     for name in names:
@@ -64,35 +64,33 @@ def hold(*names: str) -> None:
 
 
 def set_admin_roles(name: str, admin_roles: Sequence[str]) -> None:
-    """Replace the roles that administer a tenant."""
     Tenant.objects.filter(name=name).update(admin_roles=list(admin_roles))
 
 
 def delete(name: str) -> None:
-    """Delete a tenant that has neither namespaces nor grants; the caller holds its lock."""
+    """Delete a tenant that has no namespaces or grants. The caller must hold its lock."""
     Tenant.objects.filter(name=name).delete()
 
 
 def count_namespaces(name: str) -> int:
-    """Count the namespaces of a tenant."""
     return Namespace.objects.filter(tenant=name).count()
 
 
 def page(*, only: Collection[str] | None, limit: int, offset: int) -> tuple[list[TenantRecord], int]:
-    """A page of the tenants by name (of these alone, if given), and how many there are."""
+    """Return a page of tenants in name order, and the total count. `only` filters by name."""
     rows = Tenant.objects.order_by("name")
     if only is not None:
         rows = rows.filter(name__in=list(only))
-    return [_view(row) for row in rows[offset : offset + limit]], rows.count()
+    return [_to_record(row) for row in rows[offset : offset + limit]], rows.count()
 
 
 def namespaces(name: str, *, only: Collection[str] | None, limit: int, offset: int) -> tuple[list[str], int]:
-    """A page of the names of a tenant's namespaces (of these alone, if given), and how many there are."""
+    """Return a page of a tenant's namespace names, and the total count. `only` filters by name."""
     rows = Namespace.objects.filter(tenant=name).order_by("name")
     if only is not None:
         rows = rows.filter(name__in=list(only))
     return list(rows.values_list("name", flat=True)[offset : offset + limit]), rows.count()
 
 
-def _view(row: Tenant) -> TenantRecord:
+def _to_record(row: Tenant) -> TenantRecord:
     return TenantRecord(row.name, tuple(row.admin_roles), milliseconds(row.created_at))

@@ -1,4 +1,4 @@
-"""Rows of tokens that were given out; the tokens themselves are kept nowhere."""
+"""Queries for service token metadata. The tokens themselves are never stored."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from scalable.models.access import ServiceToken
 
 @dataclass(frozen=True, slots=True)
 class TokenRecord:
-    """A token by its id, the `jti` of its claims."""
+    """Metadata of a token. `token_id` is its `jti` claim."""
 
     token_id: str
     role: str
@@ -22,7 +22,6 @@ class TokenRecord:
 
 
 def insert(token_id: str, *, role: str, created_by: str, expires_at: datetime | None) -> None:
-    """Note that a token is given out."""
     ServiceToken.objects.create(
         token_id=token_id,
         role=role,
@@ -32,52 +31,53 @@ def insert(token_id: str, *, role: str, created_by: str, expires_at: datetime | 
     )
 
 
-def note_foreign(token_id: str, *, role: str, noted_by: str) -> None:
-    """Note a token that somebody else signed, unless it is noted."""
-    row = ServiceToken(token_id=token_id, role=role, created_by=noted_by, created_at=ClockTimestamp())
+def insert_external(token_id: str, *, role: str, created_by: str) -> None:
+    """Record a token that was signed outside this server, unless it is already recorded."""
+    row = ServiceToken(token_id=token_id, role=role, created_by=created_by, created_at=ClockTimestamp())
     ServiceToken.objects.bulk_create([row], ignore_conflicts=True)
 
 
-def knows(token_id: str) -> bool:
-    """Tell whether a token of this id was given out."""
+def exists(token_id: str) -> bool:
     return ServiceToken.objects.filter(token_id=token_id).exists()
 
 
 def count() -> int:
-    """Count all tokens that are remembered."""
     return ServiceToken.objects.count()
 
 
 def page(*, limit: int, offset: int) -> list[TokenRecord]:
-    """A page of the tokens, the newest first."""
-    return [_view(row) for row in ServiceToken.objects.order_by("-pk")[offset : offset + limit]]
+    """Return a page of tokens, newest first."""
+    return [_to_record(row) for row in ServiceToken.objects.order_by("-pk")[offset : offset + limit]]
 
 
 def revoke(token_id: str) -> tuple[TokenRecord, bool]:
-    """Revoke a token for ever, and tell whether that is new; raises TokenNotFound."""
+    """Revoke a token permanently, or raise TokenNotFound.
+
+    Return the token and whether this call revoked it.
+    """
     revoked = ServiceToken.objects.filter(token_id=token_id, revoked_at=None).update(
         revoked_at=ClockTimestamp()
     )
     row = ServiceToken.objects.filter(token_id=token_id).first()
     if row is None:
         raise TokenNotFound(token_id=token_id)
-    return _view(row), bool(revoked)
+    return _to_record(row), bool(revoked)
 
 
-def lock_of_roles(roles: Collection[str]) -> list[str]:
-    """Lock the tokens of these roles that were not revoked until the transaction ends, and give their ids."""
+def lock_for_roles(roles: Collection[str]) -> list[str]:
+    """Lock the unrevoked tokens of these roles and return their ids."""
     rows = ServiceToken.objects.select_for_update().filter(role__in=list(roles), revoked_at=None)
     return list(rows.order_by("pk").values_list("token_id", flat=True))
 
 
-def forget_expired(*, before: datetime) -> int:
-    """Drop tokens that expired before a time, which nobody can use; in a transaction."""
+def delete_expired(*, before: datetime) -> int:
+    """Delete tokens that expired before `before` and return the count. Must run in a transaction."""
     rows = ServiceToken.objects.filter(expires_at__lt=before)
-    list(rows.select_for_update().order_by("pk").values_list("pk"))  # locked in the order of all
+    list(rows.select_for_update().order_by("pk").values_list("pk"))  # Lock in a consistent order.
     return rows.delete()[0]
 
 
-def _view(row: ServiceToken) -> TokenRecord:
+def _to_record(row: ServiceToken) -> TokenRecord:
     return TokenRecord(
         row.token_id,
         row.role,

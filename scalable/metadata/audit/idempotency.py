@@ -1,4 +1,4 @@
-"""Rows of requests that came with an idempotency key."""
+"""Queries for idempotency keys and their stored responses."""
 
 import json
 from collections.abc import Mapping
@@ -9,14 +9,15 @@ from django.db import connection
 
 from scalable.models.audit import IdempotentRequest
 
-# A row is free again when its time is over; one that is done and unanswered stays for so long after that.
-_FREE = """
+# A key can be reused once it expires. If the request committed but stored no response, the key stays reserved
+# for another `retention_seconds`.
+_REUSABLE = """
 (request.expires_at <= clock_timestamp() - CASE WHEN request.is_done AND request.status IS NULL
                                                 THEN make_interval(secs => %(kept_seconds)s)
                                                 ELSE interval '0' END)
 """
-# One statement, so that of two requests with one key one is first. A row that is taken over gets another id,
-# by which the request that had it can tell.
+# The upsert lets exactly one of several concurrent requests win. Reusing a key assigns a new row id, which
+# fences off the previous request.
 _BEGIN = f"""
 INSERT INTO scalable_idempotentrequest AS request (role, key, fingerprint, body, headers, expires_at)
 VALUES (%(role)s, %(key)s, %(fingerprint)s, '', '{{}}',
@@ -24,11 +25,11 @@ VALUES (%(role)s, %(key)s, %(fingerprint)s, '', '{{}}',
 ON CONFLICT (role, key) DO UPDATE
    SET id = DEFAULT, fingerprint = excluded.fingerprint, status = NULL, is_done = false, body = '',
        headers = '{{}}', expires_at = excluded.expires_at
- WHERE {_FREE}
+ WHERE {_REUSABLE}
 RETURNING id
 """
 _READ = f"""
-SELECT fingerprint, status, body, headers::text, is_done, expires_at <= clock_timestamp(), {_FREE}
+SELECT fingerprint, status, body, headers::text, is_done, expires_at <= clock_timestamp(), {_REUSABLE}
   FROM scalable_idempotentrequest AS request
  WHERE role = %(role)s AND key = %(key)s
 """
@@ -38,19 +39,19 @@ UPDATE scalable_idempotentrequest
        expires_at = clock_timestamp() + make_interval(secs => %(seconds)s)
  WHERE id = %(id)s AND status IS NULL
 """
-_END_WORK = """
+_EXPIRE = """
 UPDATE scalable_idempotentrequest SET expires_at = clock_timestamp() WHERE id = %(id)s AND status IS NULL
 """
-# Whoever marks a row holds it until its transaction ends: it is passed over, not waited for. An array is
-# looked up once, while IN (...) may be asked anew for each row and so take more than its limit.
+# SKIP LOCKED avoids waiting for a request that is committing. ARRAY(...) is evaluated once, whereas an IN
+# subquery may be re-evaluated per row and exceed its LIMIT.
 _TRIM = f"""
 DELETE FROM scalable_idempotentrequest
  WHERE id = ANY(ARRAY(
        SELECT id FROM scalable_idempotentrequest AS request
-        WHERE expires_at <= clock_timestamp() AND {_FREE}
+        WHERE expires_at <= clock_timestamp() AND {_REUSABLE}
         ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
-_DROP_ANSWERED = """
+_EVICT_COMPLETED = """
 DELETE FROM scalable_idempotentrequest
  WHERE id = ANY(ARRAY(
        SELECT id FROM scalable_idempotentrequest
@@ -58,8 +59,8 @@ DELETE FROM scalable_idempotentrequest
           AND expires_at <= clock_timestamp() + make_interval(secs => %(left_seconds)s)
         ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
-# One statement, so that it sees one set of keys: what is begun meanwhile is neither moved nor forgotten.
-_HAND_ON = """
+# The delete and the update share one snapshot, so neither touches a key that is inserted concurrently.
+_TRANSFER = """
 WITH doubled AS (
     DELETE FROM scalable_idempotentrequest AS request
      USING scalable_idempotentrequest AS other
@@ -72,8 +73,8 @@ UPDATE scalable_idempotentrequest AS request SET role = %(heir)s
 
 
 @dataclass(frozen=True, slots=True)
-class KeptRequest:
-    """What a key stands for, and how it was answered; a status of None: not yet."""
+class RequestRecord:
+    """The request behind an idempotency key. `status` is None until a response is stored."""
 
     fingerprint: str
     status: int | None
@@ -81,13 +82,13 @@ class KeptRequest:
     headers: Mapping[str, str]
     is_done: bool
     is_over: bool
-    """Its time is over: nobody works on it any longer."""
+    """The deadline has passed, so the request no longer counts as in progress."""
     is_free: bool
-    """The key may be taken again."""
+    """A new request may use the key."""
 
 
 def begin(*, role: str, key: str, fingerprint: str, seconds: float, kept_seconds: float) -> int | None:
-    """Take a key that is free for so long, and give the row's id; None when it stands for something."""
+    """Reserve a key for `seconds` and return the row id, or None if the key is in use."""
     values = {"role": role, "key": key, "fingerprint": fingerprint}
     with connection.cursor() as cursor:
         cursor.execute(_BEGIN, {**values, "seconds": seconds, "kept_seconds": kept_seconds})
@@ -95,57 +96,61 @@ def begin(*, role: str, key: str, fingerprint: str, seconds: float, kept_seconds
     return None if row is None else row[0]
 
 
-def read(role: str, key: str, *, kept_seconds: float) -> KeptRequest | None:
-    """What a role's key stands for, or None."""
+def read(role: str, key: str, *, kept_seconds: float) -> RequestRecord | None:
     with connection.cursor() as cursor:
         cursor.execute(_READ, {"role": role, "key": key, "kept_seconds": kept_seconds})
         row = cursor.fetchone()
     if row is None:
         return None
     fingerprint, status, body, headers, is_done, is_over, is_free = row
-    return KeptRequest(fingerprint, status, body, json.loads(headers), is_done, is_over, is_free)
+    return RequestRecord(fingerprint, status, body, json.loads(headers), is_done, is_over, is_free)
 
 
 def finish(row_id: int, *, status: int, body: str, headers: str, seconds: float) -> None:
-    """Keep the answer (`headers` as JSON) for so long."""
-    _change(_FINISH, id=row_id, status=status, body=body, headers=headers, seconds=seconds)
+    """Store the response for `seconds`. `headers` is a JSON string."""
+    _execute(_FINISH, id=row_id, status=status, body=body, headers=headers, seconds=seconds)
 
 
 def mark_done(row_id: int) -> bool:
-    """Mark a request as done; False when its key was taken by another one. Call it with the effect."""
+    """Record that a request took effect. Return False if another request has taken over the key.
+
+    Must run in the transaction that makes the change.
+    """
     return IdempotentRequest.objects.filter(pk=row_id).update(is_done=True) == 1
 
 
 def release(row_id: int) -> None:
-    """Let the key be used again if its request has done nothing; one that has is worked on no longer."""
+    """Free the key if the request had no effect. Otherwise, only end its in-progress state."""
     IdempotentRequest.objects.filter(pk=row_id, status=None, is_done=False).delete()
-    _change(_END_WORK, id=row_id)
+    _execute(_EXPIRE, id=row_id)
 
 
 def count(role: str) -> int:
-    """Count the keys of a role that are kept."""
     return IdempotentRequest.objects.filter(role=role).count()
 
 
-def drop_answered(role: str, *, left_seconds: float, limit: int) -> int:
-    """Forget the oldest answers of a role that would be kept for at most so long, and count them."""
-    return _change(_DROP_ANSWERED, role=role, left_seconds=left_seconds, limit=limit)
+def evict_completed(role: str, *, left_seconds: float, limit: int) -> int:
+    """Delete a role's oldest responses that expire within `expiring_within_seconds`. Return the count."""
+    return _execute(_EVICT_COMPLETED, role=role, left_seconds=left_seconds, limit=limit)
 
 
-def hand_on(role: str, *, heir: str | None) -> None:
-    """Give a role's keys to another one, less those that it has itself; without an heir forget them."""
+def transfer(role: str, *, heir: str | None) -> None:
+    """Move a role's keys to `new_role`, or delete them if it is None.
+
+    If both roles have used a key, the entry of `new_role` is kept.
+    """
     if heir is None:
         IdempotentRequest.objects.filter(role=role).delete()
     else:
-        _change(_HAND_ON, role=role, heir=heir)
+        _execute(_TRANSFER, role=role, heir=heir)
 
 
 def trim(*, limit: int, kept_seconds: float) -> int:
-    """Forget some keys that are free, and count them."""
-    return _change(_TRIM, limit=limit, kept_seconds=kept_seconds)
+    """Delete up to `limit` reusable keys and return the count."""
+    return _execute(_TRIM, limit=limit, kept_seconds=kept_seconds)
 
 
-def _change(statement: str, **values: Any) -> int:
+def _execute(statement: str, **values: Any) -> int:
     with connection.cursor() as cursor:
         cursor.execute(statement, values)
         changed: int = cursor.rowcount

@@ -1,4 +1,4 @@
-"""Rows of the audit."""
+"""Queries for the audit log."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any, Literal
 
 from django.db import connection
 
-from scalable.metadata.clock import ClockTimestamp, milliseconds, moment
+from scalable.metadata.clock import ClockTimestamp, milliseconds, to_datetime
 from scalable.models.audit import AuditEvent
 
 Json = Mapping[str, Any]
-Sorted = Literal["action", "outcome"]
-"""Columns of few values, which have an index that they lead."""
+IndexedColumn = Literal["action", "outcome"]
+"""Low-cardinality columns that are the first column of an index."""
 
-# One step in the index for each value, however many rows there are.
-_VALUES = """
+# A loose index scan: one index lookup per distinct value, regardless of the number of rows.
+_DISTINCT_VALUES = """
 WITH RECURSIVE found(value) AS (
     (SELECT {column} FROM scalable_auditevent ORDER BY {column} LIMIT 1)
     UNION ALL
@@ -30,7 +30,7 @@ SELECT value FROM found WHERE value IS NOT NULL LIMIT %s
 
 @dataclass(frozen=True, slots=True)
 class AuditRecord:
-    """One event; `before` and `after` hold what the action changed, where it changed a value."""
+    """An audit event. If the action changed a value, `before` and `after` hold the old and the new one."""
 
     event_id: int
     at_ms: int
@@ -45,7 +45,7 @@ class AuditRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditFilter:
-    """Which events are wanted; empty fields let everything pass. `target` also finds what lies below it."""
+    """Search criteria for audit events. Empty fields match everything, and `target` is a prefix."""
 
     actor: str = ""
     action: str = ""
@@ -53,7 +53,7 @@ class AuditFilter:
     outcome: str = ""
     from_ms: int | None = None
     to_ms: int | None = None
-    below_id: int | None = None
+    before_id: int | None = None
 
 
 def insert(
@@ -66,12 +66,12 @@ def insert(
     request_id: str,
     outcome: str,
 ) -> None:
-    """Add an event."""
+    """Append an event, truncating the actor, action and target to fit their columns."""
     AuditEvent.objects.create(
         at=ClockTimestamp(),
         actor=actor[:300],
         action=action[:64],
-        target=target.replace("\x00", "%00")[:1024],  # of a path; PostgreSQL's texts have no NUL
+        target=target.replace("\x00", "%00")[:1024],  # PostgreSQL text cannot contain NUL.
         before=before,
         after=after,
         request_id=request_id,
@@ -79,36 +79,36 @@ def insert(
     )
 
 
-def page(wanted: AuditFilter, *, limit: int) -> list[AuditRecord]:
-    """Give events, the newest first."""
+def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRecord]:
+    """Return matching events, newest first."""
     rows = AuditEvent.objects.order_by("-id")
-    exact = {"actor": wanted.actor, "action": wanted.action, "outcome": wanted.outcome}
+    exact = {"actor": criteria.actor, "action": criteria.action, "outcome": criteria.outcome}
     rows = rows.filter(**{name: value for name, value in exact.items() if value})
-    if wanted.target:
-        rows = rows.filter(target__startswith=wanted.target)
-    if wanted.from_ms is not None:
-        rows = rows.filter(at__gte=moment(wanted.from_ms))
-    if wanted.to_ms is not None:
-        rows = rows.filter(at__lt=moment(wanted.to_ms))
-    if wanted.below_id is not None:
-        rows = rows.filter(id__lt=wanted.below_id)
-    return [_view(row) for row in rows[:limit]]
+    if criteria.target:
+        rows = rows.filter(target__startswith=criteria.target)
+    if criteria.from_ms is not None:
+        rows = rows.filter(at__gte=to_datetime(criteria.from_ms))
+    if criteria.to_ms is not None:
+        rows = rows.filter(at__lt=to_datetime(criteria.to_ms))
+    if criteria.before_id is not None:
+        rows = rows.filter(id__lt=criteria.before_id)
+    return [_to_record(row) for row in rows[offset : offset + limit]]
 
 
-def values_of(column: Sorted, *, limit: int) -> list[str]:
-    """Name the values that a column has, in their order, so many at most."""
+def distinct_values(column: IndexedColumn, *, limit: int) -> list[str]:
+    """Return up to `limit` distinct values of a column in ascending order."""
     with connection.cursor() as cursor:
-        cursor.execute(_VALUES.format(column=column), [limit])
+        cursor.execute(_DISTINCT_VALUES.format(column=column), [limit])
         return [value for (value,) in cursor.fetchall()]
 
 
 def delete_expired(*, before: datetime, limit: int) -> int:
-    """Drop the oldest events from before a time, so many at most."""
+    """Delete up to `limit` events older than `before` and return the count."""
     oldest = AuditEvent.objects.filter(at__lt=before).order_by("id").values("id")[:limit]
     return AuditEvent.objects.filter(id__in=oldest).delete()[0]
 
 
-def _view(row: AuditEvent) -> AuditRecord:
+def _to_record(row: AuditEvent) -> AuditRecord:
     return AuditRecord(
         row.pk,
         milliseconds(row.at),

@@ -1,4 +1,4 @@
-"""Rows of the autoscaler: what decisions are made from, and the journal."""
+"""Queries for the autoscaler's inputs and its decision log."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,15 +9,15 @@ from django.db.models import Count
 
 from scalable.domain.autoscale.evaluate import Decision
 from scalable.domain.names import TopicName
-from scalable.metadata.clock import milliseconds, moment
+from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import Decision as DecisionRow
 from scalable.models import Operation, Subscription
 
 SYSTEM_TENANT = "system"
 AUTOSCALER = "autoscaler"
-"""The actor of operations that the autoscaler asked for."""
-KEPT_DECISIONS = 1_000
-"""So many decisions of a topic are kept; older ones go, action or not."""
+"""The actor recorded on operations that the autoscaler requests."""
+MAX_DECISIONS_PER_TOPIC = 1_000
+"""The number of decisions retained per topic, including those that took no action."""
 
 _TRIM = """
 DELETE FROM scalable_decision AS old
@@ -32,7 +32,7 @@ DELETE FROM scalable_decision AS old
 
 @dataclass(frozen=True, slots=True)
 class DecisionRecord:
-    """A decision of the autoscaler: action None means that it left the topic alone."""
+    """A logged autoscaler decision. `action` is None if the layout was left unchanged."""
 
     decision_id: int
     at_ms: int
@@ -43,7 +43,7 @@ class DecisionRecord:
     operation_id: str | None
 
     def to_json(self) -> dict[str, Any]:
-        """Give the decision as REST and frames show it."""
+        """Serialize the decision for REST responses and WebSocket frames."""
         return {
             "id": self.decision_id,
             "atMs": self.at_ms,
@@ -56,16 +56,16 @@ class DecisionRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Consumers:
-    """Registered consumers by subscription: of all that are assigned segments, of those that share keys."""
+class ConsumerCounts:
+    """Consumer counts by subscription name. `sharing` is the key-shared subset of `assigned`."""
 
     assigned: dict[str, int] = field(default_factory=dict)
     sharing: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """A decision for the journal, with the operations that came of it and what was refused."""
+class NewDecision:
+    """A decision to log, with the operations it started and the requests that were rejected."""
 
     incarnation: int
     decision: Decision
@@ -74,70 +74,72 @@ class Entry:
     flaps: int = 0
 
 
-def consumers(incarnations: Collection[int]) -> dict[int, Consumers]:
-    """Count the registered consumers of STREAM and CHECKPOINT subscriptions, those in grace too, by topic.
+def count_consumers(incarnations: Collection[int]) -> dict[int, ConsumerCounts]:
+    """Count each topic's STREAM and CHECKPOINT consumers, including those in their grace period.
 
-    Those of a QUEUE subscription share segments: they count by their traffic only (PIP-483).
+    QUEUE consumers share segments, so they affect scaling only through their traffic (PIP-483).
     """
     rows = Subscription.objects.filter(topic_id__in=incarnations).exclude(type="QUEUE")
-    found: dict[int, Consumers] = {}
+    by_topic: dict[int, ConsumerCounts] = {}
     counted = rows.annotate(count=Count("consumers"))
-    for topic_id, name, shares, count in counted.values_list("topic_id", "name", "key_shared", "count"):
-        of_topic = found.setdefault(topic_id, Consumers())
-        of_topic.assigned[name] = count
-        if shares:
-            of_topic.sharing[name] = count
-    return found
+    for topic_id, name, key_shared, count in counted.values_list("topic_id", "name", "key_shared", "count"):
+        counts = by_topic.setdefault(topic_id, ConsumerCounts())
+        counts.assigned[name] = count
+        if key_shared:
+            counts.sharing[name] = count
+    return by_topic
 
 
 def operations_in_flight(incarnations: Collection[int]) -> dict[int, int]:
-    """Count the unfinished operations of the topics that have any."""
+    """Count unfinished operations per topic. Topics with none are omitted."""
     rows = Operation.objects.filter(topic_id__in=incarnations, outcome=None)
     return dict(rows.values_list("topic_id").annotate(count=Count("pk")))
 
 
-def newest(name: TopicName, *, limit: int, before: int | None = None) -> list[DecisionRecord]:
-    """List a topic's decisions, newest first; ids rise with time, so that `before` is where a page ended."""
+def newest(
+    name: TopicName, *, limit: int, offset: int = 0, before: int | None = None
+) -> list[DecisionRecord]:
+    """Return a topic's decisions, newest first. `before` is the last id of the previous page."""
     rows = DecisionRow.objects.filter(
         topic__namespace__tenant=name.tenant, topic__namespace__name=name.namespace, topic__name=name.name
     )
     if before is not None:
         rows = rows.filter(pk__lt=before)
-    return [_view(row) for row in rows.order_by("-at", "-pk")[:limit]]
+    return [_to_record(row) for row in rows.order_by("-at", "-pk")[offset : offset + limit]]
 
 
-def last_of(incarnations: Collection[int]) -> dict[int, DecisionRecord]:
-    """Give the newest decision of each of these topics that has one, by incarnation."""
+def latest_by_topic(incarnations: Collection[int]) -> dict[int, DecisionRecord]:
+    """Return the latest decision of each topic, keyed by incarnation."""
     rows = DecisionRow.objects.filter(topic_id__in=incarnations).order_by("topic_id", "-at", "-pk")
-    return {row.topic_id: _view(row) for row in rows.distinct("topic_id")}
+    return {row.topic_id: _to_record(row) for row in rows.distinct("topic_id")}
 
 
-def insert_many(entries: Sequence[Entry]) -> None:
-    """Add decisions to the journal and drop what has become too old; the caller holds the topics' locks."""
+def insert_many(entries: Sequence[NewDecision]) -> None:
+    """Log decisions and delete those beyond the retention limit. The caller must hold the topic locks."""
     DecisionRow.objects.bulk_create([_row(entry) for entry in entries])
     with connection.cursor() as cursor:
-        cursor.execute(_TRIM, [[entry.incarnation for entry in entries], KEPT_DECISIONS])
+        cursor.execute(_TRIM, [[entry.incarnation for entry in entries], MAX_DECISIONS_PER_TOPIC])
 
 
-def _row(entry: Entry) -> DecisionRow:
+def _row(entry: NewDecision) -> DecisionRow:
     decision = entry.decision
-    more = {
+    outcome = {
         "operationIds": list(entry.operation_ids),
-        "refused": [dict(each) for each in entry.refused],
+        "refused": [dict(error) for error in entry.refused],
         "flaps": entry.flaps,
     }
     return DecisionRow(
         topic_id=entry.incarnation,
-        at=moment(decision.at_ms),
+        at=to_datetime(decision.at_ms),
         action=decision.kind,
         rule=decision.rule,
         segment_ids=list(decision.segment_ids),
-        explanation={**decision.explanation, **more},
+        explanation={**decision.explanation, **outcome},
         operation_id=entry.operation_ids[0] if entry.operation_ids else None,
     )
 
 
-def _view(row: DecisionRow) -> DecisionRecord:
+def _to_record(row: DecisionRow) -> DecisionRecord:
     return DecisionRecord(
         decision_id=row.pk,
         at_ms=milliseconds(row.at),

@@ -1,6 +1,7 @@
-"""Rows of evaluations: which topics the autoscaler has to look at, and what it has counted.
+"""Schedule autoscaler evaluations and record their results.
 
-A row is the last in the order of locks. Where several are locked at once, they are in their keys' order.
+An evaluation is scheduled either immediately or throttled, that is, no earlier than the row's
+`not_before`. Evaluation rows come last in the lock order and are locked in primary key order.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -15,58 +16,59 @@ from scalable.metadata.clock import ClockTimestamp, database_now
 from scalable.models import Evaluation as EvaluationRow
 
 COUNTERS = ("auto_splits", "auto_merges", "auto_rebuckets", "splits_capped", "merges_capped", "flaps")
-MAX_POSTPONED_SECONDS = 60
+MAX_BACKOFF_SECONDS = 60
 
-_AT_ONCE = "clock_timestamp()"
-_IN_ITS_RHYTHM = "greatest(clock_timestamp(), not_before)"
-_MARK = """
+_IMMEDIATELY = "clock_timestamp()"
+_THROTTLED = "greatest(clock_timestamp(), not_before)"
+_SCHEDULE = """
 WITH chosen AS (
     SELECT topic_id FROM scalable_evaluation WHERE {condition} ORDER BY topic_id {limit} FOR NO KEY UPDATE
 )
 UPDATE scalable_evaluation AS evaluation
-   SET marks = marks + 1, due_at = least(due_at, {due})
+   SET input_version = input_version + 1, due_at = least(due_at, {due})
   FROM chosen
  WHERE evaluation.topic_id = chosen.topic_id
 """
-_SETTLE = """
-WITH found AS (
+_FINISH = """
+WITH result AS (
     SELECT * FROM unnest(
-        %(topic_id)s::bigint[], %(marks)s::bigint[], %(due_at)s::timestamptz[], %(not_before)s::timestamptz[],
-        %(decision_key)s::text[], %(load_known)s::boolean[], %(stale_after_seconds)s::float[],
-        %(wants_tiles)s::boolean[], %(settings_key)s::text[], %(is_split_capped)s::boolean[],
-        %(is_merge_capped)s::boolean[], %(auto_splits)s::bigint[], %(auto_merges)s::bigint[],
-        %(auto_rebuckets)s::bigint[], %(splits_capped)s::bigint[], %(merges_capped)s::bigint[],
-        %(flaps)s::bigint[]
-    ) AS found(
-        topic_id, marks, due_at, not_before, decision_key, load_known, stale_after_seconds, wants_tiles,
-        settings_key, is_split_capped, is_merge_capped, auto_splits, auto_merges, auto_rebuckets,
-        splits_capped, merges_capped, flaps
+        %(topic_id)s::bigint[], %(input_version)s::bigint[], %(due_at)s::timestamptz[],
+        %(not_before)s::timestamptz[], %(decision_key)s::text[], %(load_known)s::boolean[],
+        %(stale_after_seconds)s::float[], %(uses_rollups)s::boolean[], %(settings_key)s::text[],
+        %(is_split_capped)s::boolean[], %(is_merge_capped)s::boolean[], %(auto_splits)s::bigint[],
+        %(auto_merges)s::bigint[], %(auto_rebuckets)s::bigint[], %(splits_capped)s::bigint[],
+        %(merges_capped)s::bigint[], %(flaps)s::bigint[]
+    ) AS result(
+        topic_id, input_version, due_at, not_before, decision_key, load_known, stale_after_seconds,
+        uses_rollups, settings_key, is_split_capped, is_merge_capped, auto_splits, auto_merges,
+        auto_rebuckets, splits_capped, merges_capped, flaps
     )
 ), locked AS (
     SELECT topic_id FROM scalable_evaluation WHERE topic_id = ANY(%(topic_id)s)
      ORDER BY topic_id FOR NO KEY UPDATE
 )
 UPDATE scalable_evaluation AS evaluation
-   SET due_at = CASE WHEN evaluation.marks = found.marks THEN found.due_at ELSE evaluation.due_at END,
-       not_before = found.not_before,
+   SET due_at = CASE WHEN evaluation.input_version = result.input_version
+                     THEN result.due_at ELSE evaluation.due_at END,
+       not_before = result.not_before,
        evaluated_at = clock_timestamp(),
        failures = 0,
-       decision_key = found.decision_key,
-       load_known = found.load_known,
-       stale_after_seconds = found.stale_after_seconds,
-       wants_tiles = found.wants_tiles,
-       settings_key = found.settings_key,
-       is_split_capped = found.is_split_capped,
-       is_merge_capped = found.is_merge_capped,
-       auto_splits = evaluation.auto_splits + found.auto_splits,
-       auto_merges = evaluation.auto_merges + found.auto_merges,
-       auto_rebuckets = evaluation.auto_rebuckets + found.auto_rebuckets,
-       splits_capped = evaluation.splits_capped + found.splits_capped,
-       merges_capped = evaluation.merges_capped + found.merges_capped,
-       flaps = evaluation.flaps + found.flaps,
-       last_flap_at = CASE WHEN found.flaps > 0 THEN clock_timestamp() ELSE evaluation.last_flap_at END
-  FROM found JOIN locked USING (topic_id)
- WHERE evaluation.topic_id = found.topic_id
+       decision_key = result.decision_key,
+       load_known = result.load_known,
+       stale_after_seconds = result.stale_after_seconds,
+       uses_rollups = result.uses_rollups,
+       settings_key = result.settings_key,
+       is_split_capped = result.is_split_capped,
+       is_merge_capped = result.is_merge_capped,
+       auto_splits = evaluation.auto_splits + result.auto_splits,
+       auto_merges = evaluation.auto_merges + result.auto_merges,
+       auto_rebuckets = evaluation.auto_rebuckets + result.auto_rebuckets,
+       splits_capped = evaluation.splits_capped + result.splits_capped,
+       merges_capped = evaluation.merges_capped + result.merges_capped,
+       flaps = evaluation.flaps + result.flaps,
+       last_flap_at = CASE WHEN result.flaps > 0 THEN clock_timestamp() ELSE evaluation.last_flap_at END
+  FROM result JOIN locked USING (topic_id)
+ WHERE evaluation.topic_id = result.topic_id
 """
 _POSTPONE = """
 UPDATE scalable_evaluation
@@ -77,25 +79,25 @@ UPDATE scalable_evaluation
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
-    """What an evaluation begins with: the marks that it takes in, and what the last one said."""
+class EvaluationStart:
+    """The state an evaluation starts from: the version of its inputs and the previous decision."""
 
-    marks: int
+    input_version: int
     decision_key: str | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settled:
-    """What an evaluation ends with; counters are what it adds."""
+class EvaluationResult:
+    """The result of an evaluation. The counters are increments."""
 
     topic_id: int
-    marks: int
+    input_version: int
     due_at: datetime
     not_before: datetime
     decision_key: str
     load_known: bool
     stale_after_seconds: float
-    wants_tiles: bool
+    uses_rollups: bool
     settings_key: str
     is_split_capped: bool = False
     is_merge_capped: bool = False
@@ -107,103 +109,104 @@ class Settled:
     flaps: int = 0
 
 
-# What has to be looked at.
+def schedule(incarnation: int) -> None:
+    """Schedule an immediate evaluation after a topic's consumers, policy or layout changed."""
+    _schedule("topic_id = %s", [incarnation])
 
 
-def mark(incarnation: int) -> None:
-    """Have a topic evaluated at once: its consumers, policy, layout or operations changed."""
-    _mark("topic_id = %s", [incarnation])
+def schedule_after_operation(operation_id: str, *, succeeded: bool) -> None:
+    """Schedule an evaluation of the topic whose operation has just finished.
 
-
-def mark_of_operation(operation_id: str, *, succeeded: bool) -> None:
-    """Have the topic of an operation that ended evaluated: at once, or in its rhythm if that changed nothing.
-
-    What failed at once would else be asked for again at once, as fast as it can fail.
+    After a failure the evaluation is throttled, so that the autoscaler does not retry in a tight loop.
     """
-    due = _AT_ONCE if succeeded else _IN_ITS_RHYTHM
-    _mark("topic_id = (SELECT topic_id FROM scalable_operation WHERE id = %s)", [operation_id], due=due)
+    due = _IMMEDIATELY if succeeded else _THROTTLED
+    _schedule("topic_id = (SELECT topic_id FROM scalable_operation WHERE id = %s)", [operation_id], due=due)
 
 
-def mark_loads(incarnations: Collection[int]) -> None:
-    """Have topics evaluated in their rhythm: their loads changed."""
-    _mark("topic_id = ANY(%s)", [list(incarnations)], due=_IN_ITS_RHYTHM)
+def schedule_for_loads(incarnations: Collection[int]) -> None:
+    """Schedule throttled evaluations of topics whose load changed."""
+    _schedule("topic_id = ANY(%s)", [list(incarnations)], due=_THROTTLED)
 
 
-def mark_rollups(incarnations: Collection[int]) -> None:
-    """Have those of the topics evaluated in their rhythm whose policy looks at parts of segments."""
-    _mark("topic_id = ANY(%s) AND wants_tiles", [list(incarnations)], due=_IN_ITS_RHYTHM)
+def schedule_for_rollups(incarnations: Collection[int]) -> None:
+    """Schedule throttled evaluations of those topics whose policy uses load rollups."""
+    _schedule("topic_id = ANY(%s) AND uses_rollups", [list(incarnations)], due=_THROTTLED)
 
 
-def mark_namespace(namespace_id: int) -> None:
-    """Have all topics of a namespace evaluated at once: its policy changed."""
-    _mark("topic_id = ANY(SELECT id FROM scalable_topic WHERE namespace_id = %s)", [namespace_id])
+def schedule_namespace(namespace_id: int) -> None:
+    """Schedule an immediate evaluation of every topic in a namespace."""
+    _schedule("topic_id = ANY(SELECT id FROM scalable_topic WHERE namespace_id = %s)", [namespace_id])
 
 
-def mark_where_load_turned(watermark_age_seconds: float, *, limit: int) -> None:
-    """Have topics evaluated at once whose loads became unknown, or known again, by the clock alone.
+def schedule_for_staleness(watermark_age_seconds: float, *, limit: int) -> None:
+    """Schedule immediate evaluations of topics whose load data has become stale or fresh again.
 
-    Those whose evaluation failed wait until it is tried again: they stay as they were, and would be found
-    again each time.
+    Topics whose last evaluation failed are skipped. They would match every time, defeating their backoff.
     """
-    for turned in ("load_known AND stale_after_seconds < %s", "NOT load_known AND stale_after_seconds >= %s"):
-        condition = f"{turned} AND failures = 0 AND due_at > clock_timestamp()"
-        _mark(condition, [watermark_age_seconds], limit=f"LIMIT {limit}")
+    for changed in (
+        "load_known AND stale_after_seconds < %s",
+        "NOT load_known AND stale_after_seconds >= %s",
+    ):
+        condition = f"{changed} AND failures = 0 AND due_at > clock_timestamp()"
+        _schedule(condition, [watermark_age_seconds], limit=f"LIMIT {limit}")
 
 
-def mark_where_settings_differ(settings_key: str, *, limit: int) -> None:
-    """Have topics evaluated in their rhythm whose last decision was made under other settings."""
-    differs = "(settings_key < %s OR settings_key > %s)"  # as two ranges of an index; NULL: never evaluated
+def schedule_for_settings(settings_key: str, *, limit: int) -> None:
+    """Schedule throttled evaluations of topics that were last evaluated with different settings."""
+    differs = "(settings_key < %s OR settings_key > %s)"  # Unlike <>, this can use the index.
     condition = f"{differs} AND failures = 0 AND due_at > greatest(clock_timestamp(), not_before)"
-    _mark(condition, [settings_key, settings_key], due=_IN_ITS_RHYTHM, limit=f"LIMIT {limit}")
+    _schedule(condition, [settings_key, settings_key], due=_THROTTLED, limit=f"LIMIT {limit}")
 
 
-def _mark(condition: str, parameters: list[Any], *, due: str = _AT_ONCE, limit: str = "") -> None:
+def _schedule(condition: str, parameters: list[Any], *, due: str = _IMMEDIATELY, limit: str = "") -> None:
     with connection.cursor() as cursor:
-        cursor.execute(_MARK.format(condition=condition, due=due, limit=limit), parameters)
+        cursor.execute(_SCHEDULE.format(condition=condition, due=due, limit=limit), parameters)
 
 
 def due(*, limit: int, besides: Collection[int] = ()) -> list[int]:
-    """Give topics whose time has come, the longest overdue first, without some."""
+    """Return topics that are due for evaluation, most overdue first."""
     rows = EvaluationRow.objects.filter(due_at__lte=ClockTimestamp()).exclude(topic_id__in=besides)
     return list(rows.order_by("due_at").values_list("topic_id", flat=True)[:limit])
 
 
-def due_now(incarnation: int) -> bool:
-    """Tell whether a topic's time has come."""
+def is_due(incarnation: int) -> bool:
     return EvaluationRow.objects.filter(topic_id=incarnation, due_at__lte=ClockTimestamp()).exists()
 
 
 def overdue_seconds() -> float:
-    """Give for how long the topic has been due that has been for longest; 0 when none is."""
+    """Return how long the most overdue topic has been waiting, or 0 if none is due."""
     oldest = EvaluationRow.objects.aggregate(oldest=Min("due_at"))["oldest"]
     return 0.0 if oldest is None else max(0.0, (database_now() - oldest).total_seconds())
 
 
-# An evaluation's beginning and end.
-
-
-def read_marks(incarnations: Collection[int]) -> Mapping[int, int]:
-    """Read the marks of topics, before anything else that their evaluation reads."""
+def read_input_versions(incarnations: Collection[int]) -> Mapping[int, int]:
+    """Return each topic's input version. Call this before reading any other input of the evaluation."""
     rows = EvaluationRow.objects.filter(topic_id__in=incarnations)
-    return dict(rows.values_list("topic_id", "marks"))
+    return dict(rows.values_list("topic_id", "input_version"))
 
 
-def begin(marks: Mapping[int, int]) -> Mapping[int, Begun]:
-    """Add to the marks what the last evaluations said; the caller holds the topics' locks."""
-    rows = EvaluationRow.objects.filter(topic_id__in=marks)
-    return {key: Begun(marks[key], said) for key, said in rows.values_list("topic_id", "decision_key")}
+def begin(versions: Mapping[int, int]) -> Mapping[int, EvaluationStart]:
+    """Pair each input version with the topic's previous decision. The caller must hold the topic locks."""
+    rows = EvaluationRow.objects.filter(topic_id__in=versions)
+    return {
+        key: EvaluationStart(versions[key], decision_key)
+        for key, decision_key in rows.values_list("topic_id", "decision_key")
+    }
 
 
-def settle(evaluated: Iterable[Settled]) -> None:
-    """Write the ends of evaluations down; the caller holds the topics' locks."""
-    rows = list(evaluated)
-    columns = {name: [getattr(row, name) for row in rows] for name in Settled.__dataclass_fields__}
+def finish(results: Iterable[EvaluationResult]) -> None:
+    """Store evaluation results. The caller must hold the topic locks.
+
+    A topic stays due if its inputs changed during the evaluation.
+    """
+    rows = list(results)
+    columns = {name: [getattr(row, name) for row in rows] for name in EvaluationResult.__dataclass_fields__}
     if rows:
         with connection.cursor() as cursor:
-            cursor.execute(_SETTLE, columns)
+            cursor.execute(_FINISH, columns)
 
 
 def postpone(incarnation: int) -> None:
-    """Note that an evaluation failed: it is tried again after a time that doubles, a minute at most."""
+    """Record a failed evaluation and schedule a retry with exponential backoff."""
     with connection.cursor() as cursor:
-        cursor.execute(_POSTPONE, [MAX_POSTPONED_SECONDS, incarnation])
+        cursor.execute(_POSTPONE, [MAX_BACKOFF_SECONDS, incarnation])

@@ -1,0 +1,1 @@
+"""Queries for nodes and controller leases."""

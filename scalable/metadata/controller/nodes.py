@@ -1,4 +1,4 @@
-"""Rows of nodes: web processes that are alive while their heartbeat is young on the database's clock."""
+"""Queries for web nodes and their heartbeats."""
 
 import uuid
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ from scalable.models import ControllerLease, Node
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """A web process by its row; `heartbeat_age_seconds` is on the database's clock."""
+    """A web node. The heartbeat age is measured on the database clock."""
 
     node_id: uuid.UUID
     url: str
@@ -32,14 +32,14 @@ class NodeRecord:
     list_led_topics: int
 
 
-def oldest_living_heartbeat(timeout_seconds: float) -> "ExpressionWrapper[Any]":
-    """The heartbeat below which a node counts as dead."""
+def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
+    """Return an expression for the oldest heartbeat time at which a node still counts as alive."""
     oldest = ClockTimestamp() - Value(timedelta(seconds=timeout_seconds))
     return ExpressionWrapper(oldest, output_field=DateTimeField())
 
 
 def write_heartbeat(node_id: uuid.UUID, url: str) -> None:
-    """Add the node, or note that it is alive."""
+    """Record a heartbeat, registering the node if it is new."""
     row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp())
     Node.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at"]
@@ -47,43 +47,39 @@ def write_heartbeat(node_id: uuid.UUID, url: str) -> None:
 
 
 def delete(node_id: uuid.UUID) -> None:
-    """Remove a node, which frees the leaderships that it held."""
+    """Delete a node and release its controller leases."""
     Node.objects.filter(pk=node_id).delete()
 
 
 def exists(node_id: uuid.UUID) -> bool:
-    """Tell whether the node has a row."""
     return Node.objects.filter(pk=node_id).exists()
 
 
 def is_alive(node_id: uuid.UUID, *, timeout_seconds: float) -> bool:
-    """Tell whether the node's heartbeat is young."""
-    return Node.objects.filter(
-        pk=node_id, heartbeat_at__gte=oldest_living_heartbeat(timeout_seconds)
-    ).exists()
+    return Node.objects.filter(pk=node_id, heartbeat_at__gte=heartbeat_cutoff(timeout_seconds)).exists()
 
 
 def page(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
-    """A page of all nodes, the oldest first, and how many there are."""
+    """Return a page of nodes, oldest first, and the total count."""
     age = ExpressionWrapper(ClockTimestamp() - F("heartbeat_at"), output_field=DurationField())
-    # A join would group by the age too, which differs from row to row: a node would come once for each topic.
+    # Count in a subquery. A join would also group by the volatile age and return one row per lease.
     leases = ControllerLease.objects.filter(node_id=OuterRef("pk")).order_by().values("node_id")
     led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
     rows = Node.objects.annotate(age=age, led=led).order_by("started_at", "pk")
-    found = [
+    records = [
         NodeRecord(row.pk, row.url, milliseconds(row.started_at), row.age.total_seconds(), row.led)
         for row in rows[offset : offset + limit]
     ]
-    return found, Node.objects.count()
+    return records, Node.objects.count()
 
 
-def delete_at(url: str) -> None:
-    """Remove the nodes of an address, which frees the leaderships that they held."""
+def delete_by_url(url: str) -> None:
+    """Delete the nodes registered with this URL and release their controller leases."""
     Node.objects.filter(url=url).delete()
 
 
 def delete_dead(*, timeout_seconds: float, limit: int) -> int:
-    """Remove nodes that have been dead for long, and give their number."""
-    dead = Node.objects.filter(heartbeat_at__lt=oldest_living_heartbeat(timeout_seconds))
+    """Delete up to `limit` nodes whose heartbeat is older than the timeout. Return the count."""
+    dead = Node.objects.filter(heartbeat_at__lt=heartbeat_cutoff(timeout_seconds))
     _, by_model = Node.objects.filter(pk__in=list(dead.values_list("pk", flat=True)[:limit])).delete()
     return by_model.get("scalable.Node", 0)

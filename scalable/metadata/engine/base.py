@@ -1,7 +1,7 @@
-"""PostgreSQL as Django knows it (the settings name this engine), less a vain wait for a server that is away.
+"""A Django PostgreSQL backend that fails fast when the server is unreachable.
 
-A pool lets callers wait, because a connection may become free. None will while the server is away, so
-whoever waits then is told soon: when it refuses connections, and none that is there already becomes free.
+A connection pool normally blocks until its timeout, even if the server is down. This backend gives up
+early when new connections fail and no existing connection has become available recently.
 """
 
 from __future__ import annotations
@@ -17,30 +17,29 @@ from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
 POLL_INTERVAL_SECONDS = 0.5
-"""The time-out of the pool: for so long a caller waits before it looks whether that is in vain."""
-PATIENCE_SECONDS = 10.0
-"""For so long it waits for a connection that others use."""
+"""How often a waiting caller checks whether the server is reachable."""
+ACQUIRE_TIMEOUT_SECONDS = 10.0
+"""The maximum wait for a connection when the pool is exhausted."""
 RECONNECT_SECONDS = 5.0
-"""For so long the pool tries again by itself, at growing intervals; then the next caller makes it try."""
+"""How long the pool keeps reconnecting in the background. After that, the next caller triggers a retry."""
 
-Place = tuple[str, str]
-_refusing: set[Place] = set()
-_given_at: dict[Place, float] = {}
+ServerAddress = tuple[str, str]
+_failing_servers: set[ServerAddress] = set()
+_last_acquired_at: dict[ServerAddress, float] = {}
 
 
 class PoolConnection(psycopg.Connection[Any]):
-    """A connection of the pool, which opens them beside its callers: what comes of that is noted here."""
+    """A connection class that records whether the pool's background connection attempts succeed."""
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
-        """Open a connection; raises OperationalError."""
-        place = _place_of(parameters)
+        address = _get_address(parameters)
         try:
             connection = super().connect(conninfo, **parameters)
         except psycopg.Error:
-            _refusing.add(place)
+            _failing_servers.add(address)
             raise
-        _refusing.discard(place)
+        _failing_servers.discard(address)
         return connection
 
 
@@ -49,11 +48,10 @@ POOL_OPTIONS: dict[str, Any] = {
     "timeout": POLL_INTERVAL_SECONDS,
     "reconnect_timeout": RECONNECT_SECONDS,
 }
-"""What a pool is given for that."""
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    """Django's, whose callers wait as the module says."""
+    """Django's PostgreSQL wrapper with fail-fast connection pooling."""
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         super().__init__(settings_dict, alias)
@@ -61,23 +59,26 @@ class DatabaseWrapper(base.DatabaseWrapper):
             settings_dict["OPTIONS"]["pool"] = {**POOL_OPTIONS, **pool}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        """Give a connection; raises PoolTimeout when the server refuses them, or all are in use for long."""
-        place, gives_up_at = _place_of(conn_params), monotonic() + PATIENCE_SECONDS
+        """Return a connection, or raise PoolTimeout if the server is down or the pool stays exhausted."""
+        address, deadline = _get_address(conn_params), monotonic() + ACQUIRE_TIMEOUT_SECONDS
         while True:
             try:
                 connection = super().get_new_connection(conn_params)
             except PoolTimeout:
-                if _is_away(place) or monotonic() >= gives_up_at:
+                if _is_unreachable(address) or monotonic() >= deadline:
                     raise
             else:
-                _given_at[place] = monotonic()
+                _last_acquired_at[address] = monotonic()
                 return connection
 
 
-def _is_away(place: Place) -> bool:
-    """Tell a server that is away from a full one, which refuses more connections and serves those it has."""
-    return place in _refusing and monotonic() - _given_at.get(place, -inf) >= POLL_INTERVAL_SECONDS
+def _is_unreachable(address: ServerAddress) -> bool:
+    """Distinguish a server that is down from one at `max_connections`, whose open connections still work."""
+    return (
+        address in _failing_servers
+        and monotonic() - _last_acquired_at.get(address, -inf) >= POLL_INTERVAL_SECONDS
+    )
 
 
-def _place_of(parameters: Mapping[str, Any]) -> Place:
+def _get_address(parameters: Mapping[str, Any]) -> ServerAddress:
     return str(parameters.get("host", "")), str(parameters.get("port", ""))

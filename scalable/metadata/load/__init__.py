@@ -1,0 +1,1 @@
+"""Queries for segment load and its history."""

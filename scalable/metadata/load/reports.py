@@ -1,4 +1,4 @@
-"""Rows of segment loads, the pipeline's watermark and the tiles of the map."""
+"""Queries for segment loads, reporter watermarks and one-minute load rollups."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,29 +11,29 @@ from django.db.models import Exists, Max, OuterRef, Q, Sum
 from scalable.domain.load.rates import LoadRecord, SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import SegmentState
-from scalable.metadata.clock import milliseconds, moment
-from scalable.models import LoadTile, LoadWatermark, PrunedSegment, Segment, SegmentLoad, Topic
+from scalable.metadata.clock import milliseconds, to_datetime
+from scalable.models import LoadRollup, LoadWatermark, PrunedSegment, Segment, SegmentLoad, Topic
 
 SegmentRef = tuple[int, int]
-"""A topic's incarnation and the id of one of its segments."""
+"""A (topic incarnation, segment id) pair."""
 
-_ROWS_AT_ONCE = 2_000
+_FETCH_SIZE = 2_000
 _RECENT = """
-SELECT tile.topic_id, tile.segment_id, tile.minute, tile.observed_ms,
-       CASE WHEN active.segment_id IS NULL OR tile.minute >= %(parts_since)s THEN tile.mean
-            ELSE ARRAY[(SELECT sum(part) FROM unnest(tile.mean) AS part)] END
-FROM unnest(%(topics)s::bigint[], %(since)s::timestamptz[]) AS wanted (topic_id, since)
-JOIN scalable_loadtile AS tile
-  ON tile.topic_id = wanted.topic_id AND tile.span_minutes = 1 AND tile.minute >= wanted.since
+SELECT r.topic_id, r.segment_id, r.minute, r.observed_ms,
+       CASE WHEN active.segment_id IS NULL OR r.minute >= %(parts_since)s THEN r.mean
+            ELSE ARRAY[(SELECT sum(part) FROM unnest(r.mean) AS part)] END
+FROM unnest(%(topics)s::bigint[], %(since)s::timestamptz[]) AS target (topic_id, since)
+JOIN scalable_loadrollup AS r
+  ON r.topic_id = target.topic_id AND r.span_minutes = 1 AND r.minute >= target.since
 LEFT JOIN unnest(%(active_topics)s::bigint[], %(active_segments)s::bigint[]) AS active (topic_id, segment_id)
-  ON active.topic_id = tile.topic_id AND active.segment_id = tile.segment_id
+  ON active.topic_id = r.topic_id AND active.segment_id = r.segment_id
 """
 _RATE_FIELDS = ["msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out"]
 
 
 @dataclass(frozen=True, slots=True)
 class TopicPolicies:
-    """A topic's incarnation with the policy overrides that rule it, as stored."""
+    """The stored autoscale policy overrides of a topic and its namespace."""
 
     incarnation: int
     topic: dict[str, Any] | None
@@ -41,10 +41,11 @@ class TopicPolicies:
 
 
 @dataclass(frozen=True, slots=True)
-class Tile:
-    """Mean and largest incoming messages per second of a segment, per 1/32 of its range.
+class RollupRecord:
+    """Mean and peak incoming messages per second for each 1/32 of a segment's hash range.
 
-    Of `span_minutes` minutes from `minute_ms` on; the mean is over what was observed of them.
+    The period starts at `minute_ms` and lasts `span_minutes`. The mean covers only the `observed_ms` of it
+    for which there are samples.
     """
 
     segment_id: int
@@ -56,7 +57,6 @@ class Tile:
 
 
 def find_topic(name: TopicName) -> TopicPolicies | None:
-    """The topic of this name, or None."""
     row = (
         Topic.objects.filter(namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name)
         .select_related("namespace")
@@ -68,36 +68,35 @@ def find_topic(name: TopicName) -> TopicPolicies | None:
 
 
 def topic_names(incarnations: Collection[int]) -> dict[int, str]:
-    """The full names of the topics that still exist, by incarnation."""
+    """Map incarnations to full topic names, omitting deleted topics."""
     rows = Topic.objects.filter(pk__in=incarnations).select_related("namespace").only("name", "namespace")
     return {row.pk: str(TopicName(row.namespace.tenant, row.namespace.name, row.name)) for row in rows}
 
 
 def active_segments(incarnations: Collection[int]) -> set[SegmentRef]:
-    """The segments of these topics that take writes."""
     rows = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
     return set(rows.values_list("topic_id", "segment_id"))
 
 
 def existing_segments(refs: Collection[SegmentRef]) -> set[SegmentRef]:
-    """Those of the segments that have a row, sealed ones too, or are remembered as pruned."""
-    named = {
+    """Return the subset of `refs` that are active, sealed or in the history of pruned segments."""
+    filters = {
         "topic_id__in": {topic_id for topic_id, _ in refs},
         "segment_id__in": {segment_id for _, segment_id in refs},
     }
-    rows = Segment.objects.filter(**named).values_list("topic_id", "segment_id")
-    pruned = PrunedSegment.objects.filter(**named).values_list("topic_id", "segment_id")
+    rows = Segment.objects.filter(**filters).values_list("topic_id", "segment_id")
+    pruned = PrunedSegment.objects.filter(**filters).values_list("topic_id", "segment_id")
     return {*rows, *pruned} & set(refs)
 
 
 def load_records(incarnations: Collection[int]) -> dict[SegmentRef, LoadRecord]:
-    """The loads of these topics as last reported."""
+    """Return the last reported load of each segment of these topics."""
     rows = SegmentLoad.objects.filter(topic_id__in=incarnations)
     return {(row.topic_id, row.segment_id): _load_record(row) for row in rows}
 
 
 def messages_in(incarnations: Collection[int]) -> dict[int, float]:
-    """The messages per second that come into all active segments of each topic, as last reported."""
+    """Return each topic's incoming messages per second, summed over its active segments."""
     active = Segment.objects.filter(
         topic_id=OuterRef("topic_id"), segment_id=OuterRef("segment_id"), state=SegmentState.ACTIVE
     )
@@ -106,7 +105,7 @@ def messages_in(incarnations: Collection[int]) -> dict[int, float]:
 
 
 def write_loads(rates: Mapping[SegmentRef, SegmentRates], *, modified_at: datetime) -> None:
-    """Set the loads of segments; the caller holds the locks of their topics."""
+    """Insert or update segment loads. The caller must hold the topic locks."""
     SegmentLoad.objects.bulk_create(
         [_load_row(ref, rates[ref], modified_at) for ref in sorted(rates)],
         update_conflicts=True,
@@ -116,37 +115,37 @@ def write_loads(rates: Mapping[SegmentRef, SegmentRates], *, modified_at: dateti
 
 
 def lock_topics(incarnations: Collection[int]) -> set[int]:
-    """Lock the topics that still exist, in the order of their incarnations, and give those."""
+    """Lock topics in incarnation order and return the incarnations that still exist."""
     rows = Topic.objects.select_for_update(no_key=True).filter(pk__in=incarnations).order_by("pk")
     return set(rows.values_list("pk", flat=True))
 
 
 def lock_watermark(reporter: str, *, at: datetime) -> datetime | None:
-    """Take the reporter's row for this transaction and give its watermark, None for a new reporter."""
+    """Lock and return a reporter's watermark. For a new reporter, create the row and return None."""
     row, created = LoadWatermark.objects.select_for_update(no_key=True).get_or_create(
-        reporter=reporter, defaults={"watermark": moment(0), "updated_at": at}
+        reporter=reporter, defaults={"watermark": to_datetime(0), "updated_at": at}
     )
     return None if created else row.watermark
 
 
 def move_watermark(reporter: str, *, watermark: datetime, at: datetime) -> None:
-    """Set the watermark of a reporter whose row is locked."""
+    """Update a watermark that was locked with `lock_watermark`."""
     LoadWatermark.objects.filter(reporter=reporter).update(watermark=watermark, updated_at=at)
 
 
 def newest_watermark_ms() -> int | None:
-    """How far the furthest reporter has come, in ms since the epoch, or None without any."""
+    """Return the latest watermark of any reporter in Unix milliseconds, if there is one."""
     newest = LoadWatermark.objects.aggregate(newest=Max("watermark"))["newest"]
     return None if newest is None else milliseconds(newest)
 
 
-def lives_of_sealed(topic_id: int, segment_ids: Collection[int]) -> dict[int, tuple[int, int]]:
-    """When those of a topic's segments were created and sealed, in ms, that are sealed or pruned."""
-    wanted = Q(topic_id=topic_id, segment_id__in=segment_ids, sealed_at__isnull=False)
+def read_active_periods(topic_id: int, segment_ids: Collection[int]) -> dict[int, tuple[int, int]]:
+    """Return (created, sealed) times in Unix milliseconds for the segments that are sealed or pruned."""
+    condition = Q(topic_id=topic_id, segment_id__in=segment_ids, sealed_at__isnull=False)
     return {
         segment_id: (milliseconds(created_at), milliseconds(sealed_at))
         for model in (PrunedSegment, Segment)
-        for segment_id, created_at, sealed_at in model.objects.filter(wanted).values_list(
+        for segment_id, created_at, sealed_at in model.objects.filter(condition).values_list(
             "segment_id", "created_at", "sealed_at"
         )
         if sealed_at is not None
@@ -154,49 +153,50 @@ def lives_of_sealed(topic_id: int, segment_ids: Collection[int]) -> dict[int, tu
 
 
 def observed_minutes(minutes: Collection[tuple[SegmentRef, int]]) -> dict[tuple[SegmentRef, int], int]:
-    """For how many ms each of the minutes was observed that have a one-minute tile, by segment and start."""
-    rows = LoadTile.objects.filter(
+    """Return `observed_ms` of the stored one-minute rollups, keyed by (segment, start time)."""
+    rows = LoadRollup.objects.filter(
         topic_id__in={ref[0] for ref, _ in minutes},
-        minute__in={moment(minute_ms) for _, minute_ms in minutes},
+        minute__in={to_datetime(minute_ms) for _, minute_ms in minutes},
         span_minutes=1,
     )
-    found = rows.values_list("topic_id", "segment_id", "minute", "observed_ms")
+    values = rows.values_list("topic_id", "segment_id", "minute", "observed_ms")
     return {
         ((topic_id, segment_id), milliseconds(minute)): observed_ms
-        for topic_id, segment_id, minute, observed_ms in found
+        for topic_id, segment_id, minute, observed_ms in values
     }
 
 
-def write_rollups(tiles: Iterable[tuple[int, Tile]]) -> None:
-    """Set tiles by (topic, minute, segment); a tile that was there is replaced."""
-    LoadTile.objects.bulk_create(
-        [_tile_row(topic_id, tile) for topic_id, tile in tiles],
+def write_rollups(rollups: Iterable[tuple[int, RollupRecord]]) -> None:
+    """Insert or replace rollups, passed as (topic incarnation, rollup) pairs."""
+    LoadRollup.objects.bulk_create(
+        [_rollup_row(topic_id, rollup) for topic_id, rollup in rollups],
         update_conflicts=True,
         unique_fields=["topic", "span_minutes", "minute", "segment_id"],
         update_fields=["mean", "peak", "observed_ms"],
     )
 
 
-def read_rollups(topic_id: int, *, first: datetime, last: datetime, limit: int) -> Sequence[Tile]:
-    """The newest `limit` one-minute tiles of a span, both ends included, ascending by minute and segment."""
-    span = LoadTile.objects.filter(topic_id=topic_id, span_minutes=1).filter(
+def read_rollups(topic_id: int, *, first: datetime, last: datetime, limit: int) -> Sequence[RollupRecord]:
+    """Return the newest `limit` one-minute rollups in [first, last], sorted by time and segment."""
+    span = LoadRollup.objects.filter(topic_id=topic_id, span_minutes=1).filter(
         Q(minute__gte=first), Q(minute__lte=last)
     )
     rows = span.order_by("-minute", "-segment_id")[:limit]
     return [
-        Tile(row.segment_id, milliseconds(row.minute), tuple(row.mean), tuple(row.peak))
+        RollupRecord(row.segment_id, milliseconds(row.minute), tuple(row.mean), tuple(row.peak))
         for row in reversed(rows)
     ]
 
 
 def recent_rollups(
     since: Mapping[int, datetime], *, active: Collection[SegmentRef], parts_since: datetime
-) -> Iterator[tuple[int, Tile]]:
-    """All one-minute tiles of each topic since a minute of its own, each with its topic, without peaks.
+) -> Iterator[tuple[int, RollupRecord]]:
+    """Yield (incarnation, rollup) for each topic's one-minute rollups from its start time in `since`.
 
-    Of segments that are still active the mean is told in one, not in parts, where older than `parts_since`.
+    Peaks are omitted to reduce the data transferred. For `active` segments, rollups older than
+    `parts_since` have a single total in place of the 32 means.
     """
-    given: dict[str, Any] = {
+    parameters: dict[str, Any] = {
         "topics": list(since),
         "since": list(since.values()),
         "active_topics": [topic_id for topic_id, _ in active],
@@ -204,11 +204,13 @@ def recent_rollups(
         "parts_since": parts_since,
     }
     with connection.cursor() as cursor:
-        cursor.execute(_RECENT, given)
-        while rows := cursor.fetchmany(_ROWS_AT_ONCE):
+        cursor.execute(_RECENT, parameters)
+        while rows := cursor.fetchmany(_FETCH_SIZE):
             for topic_id, segment_id, minute, observed_ms, mean in rows:
-                tile = Tile(segment_id, milliseconds(minute), tuple(mean), (), observed_ms=observed_ms)
-                yield topic_id, tile
+                rollup = RollupRecord(
+                    segment_id, milliseconds(minute), tuple(mean), (), observed_ms=observed_ms
+                )
+                yield topic_id, rollup
 
 
 def _load_record(row: SegmentLoad) -> LoadRecord:
@@ -228,13 +230,13 @@ def _load_row(ref: SegmentRef, rates: SegmentRates, modified_at: datetime) -> Se
     )
 
 
-def _tile_row(topic_id: int, tile: Tile) -> LoadTile:
-    return LoadTile(
+def _rollup_row(topic_id: int, rollup: RollupRecord) -> LoadRollup:
+    return LoadRollup(
         topic_id=topic_id,
-        segment_id=tile.segment_id,
-        minute=moment(tile.minute_ms),
-        mean=list(tile.mean),
-        peak=list(tile.peak),
-        span_minutes=tile.span_minutes,
-        observed_ms=tile.observed_ms,
+        segment_id=rollup.segment_id,
+        minute=to_datetime(rollup.minute_ms),
+        mean=list(rollup.mean),
+        peak=list(rollup.peak),
+        span_minutes=rollup.span_minutes,
+        observed_ms=rollup.observed_ms,
     )

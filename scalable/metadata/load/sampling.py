@@ -1,4 +1,4 @@
-"""What the sampler has to know of topics and segments."""
+"""Topic and segment lookups for the load sampler."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ class SampledTopic:
 
 @dataclass(frozen=True, slots=True)
 class SampledSegment:
-    """An active segment; `row_id` rises with each new one, though not always in the order of commits."""
+    """An active segment. Newer segments have a higher `row_id`, but may commit out of that order."""
 
     row_id: int
     segment_id: int
@@ -33,7 +33,6 @@ class SampledSegment:
 
 
 def read_topic(incarnation: int) -> SampledTopic | None:
-    """A topic by its incarnation, or None once it is deleted."""
     topic = Topic.objects.select_related("namespace").filter(pk=incarnation).first()
     if topic is None:
         return None
@@ -42,7 +41,7 @@ def read_topic(incarnation: int) -> SampledTopic | None:
 
 
 def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
-    """Active segments of sampled topics whose rows are newer, in the order of their rows."""
+    """Yield active segments whose row id is greater than `above`, in order, excluding system topics."""
     rows = Segment.objects.filter(pk__gt=above, state=SegmentState.ACTIVE)
     rows = rows.exclude(topic__namespace__tenant=UNSAMPLED_TENANT).select_related("topic__namespace")
     for row in rows.order_by("pk")[:limit]:

@@ -1,0 +1,1 @@
+"""Queries for subscriptions, consumers and assignments."""

@@ -1,7 +1,4 @@
-"""Who owns what in a subscription, as of one moment and without a lock, for those who are told of it.
-
-The consumers of all subscriptions of a topic, read at once for statistics.
-"""
+"""Lock-free reads of segment assignments, for consumer notifications and statistics."""
 
 import uuid
 from collections.abc import Mapping
@@ -18,8 +15,8 @@ from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.clock import milliseconds
 from scalable.models import Assignment, ConsumerRegistration
 
-# One statement, so that all of it is of one moment; a subscription of which nothing is owned has one row.
-# The splits of a segment come with its first unit alone: with each they would be the square of the buckets.
+# One statement gives a consistent snapshot. It returns one row even if nothing is assigned. Only a segment's
+# first row carries the bucket splits, or the result would be quadratic in the bucket count.
 _ASSIGNED = """
 SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
        subscription.name, subscription.type, subscription.key_shared, subscription.assignment_generation,
@@ -46,7 +43,7 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
 
 @dataclass(frozen=True, slots=True)
 class AssignedUnit:
-    """A segment, or an entry bucket of it, that somebody owns; with a `next_owner` it is handed over."""
+    """An assigned segment or entry bucket. `next_owner` is set during a handover."""
 
     key: BucketKey
     owner: str
@@ -57,10 +54,10 @@ class AssignedUnit:
 
 
 @dataclass(frozen=True, slots=True)
-class Assigned:
-    """A subscription and all that is owned in it, by segment and bucket, and who leads the topic.
+class AssignmentSnapshot:
+    """A subscription's assignments, sorted by segment and bucket, and its topic's leader.
 
-    `splits` gives the entry buckets of the segments, where keys are shared.
+    For a key-shared subscription, `splits` maps segment ids to their entry bucket boundaries.
     """
 
     term: int
@@ -76,15 +73,15 @@ class Assigned:
     splits: Mapping[int, tuple[int, ...]]
 
 
-def read(subscription_id: int) -> Assigned:
-    """Read what is owned, by one statement; raises SubscriptionNotFound."""
+def read(subscription_id: int) -> AssignmentSnapshot:
+    """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
     with connection.cursor() as cursor:
         cursor.execute(_ASSIGNED, [subscription_id])
         rows: list[tuple[Any, ...]] = cursor.fetchall()
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
     term, node_id, incarnation, epoch, name, kind, key_shared, generation, restored = rows[0][:9]
-    return Assigned(
+    return AssignmentSnapshot(
         term=term,
         node_id=node_id,
         incarnation=incarnation,
@@ -100,7 +97,7 @@ def read(subscription_id: int) -> Assigned:
 
 
 def registered(subscription_id: int) -> frozenset[str]:
-    """Name the registered consumers, those in their grace period too."""
+    """Return the names of registered consumers, including those in their grace period."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id)
     return frozenset(rows.values_list("name", flat=True))
 
@@ -117,8 +114,8 @@ def _unit(row: tuple[Any, ...]) -> AssignedUnit:
     )
 
 
-class Attendant(NamedTuple):
-    """A registered consumer, the segments or entry buckets that it owns, and whether it stands by."""
+class AssignedConsumer(NamedTuple):
+    """A consumer and its segments or entry buckets. A standby consumer owns none and awaits none."""
 
     name: str
     registered_at_ms: int
@@ -127,14 +124,13 @@ class Attendant(NamedTuple):
 
     @property
     def segment_ids(self) -> tuple[int, ...]:
-        """Give the segments of which it owns something."""
         return tuple(sorted({unit.segment_id for unit in self.units}))
 
 
-def attendants(incarnation: int) -> Mapping[int, tuple[Attendant, ...]]:
-    """The consumers of each subscription by name, by subscription id; a constant number of statements."""
+def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...]]:
+    """Return a topic's consumers in name order, grouped by subscription id."""
     owned: dict[tuple[int, str | None], set[BucketKey]] = {}
-    awaited: set[tuple[int, str | None]] = set()
+    next_owners: set[tuple[int, str | None]] = set()
     rows = Assignment.objects.filter(
         Q(owner__isnull=False) | Q(next_owner__isnull=False), subscription__topic_id=incarnation
     )
@@ -142,16 +138,16 @@ def attendants(incarnation: int) -> Mapping[int, tuple[Attendant, ...]]:
         "subscription_id", "segment_id", "bucket", "owner", "next_owner"
     ):
         owned.setdefault((key, owner), set()).add(BucketKey(segment_id, bucket))
-        awaited.add((key, next_owner))
-    found: dict[int, list[Attendant]] = {}
+        next_owners.add((key, next_owner))
+    by_subscription: dict[int, list[AssignedConsumer]] = {}
     registered = ConsumerRegistration.objects.filter(subscription__topic_id=incarnation).order_by("name")
     for row in registered:
-        who = (row.subscription_id, row.name)
-        attendant = Attendant(
+        consumer_key = (row.subscription_id, row.name)
+        consumer = AssignedConsumer(
             row.name,
             milliseconds(row.created_at),
-            tuple(sorted(owned.get(who, ()))),
-            standby=who not in owned and who not in awaited,
+            tuple(sorted(owned.get(consumer_key, ()))),
+            standby=consumer_key not in owned and consumer_key not in next_owners,
         )
-        found.setdefault(row.subscription_id, []).append(attendant)
-    return {key: tuple(each) for key, each in found.items()}
+        by_subscription.setdefault(row.subscription_id, []).append(consumer)
+    return {key: tuple(consumers) for key, consumers in by_subscription.items()}

@@ -1,4 +1,4 @@
-"""Where members of a CHECKPOINT group stopped, by segment, and what is remembered of pruned segments."""
+"""Queries for the read positions of CHECKPOINT groups."""
 
 from collections.abc import Collection, Mapping
 
@@ -9,13 +9,13 @@ from scalable.models import Assignment, PrunedSegment, Subscription
 
 
 def positions(subscription_id: int) -> dict[int, int]:
-    """Read where the last owner of each segment stopped; segments of which nobody said so are left out."""
+    """Return the offset at which each segment's last owner stopped, where one was recorded."""
     rows = Assignment.objects.filter(subscription_id=subscription_id, position__isnull=False)
     return {segment_id: position or 0 for segment_id, position in rows.values_list("segment_id", "position")}
 
 
-def ended(subscription_ids: Collection[int]) -> Mapping[int, frozenset[int]]:
-    """Read by group which segments it has read to the end."""
+def drained_segments(subscription_ids: Collection[int]) -> Mapping[int, frozenset[int]]:
+    """Return the segments that each group has read to the end."""
     found: dict[int, set[int]] = {}
     rows = Assignment.objects.filter(subscription_id__in=subscription_ids, drained=True)
     for subscription_id, segment_id in rows.values_list("subscription_id", "segment_id"):
@@ -24,18 +24,21 @@ def ended(subscription_ids: Collection[int]) -> Mapping[int, frozenset[int]]:
 
 
 def write_position(subscription_id: int, segment_id: int, position: int) -> None:
-    """Note where the owner stopped; the caller holds the subscription's lock."""
+    """Record where a segment's owner stopped. The caller must hold the subscription lock."""
     rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
     rows.update(position=position)
 
 
 def clear_positions(subscription_id: int) -> None:
-    """Forget where owners stopped, for the group goes on elsewhere; the caller holds its lock."""
+    """Clear a group's recorded positions. The caller must hold the subscription lock."""
     Assignment.objects.filter(subscription_id=subscription_id).update(position=None)
 
 
-def note_restore(subscription_id: int) -> int:
-    """Give the group a new generation and keep it as that of its last restore; the caller holds its lock."""
+def record_restore(subscription_id: int) -> int:
+    """Increment the group's generation, record it as that of the latest restore, and return it.
+
+    The caller must hold the subscription lock.
+    """
     rows = Subscription.objects.filter(pk=subscription_id)
     rows.update(
         assignment_generation=F("assignment_generation") + 1,
@@ -45,7 +48,7 @@ def note_restore(subscription_id: int) -> int:
 
 
 def pruned_extents(incarnation: int) -> Mapping[int, PrunedExtent]:
-    """Read what is remembered of pruned segments."""
+    """Return the end offset and the children of each pruned segment."""
     rows = PrunedSegment.objects.filter(topic_id=incarnation)
     found = rows.values_list("segment_id", "end_offset", "child_ids")
     return {segment_id: PrunedExtent(end, tuple(child_ids)) for segment_id, end, child_ids in found}

@@ -1,6 +1,6 @@
-"""Rows of subscriptions, their consumers, and who owns which segment.
+"""Queries for subscriptions, consumer registrations and segment ownership.
 
-Everything that decides about owners reads and writes under the subscription's lock.
+Code that changes ownership must hold the subscription lock for both its reads and its writes.
 """
 
 import uuid
@@ -20,11 +20,11 @@ from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment as SegmentValue
 from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.autoscale import evaluations
-from scalable.metadata.clock import ClockTimestamp, milliseconds, moment, optional_milliseconds
+from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.topics.segments import read_segments
 from scalable.models import Assignment, ConsumerRegistration, Segment, Subscription, Topic
 
-# By arrays: rows of the ORM, hundreds after a wide split, would cost more than all the rest of it.
+# A wide split changes hundreds of rows. Passing arrays avoids the cost of building model instances.
 _WRITE_OWNERSHIPS = """
 INSERT INTO scalable_assignment (
     subscription_id, segment_id, bucket, owner, next_owner, generation, release_deadline, drained
@@ -43,7 +43,7 @@ _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionRecord:
-    """A subscription; `generation` rises with any change of its owners."""
+    """A subscription. `generation` increases whenever its assignments change."""
 
     subscription_id: int
     incarnation: int
@@ -65,14 +65,14 @@ class Ownerships:
 
 
 class ConsumerRecord(NamedTuple):
-    """A registered consumer, there or in its grace period."""
+    """A registered consumer, either connected or in its grace period."""
 
     name: str
     registered_at_ms: int
 
 
 class AssignmentVersion(NamedTuple):
-    """Who leads the topic, under which term, and what the assignments of a subscription are ordered by."""
+    """The version of a subscription's assignments, and the node that leads its topic."""
 
     term: int
     node_id: uuid.UUID | None
@@ -81,17 +81,17 @@ class AssignmentVersion(NamedTuple):
 
 
 class SegmentInTopic(NamedTuple):
-    """A segment and the epoch at which its topic is now."""
+    """A segment and the current epoch of its topic."""
 
     segment: SegmentValue
     topic_epoch: int
 
 
-# Topics, as far as subscriptions need them.
+# Topics
 
 
-def incarnation_of(name: TopicName) -> int:
-    """The incarnation of a topic; raises TopicNotFound."""
+def get_incarnation(name: TopicName) -> int:
+    """Return a topic's incarnation or raise TopicNotFound."""
     rows = Topic.objects.filter(namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name)
     incarnation = rows.values_list("pk", flat=True).first()
     if incarnation is None:
@@ -100,13 +100,13 @@ def incarnation_of(name: TopicName) -> int:
 
 
 def session_graces(incarnations: Collection[int]) -> list[tuple[int, float | None, float | None]]:
-    """The grace periods in seconds that topics and their namespaces set, as (topic, own, namespace's)."""
+    """Return (incarnation, topic setting, namespace setting) for the session grace period in seconds."""
     rows = Topic.objects.filter(pk__in=incarnations)
     return list(rows.values_list("pk", "session_grace_seconds", "namespace__session_grace_seconds"))
 
 
 def read_layout(incarnation: int) -> Layout:
-    """The layout of a topic, without a lock; raises TopicNotFound."""
+    """Return a topic's layout without locking, or raise TopicNotFound."""
     rows = read_segments(
         Segment.objects.filter(topic_id=incarnation), "topic__epoch", "topic__next_segment_id"
     )
@@ -117,24 +117,22 @@ def read_layout(incarnation: int) -> Layout:
 
 
 def find_segment(incarnation: int, segment_id: int) -> SegmentInTopic | None:
-    """A segment with the epoch of its topic, or None."""
     rows = Segment.objects.filter(topic_id=incarnation, segment_id=segment_id)
     for segment, (topic_epoch,) in read_segments(rows, "topic__epoch"):
         return SegmentInTopic(segment, topic_epoch)
     return None
 
 
-# Subscriptions.
+# Subscriptions
 
 
 def find(incarnation: int, name: str) -> SubscriptionRecord | None:
-    """A subscription by name, or None."""
     row = Subscription.objects.filter(topic_id=incarnation, name=name).first()
-    return None if row is None else _view(row)
+    return None if row is None else _to_record(row)
 
 
 def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> None:
-    """Raise SubscriptionTypeMismatch when the subscription has another type, for a type never changes."""
+    """Raise SubscriptionTypeMismatch unless the subscription has the expected type."""
     if subscription.type is not expected:
         raise SubscriptionTypeMismatch(
             subscription=subscription.name,
@@ -144,28 +142,28 @@ def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> 
 
 
 def lock(subscription_id: int) -> SubscriptionRecord:
-    """Lock a subscription until the transaction ends and read it; raises SubscriptionNotFound."""
+    """Lock and return a subscription, or raise SubscriptionNotFound."""
     row = Subscription.objects.select_for_update(no_key=True).filter(pk=subscription_id).first()
     if row is None:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
-    return _view(row)
+    return _to_record(row)
 
 
 def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionRecord]:
-    """Lock those of the subscriptions that exist, in the order of their ids, and read them."""
+    """Lock and return subscriptions in id order, skipping deleted ones."""
     rows = Subscription.objects.select_for_update(no_key=True).filter(pk__in=subscription_ids)
-    return [_view(row) for row in rows.order_by("pk")]
+    return [_to_record(row) for row in rows.order_by("pk")]
 
 
-def assigned_of_topic(incarnation: int) -> list[int]:
-    """The subscriptions of a topic whose segments have owners, by ascending id."""
+def list_assignable_ids(incarnation: int) -> list[int]:
+    """Return the sorted ids of a topic's subscriptions that assign segments (all types except QUEUE)."""
     rows = Subscription.objects.filter(topic_id=incarnation).exclude(type=SubscriptionType.QUEUE)
     return list(rows.order_by("pk").values_list("pk", flat=True))
 
 
-def of_topic(incarnation: int) -> list[SubscriptionRecord]:
-    """The subscriptions of a topic by name."""
-    return [_view(row) for row in Subscription.objects.filter(topic_id=incarnation).order_by("name")]
+def list_for_topic(incarnation: int) -> list[SubscriptionRecord]:
+    """Return a topic's subscriptions in name order."""
+    return [_to_record(row) for row in Subscription.objects.filter(topic_id=incarnation).order_by("name")]
 
 
 def insert(
@@ -176,7 +174,7 @@ def insert(
     key_shared: bool = False,
     holds_pruning: bool = True,
 ) -> SubscriptionRecord:
-    """Add a subscription; the caller holds the topic's lock and found none of this name."""
+    """Create a subscription. The caller must hold the topic lock and have checked that the name is free."""
     row = Subscription.objects.create(
         topic_id=incarnation,
         name=name,
@@ -186,39 +184,39 @@ def insert(
         created_at=ClockTimestamp(),
     )
     row.refresh_from_db()
-    return _view(row)
+    return _to_record(row)
 
 
 def delete(subscription_id: int) -> None:
-    """Delete a subscription with its consumers and assignments; the caller holds the topic's lock.
+    """Delete a subscription with its consumers and assignments. The caller must hold the topic lock.
 
-    Its own lock comes first: whoever holds it may be about to add an assignment or a consumer.
+    The subscription is locked first, so that the cascade sees rows added by a concurrent transaction.
     """
     rows = Subscription.objects.filter(pk=subscription_id)
     row = rows.select_for_update().first()
     rows.delete()
     if row is not None:
-        evaluations.mark(row.topic_id)  # its consumers count no more
+        evaluations.schedule(row.topic_id)  # The topic's consumer count changed.
 
 
-def raise_generations(subscription_ids: Collection[int]) -> None:
-    """Note that owners changed; the caller holds the subscriptions' locks."""
+def increment_generations(subscription_ids: Collection[int]) -> None:
+    """Record that assignments changed. The caller must hold the subscription locks."""
     Subscription.objects.filter(pk__in=subscription_ids).update(
         assignment_generation=F("assignment_generation") + 1
     )
 
 
-# Consumers.
+# Consumers
 
 
 def consumers(subscription_id: int) -> list[str]:
-    """The registered consumers by name, those in their grace period too."""
+    """Return the sorted names of registered consumers, including those in their grace period."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id).order_by("name")
     return list(rows.values_list("name", flat=True))
 
 
-def consumers_of(subscription_ids: Collection[int]) -> dict[int, list[str]]:
-    """The registered consumers of subscriptions; those without any are left out."""
+def consumers_by_subscription(subscription_ids: Collection[int]) -> dict[int, list[str]]:
+    """Return consumer names by subscription id, omitting subscriptions without consumers."""
     found: dict[int, list[str]] = {}
     rows = ConsumerRegistration.objects.filter(subscription_id__in=subscription_ids)
     for subscription_id, name in rows.values_list("subscription_id", "name"):
@@ -227,20 +225,20 @@ def consumers_of(subscription_ids: Collection[int]) -> dict[int, list[str]]:
 
 
 def consumer_records(subscription_id: int) -> list[ConsumerRecord]:
-    """The registered consumers by name, with the time of their registration."""
+    """Return the registered consumers in name order."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id).order_by("name")
     found = rows.values_list("name", "created_at")
     return [ConsumerRecord(name, milliseconds(created_at)) for name, created_at in found]
 
 
 def registrations(incarnation: int) -> list[tuple[int, str]]:
-    """All registered consumers of a topic as (subscription, name)."""
+    """Return (subscription id, consumer name) for every consumer of a topic."""
     rows = ConsumerRegistration.objects.filter(subscription__topic_id=incarnation)
     return list(rows.order_by("subscription_id", "name").values_list("subscription_id", "name"))
 
 
 def add_consumers(subscription_id: int, names: Collection[str]) -> bool:
-    """Register consumers and tell whether any is new; the caller holds the subscription's lock."""
+    """Register consumers and return whether any was new. The caller must hold the subscription lock."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
     added = sorted(set(names) - set(rows.values_list("name", flat=True)))
     ConsumerRegistration.objects.bulk_create(
@@ -251,22 +249,20 @@ def add_consumers(subscription_id: int, names: Collection[str]) -> bool:
 
 
 def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
-    """Unregister consumers and tell whether any was there; the caller holds the subscription's lock."""
+    """Unregister consumers and return whether any existed. The caller must hold the subscription lock."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
     deleted, _ = rows.delete()
     return bool(deleted)
 
 
-# Owners.
+# Ownership
 
 
 def ownerships(subscription_id: int) -> Ownerships:
-    """Who owns what, and what is drained."""
-    return ownerships_of([subscription_id])[subscription_id]
+    return ownerships_by_subscription([subscription_id])[subscription_id]
 
 
-def ownerships_of(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
-    """Who owns what, and what is drained, by subscription."""
+def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
     owned: dict[int, dict[BucketKey, Ownership]] = {key: {} for key in subscription_ids}
     drained: dict[int, set[int]] = {key: set() for key in subscription_ids}
     rows = Assignment.objects.filter(subscription_id__in=subscription_ids)
@@ -278,7 +274,7 @@ def ownerships_of(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
 
 
 def ownership(subscription_id: int, key: BucketKey) -> Ownership | None:
-    """Who owns a segment or entry bucket, or None when it never had an owner."""
+    """Return the ownership of a segment or entry bucket, or None if it was never assigned."""
     rows = Assignment.objects.filter(
         subscription_id=subscription_id, segment_id=key.segment_id, bucket=key.bucket
     )
@@ -289,9 +285,9 @@ def ownership(subscription_id: int, key: BucketKey) -> Ownership | None:
 def write_ownerships(
     changes: Mapping[int, tuple[Mapping[BucketKey, Ownership], Collection[int]]],
 ) -> None:
-    """Set owners of segments or buckets, by subscription, beside which segments are drained there.
+    """Insert or update assignments. The caller must hold the subscription locks.
 
-    The caller holds the subscriptions' locks.
+    `changes` maps each subscription id to its changed ownerships and its drained segment ids.
     """
     rows = [
         _row(subscription_id, key, owned[key], key.segment_id in drained)
@@ -303,13 +299,13 @@ def write_ownerships(
 
 
 def with_overdue_release(*, limit: int) -> list[int]:
-    """Subscriptions in which an owner was asked to release a segment and did not in time."""
+    """Return the ids of subscriptions in which a consumer missed its deadline to release a segment."""
     rows = Assignment.objects.filter(release_deadline__lte=ClockTimestamp())
     return list(rows.order_by("subscription_id").values_list("subscription_id", flat=True).distinct()[:limit])
 
 
-def with_undrained_end(*, above: int, limit: int) -> list[int]:
-    """STREAM subscriptions with consumers that have not drained some sealed segment, by ascending id."""
+def with_undrained_segments(*, above: int, limit: int) -> list[int]:
+    """Return the sorted ids of STREAM subscriptions that have consumers and an undrained sealed segment."""
     drained = Assignment.objects.filter(
         subscription_id=OuterRef(OuterRef("pk")), segment_id=OuterRef("segment_id"), drained=True
     )
@@ -324,7 +320,7 @@ def with_undrained_end(*, above: int, limit: int) -> list[int]:
 
 
 def assignment_version(subscription_id: int) -> AssignmentVersion:
-    """Leader, generation and epoch of a subscription, in one look; raises SubscriptionNotFound."""
+    """Return the current version of a subscription's assignments, or raise SubscriptionNotFound."""
     rows = Subscription.objects.filter(pk=subscription_id).values_list(
         "topic__lease__term", "topic__lease__node_id", "assignment_generation", "topic__epoch"
     )
@@ -335,10 +331,7 @@ def assignment_version(subscription_id: int) -> AssignmentVersion:
     return AssignmentVersion(term or 0, node_id, generation, epoch)
 
 
-# Rows and values.
-
-
-def _view(row: Subscription) -> SubscriptionRecord:
+def _to_record(row: Subscription) -> SubscriptionRecord:
     return SubscriptionRecord(
         subscription_id=row.pk,
         incarnation=row.topic_id,
@@ -359,6 +352,6 @@ def _ownership(
 
 
 def _row(subscription_id: int, key: BucketKey, owned: Ownership, drained: bool) -> tuple[object, ...]:
-    deadline = None if owned.release_deadline_ms is None else moment(owned.release_deadline_ms)
+    deadline = None if owned.release_deadline_ms is None else to_datetime(owned.release_deadline_ms)
     owners = owned.owner, owned.next_owner, owned.generation, deadline
     return (subscription_id, key.segment_id, key.bucket, *owners, drained)

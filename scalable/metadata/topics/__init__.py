@@ -1,0 +1,1 @@
+"""Queries for namespaces, topics, segments and operations."""

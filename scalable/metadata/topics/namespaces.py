@@ -1,4 +1,4 @@
-"""Rows of namespaces as they come and go."""
+"""Queries for namespaces."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -12,7 +12,7 @@ from scalable.models import Namespace, Topic
 
 @dataclass(frozen=True, slots=True)
 class NamespaceRecord:
-    """A namespace; while it is `deleting` no topic is made in it."""
+    """A namespace. It rejects new topics while `deleting` is set."""
 
     namespace_id: int
     tenant: str
@@ -25,7 +25,7 @@ class NamespaceRecord:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceSettingsRecord:
-    """What a namespace sets for its topics, None where it sets nothing."""
+    """The defaults that a namespace sets for its topics. None means not set."""
 
     auto_scale_policy: dict[str, Any] | None
     retention_seconds: int | None
@@ -34,8 +34,8 @@ class NamespaceSettingsRecord:
     created_at_ms: int
 
 
-def settings_of(tenant: str, name: str) -> NamespaceSettingsRecord:
-    """Read what a namespace sets; raises NamespaceNotFound."""
+def read_settings(tenant: str, name: str) -> NamespaceSettingsRecord:
+    """Return a namespace's settings or raise NamespaceNotFound."""
     row = Namespace.objects.filter(tenant=tenant, name=name).first()
     if row is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{name}")
@@ -49,55 +49,51 @@ def settings_of(tenant: str, name: str) -> NamespaceSettingsRecord:
 
 
 def write_auto_scale_policy(namespace_id: int, override: dict[str, Any] | None) -> None:
-    """Replace the policy of a namespace, and have its topics evaluated; the caller holds its lock."""
+    """Replace the policy override and schedule evaluations. The caller must hold the namespace lock."""
     Namespace.objects.filter(pk=namespace_id).update(auto_scale_policy=override)
-    evaluations.mark_namespace(namespace_id)
+    evaluations.schedule_namespace(namespace_id)
 
 
 def insert(tenant: str, name: str) -> tuple[NamespaceRecord, bool]:
-    """Add a namespace, or give the one that exists; and whether it is new."""
+    """Create a namespace unless it exists. Return it and whether it was created."""
     row, is_new = Namespace.objects.get_or_create(
         tenant=tenant, name=name, defaults={"created_at": ClockTimestamp()}
     )
-    return _view(row), is_new
+    return _to_record(row), is_new
 
 
 def lock(tenant: str, name: str) -> NamespaceRecord:
-    """Lock a namespace until the transaction ends: no topic is made in it meanwhile.
-
-    Raises NamespaceNotFound.
-    """
+    """Lock and return a namespace, or raise NamespaceNotFound. The lock blocks topic creation."""
     row = Namespace.objects.select_for_update(no_key=True).filter(tenant=tenant, name=name).first()
     if row is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{name}")
-    return _view(row)
+    return _to_record(row)
 
 
 def read(tenant: str, name: str) -> NamespaceRecord:
-    """Read a namespace; raises NamespaceNotFound."""
+    """Return a namespace or raise NamespaceNotFound."""
     row = Namespace.objects.filter(tenant=tenant, name=name).first()
     if row is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{name}")
-    return _view(row)
+    return _to_record(row)
 
 
 def deleting(*, limit: int) -> list[NamespaceRecord]:
-    """Namespaces whose deletion has begun, oldest first."""
-    return [_view(row) for row in Namespace.objects.filter(deleting=True).order_by("pk")[:limit]]
+    """Return namespaces that are being deleted, oldest first."""
+    return [_to_record(row) for row in Namespace.objects.filter(deleting=True).order_by("pk")[:limit]]
 
 
 def begin_deleting(namespace_id: int) -> None:
-    """Refuse new topics from now on; the caller holds the namespace's lock."""
+    """Make the namespace reject new topics. The caller must hold its lock."""
     Namespace.objects.filter(pk=namespace_id).update(deleting=True)
 
 
 def count_topics(namespace_id: int) -> int:
-    """Count the topics of a namespace."""
     return Topic.objects.filter(namespace_id=namespace_id).count()
 
 
-def some_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicName, int]]:
-    """Give some topics of a namespace with their incarnations, in the order of their making."""
+def oldest_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicName, int]]:
+    """Return (name, incarnation) for the `limit` oldest topics of a namespace."""
     rows = Topic.objects.filter(namespace_id=namespace.namespace_id).order_by("pk")
     return [
         (TopicName(namespace.tenant, namespace.name, name), incarnation)
@@ -106,9 +102,9 @@ def some_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicNa
 
 
 def delete(namespace_id: int) -> None:
-    """Delete a namespace without topics; the caller holds its lock."""
+    """Delete an empty namespace. The caller must hold its lock."""
     Namespace.objects.filter(pk=namespace_id).delete()
 
 
-def _view(row: Namespace) -> NamespaceRecord:
+def _to_record(row: Namespace) -> NamespaceRecord:
     return NamespaceRecord(row.pk, row.tenant, row.name, row.deleting)

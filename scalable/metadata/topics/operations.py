@@ -1,7 +1,7 @@
-"""Rows of operations: their plans, their claims on segments, and the lease of whoever drives them.
+"""Queries for layout operations, their segment claims and their leases.
 
-The fence of a driver is the lease's token, in the WHERE of every row that it writes. Expiry, read from the
-database's clock, only permits a takeover.
+Every write by a worker compares the lease token in its WHERE clause and raises LeaseLost on a mismatch. An
+expired lease stays valid until another worker takes it over.
 """
 
 from collections.abc import Collection, Mapping
@@ -13,7 +13,7 @@ from django.db import connection
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Greatest
 
-from scalable.domain.autoscale.backoff import REMEMBERED_SECONDS, FailureBackoff
+from scalable.domain.autoscale.backoff import FAILURE_WINDOW_SECONDS, FailureBackoff
 from scalable.domain.errors import LeaseLost, OperationNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import LayoutChange
@@ -32,9 +32,10 @@ from scalable.models import OperationClaim
 
 @dataclass(frozen=True, slots=True)
 class OperationRecord:
-    """A split or merge: what it will do, how far it got, who asked for it and why.
+    """A split, merge or rebucket with its plan and progress.
 
-    `timings` are the milliseconds that each phase took; PLANNED is the time until somebody began to drive it.
+    `timings` maps each phase to its duration in milliseconds. PLANNED is the time spent waiting for a
+    worker.
     """
 
     operation_id: str
@@ -44,7 +45,6 @@ class OperationRecord:
     plan: LayoutChange
     phase: Phase
     outcome: Outcome | None
-    results: Mapping[str, Any]
     error: Mapping[str, Any] | None
     actor: str
     reason: str
@@ -55,7 +55,7 @@ class OperationRecord:
     finished_at_ms: int | None
 
     def to_json(self) -> dict[str, Any]:
-        """Give the operation as REST and frames show it."""
+        """Serialize the operation for REST responses and WebSocket frames."""
         return {
             "operationId": self.operation_id,
             "kind": self.kind.value,
@@ -76,18 +76,19 @@ class OperationRecord:
 
 @dataclass(frozen=True, slots=True)
 class OperationLease:
-    """The right to drive an operation, as long as nobody has taken a higher token."""
+    """A worker's exclusive lease on an operation. It is valid until a higher token is issued."""
 
     operation_id: str
     token: int
 
     @property
     def lost(self) -> LeaseLost:
-        """Give the error of a driver that was superseded."""
+        """The error to raise when this lease has been superseded."""
         return LeaseLost(resource=f"operation {self.operation_id}", token=self.token)
 
 
-# One statement, since every operation waits for it. A locked row is being written by its present driver.
+# This adds to the latency of every operation, so it is a single statement. A locked row is skipped because
+# its current worker is still writing to it.
 _TAKE_LEASE = """
 UPDATE scalable_operation SET
     lease_holder = %(runner)s,
@@ -105,7 +106,7 @@ WHERE id = (
 RETURNING lease_token
 """
 
-_SETBACKS = """
+_RECENT_FAILURES = """
 SELECT operation.topic_id, operation.kind, parent.id::bigint,
        (array_agg(operation.outcome ORDER BY operation.finished_at DESC))[1],
        count(*), max(operation.finished_at)
@@ -116,63 +117,66 @@ SELECT operation.topic_id, operation.kind, parent.id::bigint,
  GROUP BY operation.topic_id, operation.kind, parent.id
 """
 
-# Reading.
-
 
 def read(operation_id: str) -> OperationRecord:
-    """Read an operation; raises OperationNotFound."""
-    return _one(_rows().filter(pk=_key(operation_id)), operation_id)
+    """Return an operation or raise OperationNotFound."""
+    return _get(_rows().filter(pk=_parse_id(operation_id)), operation_id)
 
 
 def lock(operation_id: str, *, incarnation: int) -> OperationRecord:
-    """Lock an operation of a topic whose lock the caller holds; raises OperationNotFound."""
-    rows = _rows().filter(pk=_key(operation_id), topic_id=incarnation)
-    return _one(rows.select_for_update(no_key=True, of=("self",)), operation_id)
+    """Lock and return an operation, or raise OperationNotFound. The caller must hold the topic lock."""
+    rows = _rows().filter(pk=_parse_id(operation_id), topic_id=incarnation)
+    return _get(rows.select_for_update(no_key=True, of=("self",)), operation_id)
 
 
-def of_topic(name: TopicName, operation_id: str) -> OperationRecord:
-    """Read an operation of a topic; raises OperationNotFound."""
-    return _one(_of_topic(name).filter(pk=_key(operation_id)), operation_id)
+def read_for_topic(name: TopicName, operation_id: str) -> OperationRecord:
+    """Return an operation if it belongs to this topic, or raise OperationNotFound."""
+    return _get(_filter_topic(name).filter(pk=_parse_id(operation_id)), operation_id)
 
 
-def newest(name: TopicName, *, limit: int, unfinished_only: bool) -> list[OperationRecord]:
+def newest(name: TopicName, *, limit: int, offset: int = 0, unfinished_only: bool) -> list[OperationRecord]:
     """List a topic's operations, newest first."""
-    rows = _of_topic(name)
+    rows = _filter_topic(name)
     if unfinished_only:
         rows = rows.filter(outcome=None)
-    return [_view(row) for row in rows.order_by("-created_at", "-pk")[:limit]]
+    return [_to_record(row) for row in rows.order_by("-created_at", "-pk")[offset : offset + limit]]
 
 
 def unfinished(incarnations: Collection[int]) -> list[OperationRecord]:
     """List the unfinished operations of these topics."""
     return [
-        _view(row) for row in _rows().filter(topic_id__in=incarnations, outcome=None).order_by("created_at")
+        _to_record(row)
+        for row in _rows().filter(topic_id__in=incarnations, outcome=None).order_by("created_at")
     ]
 
 
-def claiming(incarnation: int, segment_ids: Collection[int]) -> dict[int, OperationRecord]:
-    """Give the unfinished operation of each of these segments that has one."""
+def find_claims(incarnation: int, segment_ids: Collection[int]) -> dict[int, OperationRecord]:
+    """Map each of these segments that is claimed to the operation that claims it."""
     claims = OperationClaim.objects.filter(topic_id=incarnation, segment_id__in=segment_ids)
     keys = dict(claims.values_list("segment_id", "operation_id"))
-    operations = {row.pk: _view(row) for row in _rows().filter(pk__in=set(keys.values()))}
+    operations = {row.pk: _to_record(row) for row in _rows().filter(pk__in=set(keys.values()))}
     return {segment_id: operations[key] for segment_id, key in sorted(keys.items())}
 
 
 def backoffs(
     incarnations: Collection[int], *, actor: str
 ) -> dict[int, dict[tuple[str, int], FailureBackoff]]:
-    """Give what an actor asked for in vain of late, by topic, by kind and segment."""
-    found: dict[int, dict[tuple[str, int], FailureBackoff]] = {}
+    """Summarize an actor's recently failed or aborted operations, by topic and then (kind, segment id)."""
+    by_topic: dict[int, dict[tuple[str, int], FailureBackoff]] = {}
     with connection.cursor() as cursor:
-        cursor.execute(_SETBACKS, [list(incarnations), actor, REMEMBERED_SECONDS])
+        cursor.execute(_RECENT_FAILURES, [list(incarnations), actor, FAILURE_WINDOW_SECONDS])
         for topic_id, kind, segment_id, outcome, count, at in cursor.fetchall():
-            setback = FailureBackoff(Outcome(outcome), count, milliseconds(at))
-            found.setdefault(topic_id, {})[kind, segment_id] = setback
-    return found
+            backoff = FailureBackoff(Outcome(outcome), count, milliseconds(at))
+            by_topic.setdefault(topic_id, {})[kind, segment_id] = backoff
+    return by_topic
 
 
-def waiting_for_a_runner(*, idle_seconds: float, limit: int) -> list[str]:
-    """List unfinished operations whose lease ran out, or that nobody leased for a while, oldest first."""
+def list_stalled(*, idle_seconds: float, limit: int) -> list[str]:
+    """Return unfinished operations that need a worker, oldest first.
+
+    An operation qualifies if its lease has expired, or if it has no lease and is older than
+    `idle_seconds`.
+    """
     leasable = Q(lease_expires_at__lte=ClockTimestamp()) | Q(
         lease_expires_at=None, created_at__lte=seconds_from_now(-idle_seconds)
     )
@@ -180,13 +184,10 @@ def waiting_for_a_runner(*, idle_seconds: float, limit: int) -> list[str]:
     return [str(key) for key in rows.values_list("pk", flat=True)[:limit]]
 
 
-# Writing.
-
-
 def insert(
     *, incarnation: int, topic: TopicName, plan: LayoutChange, actor: str, reason: str
 ) -> OperationRecord:
-    """Write down a plan and claim its parents; the caller holds the topic's lock."""
+    """Create an operation and claim its parent segments. The caller must hold the topic lock."""
     row = OperationRow.objects.create(
         id=uuid4(),
         topic_id=incarnation,
@@ -201,28 +202,27 @@ def insert(
         OperationClaim(operation=row, topic_id=incarnation, segment_id=segment_id)
         for segment_id in plan.parent_ids
     )
-    return _view(row, topic)
+    return _to_record(row, topic)
 
 
 def take_lease(operation_id: str, *, runner: str, seconds: float) -> OperationLease | None:
-    """Take the lease with a higher token; None when the operation is finished, held, or not due."""
+    """Acquire the lease. Return None if the operation is finished, already leased or backing off."""
     with connection.cursor() as cursor:
-        cursor.execute(_TAKE_LEASE, {"key": _key(operation_id), "runner": runner, "seconds": seconds})
+        cursor.execute(_TAKE_LEASE, {"key": _parse_id(operation_id), "runner": runner, "seconds": seconds})
         row: tuple[int] | None = cursor.fetchone()
     return None if row is None else OperationLease(operation_id, row[0])
 
 
 def renew(lease: OperationLease, *, seconds: float) -> None:
-    """Put off the expiry of a lease that is still ours; raises LeaseLost."""
-    _write(lease, lease_expires_at=seconds_from_now(seconds))
+    """Extend a lease to `seconds` from now, or raise LeaseLost."""
+    _fenced_update(lease, lease_expires_at=seconds_from_now(seconds))
 
 
 def advance(lease: OperationLease, operation: OperationRecord, *, seconds: float) -> None:
-    """Record the operation's present phase and what it found out, and renew the lease; raises LeaseLost."""
-    _write(
+    """Save an operation's progress and renew its lease, or raise LeaseLost."""
+    _fenced_update(
         lease,
         phase=operation.phase.value,
-        results=dict(operation.results),
         timings=dict(operation.timings),
         epoch=operation.epoch,
         error=None,
@@ -231,48 +231,48 @@ def advance(lease: OperationLease, operation: OperationRecord, *, seconds: float
 
 
 def succeed(lease: OperationLease, operation: OperationRecord) -> None:
-    """Record the last phase and the success, and give up the claims; raises LeaseLost."""
-    _write(
+    """Record success and release the segment claims, or raise LeaseLost."""
+    _fenced_update(
         lease,
         phase=operation.phase.value,
         timings=dict(operation.timings),
-        **_ending(Outcome.SUCCEEDED, None),
+        **_final_columns(Outcome.SUCCEEDED, None),
     )
-    _give_up_claims(lease.operation_id, succeeded=True)
+    _release_claims(lease.operation_id, succeeded=True)
 
 
 def fail(lease: OperationLease, error: Mapping[str, Any]) -> None:
-    """Record that a driven operation failed, and give up its claims; raises LeaseLost."""
-    _write(lease, **_ending(Outcome.FAILED, error))
-    _give_up_claims(lease.operation_id, succeeded=False)
+    """Record failure and release the segment claims, or raise LeaseLost."""
+    _fenced_update(lease, **_final_columns(Outcome.FAILED, error))
+    _release_claims(lease.operation_id, succeeded=False)
 
 
 def abort(operation_id: str) -> None:
-    """End a locked operation as aborted, give up its claims, and fence off whoever drives it."""
+    """Abort an operation, release its claims and fence off its worker. The caller must hold its lock."""
     row = OperationRow.objects.filter(pk=operation_id)
     token = row.values_list("lease_token", flat=True).get()
-    row.update(lease_token=token + 1, **_ending(Outcome.ABORTED, None))
-    _give_up_claims(operation_id, succeeded=False)
+    row.update(lease_token=token + 1, **_final_columns(Outcome.ABORTED, None))
+    _release_claims(operation_id, succeeded=False)
 
 
-def _give_up_claims(operation_id: str, *, succeeded: bool) -> None:
-    """Free an ended operation's segments; what the autoscaler held back for it, it looks at again."""
+def _release_claims(operation_id: str, *, succeeded: bool) -> None:
+    """Release the claimed segments and let the autoscaler reconsider the topic."""
     OperationClaim.objects.filter(operation_id=operation_id).delete()
-    evaluations.mark_of_operation(operation_id, succeeded=succeeded)
+    evaluations.schedule_after_operation(operation_id, succeeded=succeeded)
 
 
 def postpone(lease: OperationLease, *, error: Mapping[str, Any], seconds: float) -> None:
-    """Give the lease back with the error that stopped us, not to be taken for a while; raises LeaseLost."""
-    _write(lease, error=dict(error), lease_holder=None, lease_expires_at=seconds_from_now(seconds))
+    """Record an error and release the lease for a retry after `seconds`, or raise LeaseLost."""
+    _fenced_update(lease, error=dict(error), lease_holder=None, lease_expires_at=seconds_from_now(seconds))
 
 
 def make_due(operation_id: str) -> None:
-    """Let an unfinished operation that nobody drives be taken at once."""
-    rows = OperationRow.objects.filter(pk=_key(operation_id), outcome=None, lease_holder=None)
+    """Cancel the retry delay of an unfinished operation that no worker holds."""
+    rows = OperationRow.objects.filter(pk=_parse_id(operation_id), outcome=None, lease_holder=None)
     rows.update(lease_expires_at=None)
 
 
-def _ending(outcome: Outcome, error: Mapping[str, Any] | None) -> dict[str, Any]:
+def _final_columns(outcome: Outcome, error: Mapping[str, Any] | None) -> dict[str, Any]:
     return {
         "outcome": outcome.value,
         "error": None if error is None else dict(error),
@@ -282,16 +282,13 @@ def _ending(outcome: Outcome, error: Mapping[str, Any] | None) -> dict[str, Any]
     }
 
 
-def _write(lease: OperationLease, **columns: Any) -> None:
+def _fenced_update(lease: OperationLease, **columns: Any) -> None:
     held = OperationRow.objects.filter(pk=lease.operation_id, lease_token=lease.token, outcome=None)
     if not held.update(**columns):
         raise lease.lost
 
 
-# Rows and values.
-
-
-def _key(operation_id: str) -> UUID:
+def _parse_id(operation_id: str) -> UUID:
     try:
         return UUID(operation_id)
     except ValueError as error:
@@ -302,20 +299,20 @@ def _rows() -> QuerySet[OperationRow]:
     return OperationRow.objects.select_related("topic__namespace")
 
 
-def _of_topic(name: TopicName) -> QuerySet[OperationRow]:
+def _filter_topic(name: TopicName) -> QuerySet[OperationRow]:
     return _rows().filter(
         topic__namespace__tenant=name.tenant, topic__namespace__name=name.namespace, topic__name=name.name
     )
 
 
-def _one(rows: QuerySet[OperationRow], operation_id: str) -> OperationRecord:
+def _get(rows: QuerySet[OperationRow], operation_id: str) -> OperationRecord:
     row = rows.first()
     if row is None:
         raise OperationNotFound(operation_id=operation_id)
-    return _view(row)
+    return _to_record(row)
 
 
-def _view(row: OperationRow, topic: TopicName | None = None) -> OperationRecord:
+def _to_record(row: OperationRow, topic: TopicName | None = None) -> OperationRecord:
     if topic is None:
         topic = TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name)
     return OperationRecord(
@@ -326,7 +323,6 @@ def _view(row: OperationRow, topic: TopicName | None = None) -> OperationRecord:
         plan=LayoutChange.from_json(row.plan),
         phase=Phase(row.phase),
         outcome=None if row.outcome is None else Outcome(row.outcome),
-        results=row.results,
         error=row.error,
         actor=row.actor,
         reason=row.reason,

@@ -1,4 +1,4 @@
-"""Rows of segments that were pruned, and who reads which segment now."""
+"""Queries for the history of pruned segments and for key lookups."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -14,8 +14,8 @@ from scalable.models import Assignment, PrunedSegment
 
 
 @dataclass(frozen=True, slots=True)
-class PastSegment:
-    """A segment that was pruned, with all parents and children that it had."""
+class PrunedSegmentRecord:
+    """A pruned segment with its complete lists of parents and children."""
 
     segment_id: int
     hash_range: HashRange
@@ -29,22 +29,22 @@ class PastSegment:
     end_offset: int
 
 
-def page(incarnation: int, *, limit: int, offset: int = 0) -> tuple[list[PastSegment], int]:
-    """A page of a topic's pruned segments, those pruned last first, and how many are remembered."""
+def page(incarnation: int, *, limit: int, offset: int = 0) -> tuple[list[PrunedSegmentRecord], int]:
+    """Return a page of pruned segments, most recently pruned first, and the total count."""
     rows = PrunedSegment.objects.filter(topic_id=incarnation).order_by("-pk")
-    return _views(rows[offset : offset + limit]), rows.count()
+    return _to_records(rows[offset : offset + limit]), rows.count()
 
 
-def holding(incarnation: int, hash16: int, *, limit: int) -> list[PastSegment]:
-    """The pruned segments that held a hash, the newest of them."""
+def containing_hash(incarnation: int, hash16: int, *, limit: int) -> list[PrunedSegmentRecord]:
+    """Return the `limit` newest pruned segments whose range contains a hash."""
     rows = PrunedSegment.objects.filter(
         topic_id=incarnation, hash_start__lte=hash16, hash_end__gte=hash16
     ).order_by("-created_epoch", "-segment_id")
-    return _views(rows[:limit])
+    return _to_records(rows[:limit])
 
 
 def ranges(refs: Collection[tuple[int, int]]) -> dict[tuple[int, int], HashRange]:
-    """The hash ranges of those of these segments, by topic and id, that are remembered as pruned."""
+    """Return the hash ranges of pruned segments, keyed by (incarnation, segment id)."""
     if not refs:
         return {}
     rows = PrunedSegment.objects.filter(
@@ -54,16 +54,16 @@ def ranges(refs: Collection[tuple[int, int]]) -> dict[tuple[int, int], HashRange
     return {(topic_id, segment_id): HashRange(start, end) for topic_id, segment_id, start, end in found}
 
 
-def sealed_since(incarnations: Collection[int], since: datetime) -> dict[int, list[PastSegment]]:
-    """The pruned segments of topics that were sealed at an instant or later, by topic."""
-    found: dict[int, list[PastSegment]] = defaultdict(list)
+def sealed_since(incarnations: Collection[int], since: datetime) -> dict[int, list[PrunedSegmentRecord]]:
+    """Return each topic's pruned segments that were sealed at or after `since`."""
+    found: dict[int, list[PrunedSegmentRecord]] = defaultdict(list)
     for row in PrunedSegment.objects.filter(topic_id__in=incarnations, sealed_at__gte=since):
-        found[row.topic_id].append(_view(row))
+        found[row.topic_id].append(_to_record(row))
     return found
 
 
 def all_parents(incarnation: int, segments: Collection[Segment]) -> dict[int, set[int]]:
-    """Give the parents that segments had; those that were pruned are no longer named by their children."""
+    """Return each segment's parent ids, including pruned parents, which the layout no longer lists."""
     parents = {segment.segment_id: set(segment.parent_ids) for segment in segments}
     earlier = PrunedSegment.objects.filter(topic_id=incarnation, child_ids__overlap=list(parents))
     for parent_id, child_ids in earlier.values_list("segment_id", "child_ids"):
@@ -73,7 +73,7 @@ def all_parents(incarnation: int, segments: Collection[Segment]) -> dict[int, se
 
 
 def owners(incarnation: int, segment_ids: Collection[int]) -> dict[tuple[int, int, int], str]:
-    """Who reads these segments: consumers by subscription's id, segment and entry bucket."""
+    """Return the consumers that own these segments, keyed by (subscription id, segment id, bucket)."""
     rows = Assignment.objects.filter(
         subscription__topic_id=incarnation, segment_id__in=segment_ids, owner__isnull=False
     )
@@ -81,12 +81,12 @@ def owners(incarnation: int, segment_ids: Collection[int]) -> dict[tuple[int, in
     return {(key, segment_id, bucket): str(owner) for key, segment_id, bucket, owner in found}
 
 
-def _views(rows: QuerySet[PrunedSegment]) -> list[PastSegment]:
-    return [_view(row) for row in rows]
+def _to_records(rows: QuerySet[PrunedSegment]) -> list[PrunedSegmentRecord]:
+    return [_to_record(row) for row in rows]
 
 
-def _view(row: PrunedSegment) -> PastSegment:
-    return PastSegment(
+def _to_record(row: PrunedSegment) -> PrunedSegmentRecord:
+    return PrunedSegmentRecord(
         row.segment_id,
         HashRange(row.hash_start, row.hash_end),
         tuple(row.parent_ids),

@@ -1,4 +1,4 @@
-"""Rows of segments and the domain's values, in both directions."""
+"""Convert between segment rows and domain `Segment` values."""
 
 import json
 from collections.abc import Iterable
@@ -10,7 +10,7 @@ from django.db.models import QuerySet
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.segment import NOT_SEALED_MS, Segment, SegmentState
-from scalable.metadata.clock import Milliseconds, moment
+from scalable.metadata.clock import Milliseconds, to_datetime
 from scalable.models import Segment as SegmentRow
 
 _COLUMNS = (
@@ -25,23 +25,23 @@ _COLUMNS = (
     "entry_bucket_splits",
 )
 _WIDTH = len(_COLUMNS) + 2
-_WRITTEN = ", ".join((*_COLUMNS, "created_at", "sealed_at"))
+_INSERT_COLUMNS = ", ".join((*_COLUMNS, "created_at", "sealed_at"))
 _INSERT = f"""
-INSERT INTO scalable_segment (topic_id, {_WRITTEN})
-SELECT %s, {_WRITTEN} FROM json_populate_recordset(NULL::scalable_segment, %s::json)
+INSERT INTO scalable_segment (topic_id, {_INSERT_COLUMNS})
+SELECT %s, {_INSERT_COLUMNS} FROM json_populate_recordset(NULL::scalable_segment, %s::json)
 """
-_ROWS_AT_ONCE = 1_000
+_INSERT_BATCH_SIZE = 1_000
 _STATES = {state.value: state for state in SegmentState}
 
 
-def read_segments(rows: QuerySet[SegmentRow], *others: str) -> list[tuple[Segment, tuple[Any, ...]]]:
-    """Read segments as the domain's values, each with its `others`, further columns.
+def read_segments(rows: QuerySet[SegmentRow], *extra_columns: str) -> list[tuple[Segment, tuple[Any, ...]]]:
+    """Return (segment, values of `extra_columns`) for each row.
 
-    No rows of the ORM, and numbers for times: a layout may have a thousand segments, and is read often.
+    Layouts can be large and are read often, so this avoids building model instances and datetimes.
     """
     times = Milliseconds("created_at"), Milliseconds("sealed_at")
-    found = rows.values_list(*_COLUMNS, *times, *others)
-    return [(_segment(row), row[_WIDTH:]) for row in found]
+    values = rows.values_list(*_COLUMNS, *times, *extra_columns)
+    return [(_segment(row), row[_WIDTH:]) for row in values]
 
 
 def _segment(row: tuple[Any, ...]) -> Segment:
@@ -63,16 +63,16 @@ def _segment(row: tuple[Any, ...]) -> Segment:
 
 
 def insert_segments(incarnation: int, segments: Iterable[Segment]) -> None:
-    """Add rows of segments; no objects and parameters of the ORM for each of what may be 65,536."""
-    rest = iter(segments)
+    """Insert segments in batches. JSON avoids the ORM's per-row cost, as there can be 65,536 segments."""
+    remaining = iter(segments)
     with connection.cursor() as cursor:
-        while portion := list(islice(rest, _ROWS_AT_ONCE)):
-            rows = [{"segment_id": each.segment_id, **segment_columns(each)} for each in portion]
+        while batch := list(islice(remaining, _INSERT_BATCH_SIZE)):
+            rows = [{"segment_id": segment.segment_id, **segment_columns(segment)} for segment in batch]
             cursor.execute(_INSERT, [incarnation, json.dumps(rows, default=str)])
 
 
 def segment_columns(segment: Segment) -> dict[str, Any]:
-    """Give the columns of a segment's row but its keys."""
+    """Return a segment's column values, excluding the topic and segment id."""
     return {
         "hash_start": segment.hash_range.start,
         "hash_end": segment.hash_range.end,
@@ -82,6 +82,6 @@ def segment_columns(segment: Segment) -> dict[str, Any]:
         "entry_bucket_splits": list(segment.entry_bucket_splits),
         "created_epoch": segment.created_epoch,
         "sealed_epoch": segment.sealed_epoch,
-        "created_at": moment(segment.created_at_ms),
-        "sealed_at": None if segment.is_active else moment(segment.sealed_at_ms),
+        "created_at": to_datetime(segment.created_at_ms),
+        "sealed_at": None if segment.is_active else to_datetime(segment.sealed_at_ms),
     }

@@ -1,4 +1,4 @@
-"""A page of a namespace's topics with their figures, in a constant number of statements."""
+"""List topic summaries with a constant number of queries per page."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,18 +11,15 @@ from scalable.metadata.clock import milliseconds
 from scalable.metadata.topics.topics import namespace_id
 from scalable.models import Operation, Topic
 
-COUNTED = 10_000
-"""Beyond so many matches of a filter nobody counts on."""
+MAX_EXACT_COUNT = 10_000
+"""Filtered lists stop counting matches at this number."""
 _COLUMNS = {"name": "name", "created": "created_at", "segments": "active_segments", "rate": "msg_rate_in"}
 SORTS = frozenset(_COLUMNS)
 
 
 @dataclass(frozen=True, slots=True)
-class TopicFigures:
-    """What a list shows of a topic; `last_decision` is the newest one that the journal keeps.
-
-    `reshaping`: a split, merge or rebucket is under way. `msg_rate_in` is as of the last load reported.
-    """
+class TopicSummaryRecord:
+    """One entry in a topic list. `msg_rate_in` comes from the latest load report."""
 
     name: str
     epoch: int
@@ -36,8 +33,8 @@ class TopicFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """Which topics a list shows: part of the name in whatever case, properties, state; and in which order."""
+class TopicFilter:
+    """Filters and sort order of a topic list. `search` is a case-insensitive substring of the name."""
 
     search: str = ""
     properties: Mapping[str, str] = field(default_factory=dict)
@@ -47,32 +44,31 @@ class Wanted:
 
     @property
     def is_filtered(self) -> bool:
-        """True when not every topic is shown."""
         return bool(self.search or self.properties or self.reshaping is not None)
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page, and how many topics match: at least so many, unless that is exact."""
+    """A page of topics. If `exact` is false, `total` is a lower bound."""
 
-    topics: list[TopicFigures]
+    topics: list[TopicSummaryRecord]
     total: int
     exact: bool
 
 
-def page(*, tenant: str, namespace: str, wanted: Wanted, limit: int, offset: int) -> Page:
-    """Give a page of topics; ties are in the order of names. Raises NamespaceNotFound."""
+def page(*, tenant: str, namespace: str, wanted: TopicFilter, limit: int, offset: int) -> Page:
+    """Return a page of topics, breaking ties by name, or raise NamespaceNotFound."""
     rows = _matching(Topic.objects.filter(namespace_id=namespace_id(tenant, namespace)), wanted)
-    shown = list(_sorted(rows, wanted).annotate(reshaping=_unfinished())[offset : offset + limit])
-    decided = decisions.last_of([row.pk for row in shown])
-    figures = [_figures(row, decided.get(row.pk)) for row in shown]
+    page_rows = list(_sorted(rows, wanted).annotate(reshaping=_unfinished())[offset : offset + limit])
+    last_decisions = decisions.latest_by_topic([row.pk for row in page_rows])
+    summaries = [_to_record(row, last_decisions.get(row.pk)) for row in page_rows]
     if not wanted.is_filtered:
-        return Page(figures, rows.count(), exact=True)
-    total = rows.order_by()[: COUNTED + 1].count()
-    return Page(figures, min(total, COUNTED), exact=total <= COUNTED)
+        return Page(summaries, rows.count(), exact=True)
+    total = rows.order_by()[: MAX_EXACT_COUNT + 1].count()
+    return Page(summaries, min(total, MAX_EXACT_COUNT), exact=total <= MAX_EXACT_COUNT)
 
 
-def _matching(rows: QuerySet[Topic], wanted: Wanted) -> QuerySet[Topic]:
+def _matching(rows: QuerySet[Topic], wanted: TopicFilter) -> QuerySet[Topic]:
     if wanted.search:
         rows = rows.filter(name__icontains=wanted.search)
     if wanted.properties:
@@ -86,14 +82,14 @@ def _unfinished() -> Exists:
     return Exists(Operation.objects.filter(topic_id=OuterRef("pk"), outcome=None))
 
 
-def _sorted(rows: QuerySet[Topic], wanted: Wanted) -> QuerySet[Topic]:
+def _sorted(rows: QuerySet[Topic], wanted: TopicFilter) -> QuerySet[Topic]:
     columns = dict.fromkeys((_COLUMNS[wanted.sort], "name"))
     sign = "-" if wanted.descending else ""
     return rows.order_by(*(f"{sign}{column}" for column in columns))
 
 
-def _figures(row: Topic, decision: DecisionRecord | None) -> TopicFigures:
-    return TopicFigures(
+def _to_record(row: Topic, decision: DecisionRecord | None) -> TopicSummaryRecord:
+    return TopicSummaryRecord(
         name=row.name,
         epoch=row.epoch,
         active_segments=row.active_segments,

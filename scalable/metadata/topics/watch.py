@@ -1,9 +1,8 @@
-"""What a watcher of a topic sees, as of one moment.
+"""Queries behind topic watches and namespace watches.
 
-Which topics a namespace has, and what changed since an earlier look.
-
-A position is a snapshot of the database. The trigger on topics notes each change with its transaction; what a
-later snapshot sees and the earlier one did not is new, whatever the order of commits.
+A namespace watch uses a PostgreSQL snapshot as its position. A trigger logs each topic change with its
+transaction id. A change is new if the previous snapshot could not see it, so none is missed when
+transactions commit out of order.
 """
 
 import json
@@ -24,6 +23,10 @@ from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
 
 BEFORE_ALL_EPOCHS = -1
+CHANGE_RETENTION_SECONDS = 3_600
+"""How long topic changes are retained. A watcher that falls too far behind reloads the full list."""
+TRIM_BATCH_SIZE = 10_000
+
 
 _HEAD = """
 SELECT namespace.tenant, namespace.name, topic.name, topic.epoch, topic.revision, topic.next_segment_id,
@@ -37,84 +40,17 @@ SELECT namespace.tenant, namespace.name, topic.name, topic.epoch, topic.revision
  WHERE topic.id = %s
 """
 
-_LINE = """
-WITH RECURSIVE line AS (
+_DESCENDANTS = """
+WITH RECURSIVE descendants AS (
     SELECT segment_id, child_ids FROM scalable_segment
      WHERE topic_id = %s AND segment_id = %s
     UNION
     SELECT child.segment_id, child.child_ids
-      FROM line JOIN scalable_segment AS child
-        ON child.topic_id = %s AND child.segment_id = ANY(line.child_ids)
+      FROM descendants JOIN scalable_segment AS child
+        ON child.topic_id = %s AND child.segment_id = ANY(descendants.child_ids)
 )
-SELECT segment_id FROM line
+SELECT segment_id FROM descendants
 """
-
-
-@dataclass(frozen=True, slots=True)
-class TopicHead:
-    """The versions of a topic, who leads it, and how many segments it keeps."""
-
-    name: TopicName
-    epoch: int
-    revision: int
-    next_segment_id: int
-    term: int
-    controller_url: str | None
-    segment_count: int
-
-
-@contextmanager
-def one_snapshot() -> Iterator[None]:
-    """Read several things as of one moment; must be the outermost transaction."""
-    with transaction.atomic(durable=True):
-        with connection.cursor() as cursor:
-            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        yield
-
-
-def incarnation_of(name: TopicName) -> int | None:
-    """The present life of a topic's name, or None."""
-    rows = TopicRow.objects.filter(
-        namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name
-    )
-    return rows.values_list("pk", flat=True).first()
-
-
-def read_head(incarnation: int, *, node_timeout_seconds: float) -> TopicHead | None:
-    """Versions and leader of a topic by one statement, or None once it is deleted."""
-    with connection.cursor() as cursor:
-        cursor.execute(_HEAD, [node_timeout_seconds, incarnation])
-        row: tuple[Any, ...] | None = cursor.fetchone()
-    return None if row is None else TopicHead(TopicName(*row[:3]), *row[3:])
-
-
-def read_segments(incarnation: int, *, since_epoch: int = BEFORE_ALL_EPOCHS) -> list[Segment]:
-    """The segments of a topic that were made or sealed after an epoch, by id; without one, all."""
-    later = Q(created_epoch__gt=since_epoch) | Q(sealed_epoch__gt=since_epoch)
-    rows = SegmentRow.objects.filter(later, topic_id=incarnation).order_by("segment_id")
-    return [segment for segment, _ in read_rows(rows)]
-
-
-def read_line(incarnation: int, segment_id: int, *, limit: int) -> tuple[int, list[Segment]]:
-    """A segment and what came of it, by id, with the epoch of the topic; all of one moment.
-
-    Epoch 0 and nothing when it is not there.
-    """
-    line = RawSQL(_LINE, (incarnation, segment_id, incarnation))
-    rows = SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=line).order_by("segment_id")
-    found = read_rows(rows[:limit], "topic__epoch")
-    return found[0][1][0] if found else 0, [segment for segment, _ in found]
-
-
-def read_policies(incarnation: int) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-    """The policy overrides of a topic and of its namespace."""
-    rows = TopicRow.objects.filter(pk=incarnation)
-    return rows.values_list("auto_scale_policy", "namespace__auto_scale_policy").get()
-
-
-KEPT_SECONDS = 3_600
-"""How long changes are kept: whoever looked longer ago reads the whole list again."""
-TRIMMED_ROWS = 10_000
 
 _LIST = """
 SELECT pg_current_snapshot()::text, clock_timestamp(), namespace.id, topic.name, topic.id
@@ -127,12 +63,12 @@ _ALL = _LIST.format(condition="")
 _FILTERED = _LIST.format(condition="AND topic.properties @> %(filters)s::jsonb")
 
 _CHANGES = """
-SELECT look.snapshot::text, look.at,
+SELECT latest.snapshot::text, latest.at,
        EXISTS (SELECT FROM scalable_namespace WHERE id = %(namespace_id)s),
-       look.at < %(at)s + make_interval(secs => %(kept_seconds)s)
-         AND pg_snapshot_xmax(look.snapshot) >= pg_snapshot_xmax(%(snapshot)s::pg_snapshot),
+       latest.at < %(at)s + make_interval(secs => %(max_age_seconds)s)
+         AND pg_snapshot_xmax(latest.snapshot) >= pg_snapshot_xmax(%(snapshot)s::pg_snapshot),
        change.name, topic.id, topic.properties
-  FROM (SELECT pg_current_snapshot() AS snapshot, clock_timestamp() AS at) AS look
+  FROM (SELECT pg_current_snapshot() AS snapshot, clock_timestamp() AS at) AS latest
   LEFT JOIN (
         SELECT DISTINCT name
           FROM scalable_topicchange
@@ -151,8 +87,69 @@ DELETE FROM scalable_topicchange
 
 
 @dataclass(frozen=True, slots=True)
+class TopicHead:
+    """A topic's versions, leader and segment count."""
+
+    name: TopicName
+    epoch: int
+    revision: int
+    next_segment_id: int
+    term: int
+    controller_url: str | None
+    segment_count: int
+
+
+@contextmanager
+def consistent_snapshot() -> Iterator[None]:
+    """Run the enclosed queries on one read-only snapshot. Cannot be nested in a transaction."""
+    with transaction.atomic(durable=True):
+        with connection.cursor() as cursor:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        yield
+
+
+def find_incarnation(name: TopicName) -> int | None:
+    rows = TopicRow.objects.filter(
+        namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name
+    )
+    return rows.values_list("pk", flat=True).first()
+
+
+def read_head(incarnation: int, *, node_timeout_seconds: float) -> TopicHead | None:
+    """Return a topic's versions and leader, or None if it was deleted."""
+    with connection.cursor() as cursor:
+        cursor.execute(_HEAD, [node_timeout_seconds, incarnation])
+        row: tuple[Any, ...] | None = cursor.fetchone()
+    return None if row is None else TopicHead(TopicName(*row[:3]), *row[3:])
+
+
+def read_segments(incarnation: int, *, since_epoch: int = BEFORE_ALL_EPOCHS) -> list[Segment]:
+    """Return the segments created or sealed after `since_epoch` (by default, all), sorted by id."""
+    later = Q(created_epoch__gt=since_epoch) | Q(sealed_epoch__gt=since_epoch)
+    rows = SegmentRow.objects.filter(later, topic_id=incarnation).order_by("segment_id")
+    return [segment for segment, _ in read_rows(rows)]
+
+
+def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[int, list[Segment]]:
+    """Return the topic's epoch and a segment with its descendants, from one snapshot.
+
+    Return `(0, [])` if the segment does not exist.
+    """
+    descendants = RawSQL(_DESCENDANTS, (incarnation, segment_id, incarnation))
+    rows = SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=descendants).order_by("segment_id")
+    found = read_rows(rows[:limit], "topic__epoch")
+    return found[0][1][0] if found else 0, [segment for segment, _ in found]
+
+
+def read_policies(incarnation: int) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
+    """Return the autoscale policy overrides of a topic and of its namespace."""
+    rows = TopicRow.objects.filter(pk=incarnation)
+    return rows.values_list("auto_scale_policy", "namespace__auto_scale_policy").get()
+
+
+@dataclass(frozen=True, slots=True)
 class Position:
-    """When a list was read."""
+    """The database snapshot at which a namespace's topics were last read."""
 
     namespace_id: int
     snapshot: str
@@ -161,7 +158,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class TopicList:
-    """The topics that match, by name with their incarnations."""
+    """The topics that matched at `position`, as a mapping of name to incarnation."""
 
     position: Position
     topics: Mapping[str, int]
@@ -169,7 +166,7 @@ class TopicList:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A topic that came, went or changed its properties, as it is now; without an incarnation it is gone."""
+    """The current state of a created, updated or deleted topic. `incarnation` is None if it was deleted."""
 
     name: str
     incarnation: int | None
@@ -178,16 +175,16 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """All that changed since a position."""
+    """The changes since the previous read, and the position to continue from."""
 
     position: Position
     changes: tuple[Change, ...]
 
 
 def read_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> TopicList | None:
-    """The topics of a namespace that have these properties, or None when there is no such namespace."""
-    wanted = {"tenant": tenant, "namespace": namespace, "filters": json.dumps(dict(filters))}
-    rows = _rows(_FILTERED if filters else _ALL, wanted)
+    """Return the topics whose properties include `filters`, or None if the namespace does not exist."""
+    parameters = {"tenant": tenant, "namespace": namespace, "filters": json.dumps(dict(filters))}
+    rows = _fetch_all(_FILTERED if filters else _ALL, parameters)
     if not rows:
         return None
     snapshot, at, namespace_id, *_ = rows[0]
@@ -196,22 +193,22 @@ def read_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> Top
 
 
 def read_changes(since: Position) -> Changes | None:
-    """What changed since an earlier look, or None when that can no longer be told.
+    """Return the changes after `since`, or None if the caller must reload the full list.
 
-    So it is when the namespace was deleted, when the look was too long ago, and when the database has gone
-    back in time, as after a restore.
+    A reload is needed if the namespace was deleted, the position is too old, or the database was restored
+    to an earlier state.
     """
-    rows = _rows(
+    rows = _fetch_all(
         _CHANGES,
         {
             "namespace_id": since.namespace_id,
             "snapshot": since.snapshot,
             "at": since.at,
-            "kept_seconds": KEPT_SECONDS / 2,
+            "max_age_seconds": CHANGE_RETENTION_SECONDS / 2,
         },
     )
-    snapshot, at, exists, can_be_told, *_ = rows[0]
-    if not (exists and can_be_told):
+    snapshot, at, exists, is_complete, *_ = rows[0]
+    if not (exists and is_complete):
         return None
     changes = tuple(
         Change(name, incarnation, json.loads(properties) if properties else {})
@@ -222,13 +219,13 @@ def read_changes(since: Position) -> Changes | None:
 
 
 def trim_changes() -> int:
-    """Forget some changes that nobody asks for any more, and count them."""
+    """Delete one batch of expired topic changes and return the count."""
     with connection.cursor() as cursor:
-        cursor.execute(_TRIM, [TRIMMED_ROWS, KEPT_SECONDS])
+        cursor.execute(_TRIM, [TRIM_BATCH_SIZE, CHANGE_RETENTION_SECONDS])
         return int(cursor.rowcount)
 
 
-def _rows(statement: str, parameters: Any) -> list[tuple[Any, ...]]:
+def _fetch_all(statement: str, parameters: Any) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
         cursor.execute(statement, parameters)
         return list(cursor.fetchall())

@@ -1,7 +1,7 @@
-"""The autoscaler around the decision: which topics are due, acting on what is decided, and the journal.
+"""Evaluate due topics, request the resulting operations and record the decisions.
 
-A topic is looked at when something that its decision is made from changed, or at the next instant at which a
-guard lets go by the clock alone: what a tick costs follows what changed, not what exists.
+A topic is due when one of its inputs changes or a time-based guard expires. The cost of a tick therefore
+depends on the number of changes, not on the number of topics.
 """
 
 import logging
@@ -28,8 +28,8 @@ from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import decisions as metadata
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.autoscale.decisions import DecisionRecord
-from scalable.metadata.autoscale.evaluations import Begun, Settled
-from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.autoscale.evaluations import EvaluationResult, EvaluationStart
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.topics import pruned_segments, topics
 from scalable.metadata.topics.topics import TopicRecord
@@ -50,15 +50,15 @@ BATCHES_PER_TICK = 20
 TURNED_PER_TICK = 1_000
 MIN_INTERVAL_SECONDS = 0.1
 SLEEP_MS = 3_600_000
-"""A topic of which nothing changes is looked at so often none the less, in case that something was missed."""
+"""Unchanged topics are still evaluated at this interval, in case a change was missed."""
 
 
 @dataclass(slots=True)
-class Judged:
-    """A topic with the decision about it, and the operations that came of it."""
+class _Evaluation:
+    """The decision for one topic and the operations requested for it."""
 
     inputs: Inputs
-    begun: Begun
+    begun: EvaluationStart
     decision: Decision
     operations: list[OperationRecord] = field(default_factory=list)
     refused: list[ScalableError] = field(default_factory=list)
@@ -70,37 +70,38 @@ class Judged:
 
     @property
     def is_new(self) -> bool:
-        """Tell whether the journal should have it: it acts, or says something else than the last one."""
+        """Whether the decision has actions or differs from the previous one, and so must be recorded."""
         return bool(self.decision.actions) or self.decision.key != self.begun.decision_key
 
 
 def evaluate_due_topics() -> list[int]:
-    """Evaluate the topics whose time has come and give their incarnations; one's failure stops no other."""
-    _wake_where_load_turned()
-    evaluations.mark_where_settings_differ(settings_key(), limit=TURNED_PER_TICK)
+    """Evaluate due topics and return their incarnations. A failing topic does not affect the others."""
+    _mark_load_freshness_changes()
+    evaluations.schedule_for_settings(settings_key(), limit=TURNED_PER_TICK)
     evaluated: list[int] = []
     tried: set[int] = set()
     for _ in range(BATCHES_PER_TICK):
         due = evaluations.due(limit=TOPICS_PER_BATCH, besides=tried)
         evaluated += _evaluate_batch(due)
-        tried.update(due)  # one that is locked, or fails, must not be found again in place of another
+        tried.update(due)  # Locked and failing topics must not fill the next batch.
         if len(due) < TOPICS_PER_BATCH:
             break
     return evaluated
 
 
 def evaluate_if_due(*, incarnation: int) -> bool:
-    """Evaluate a topic if something changed since the last time, and tell; a locked one is left to the tick.
+    """Evaluate a topic if it is due, and return whether it was evaluated.
 
-    Of many changes at once, the first has it evaluated, and those that come meanwhile once more.
+    A locked topic is left for the next tick. Changes made during an evaluation cause one more evaluation.
     """
-    return evaluations.due_now(incarnation) and bool(_evaluate_batch([incarnation]))
+    return evaluations.is_due(incarnation) and bool(_evaluate_batch([incarnation]))
 
 
 def evaluate_topic(*, incarnation: int) -> Decision | None:
-    """Decide about a topic now, act, and keep the decision when it says something new.
+    """Evaluate a topic now and act on the decision.
 
-    Nothing is decided about topics of the system itself, whose segments are fixed: the answer is None.
+    Returns None for system topics, which are never scaled.
+
     Raises TopicNotFound.
     """
     found = evaluate_topics(incarnations=[incarnation])
@@ -113,15 +114,16 @@ def evaluate_topic(*, incarnation: int) -> Decision | None:
 
 
 def evaluate_topics(*, incarnations: Collection[int]) -> list[Decision]:
-    """Decide about these topics now as `evaluate_topic` does; those that are gone or fixed are left out."""
-    return [judged.decision for judged in _evaluate(incarnations, skip_locked=False)]
+    """Evaluate these topics now, skipping deleted topics and system topics."""
+    return [result.decision for result in _evaluate(incarnations, skip_locked=False)]
 
 
 def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decision, EffectivePolicy]:
-    """Tell what would be decided about a topic now, under another policy of its own if one is given.
+    """Return the current decision and the effective policy without changing anything.
 
-    Nothing is changed. Raises TopicNotFound, SegmentsProtected; UnknownField, MalformedPolicy and PolicyInvalid
-    as the setting of that policy.
+    `override` replaces the topic's own policy for this preview.
+
+    Raises TopicNotFound, SegmentsProtected, UnknownField, MalformedPolicy or PolicyInvalid.
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)
@@ -135,30 +137,29 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     return decide(inputs_under(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
 
 
-def list_decisions(*, name: TopicName, limit: int, before: int | None = None) -> list[DecisionRecord]:
-    """List what was decided about a topic, the newest first, behind the one with the id `before`.
-
-    Raises TopicNotFound.
-    """
-    found = metadata.newest(name, limit=limit, before=before)
+def list_decisions(
+    *, name: TopicName, limit: int, offset: int = 0, before: int | None = None
+) -> list[DecisionRecord]:
+    """Return a page of a topic's decisions, newest first. Raises TopicNotFound."""
+    found = metadata.newest(name, limit=limit, offset=offset, before=before)
     if not found:
         topics.read(name)
     return found
 
 
-def _wake_where_load_turned() -> None:
+def _mark_load_freshness_changes() -> None:
     watermark_ms = load_reports.newest_watermark_ms()
     age_seconds = (
         float("inf") if watermark_ms is None else (milliseconds(database_now()) - watermark_ms) / 1000
     )
-    evaluations.mark_where_load_turned(age_seconds, limit=TURNED_PER_TICK)
+    evaluations.schedule_for_staleness(age_seconds, limit=TURNED_PER_TICK)
 
 
 def _evaluate_batch(due: Collection[int]) -> list[int]:
     try:
-        return [judged.topic.incarnation for judged in _evaluate(due, skip_locked=True)] if due else []
+        return [result.topic.incarnation for result in _evaluate(due, skip_locked=True)] if due else []
     except Exception:
-        logger.exception("The evaluation of %s topics failed: they are evaluated one by one", len(due))
+        logger.exception("Batch evaluation of %s topics failed; retrying them individually", len(due))
     return [incarnation for incarnation in due if _evaluate_alone(incarnation)]
 
 
@@ -166,64 +167,64 @@ def _evaluate_alone(incarnation: int) -> bool:
     try:
         return bool(_evaluate([incarnation], skip_locked=True))
     except Exception:
-        logger.exception("The evaluation of topic %s failed", incarnation)
+        logger.exception("Could not evaluate topic %s", incarnation)
         evaluations.postpone(incarnation)
         return False
 
 
 @transaction.atomic
-def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[Judged]:
+def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[_Evaluation]:
     """Evaluate topics in one transaction.
 
-    The topics' locks make evaluations of one topic follow one another, and the layout that is judged the one
-    that is acted on. The marks are read before all that the decision is made from, of which the policy of
-    the namespace comes with the locks; what the last decision said, under them.
+    The topic locks serialize evaluations and keep each layout stable until its operations are requested.
+    The change counters are read before any input, including the namespace policy that the locking query
+    returns. A concurrent change therefore leaves the topic due.
     """
-    marks = evaluations.read_marks(incarnations)
-    views = topics.lock_many(incarnations, skip_locked=skip_locked)
+    marks = evaluations.read_input_versions(incarnations)
+    records = topics.lock_many(incarnations, skip_locked=skip_locked)
     begun = evaluations.begin(marks)
     now = database_now()
     now_ms = milliseconds(now)
-    scaled = [view for view in views if view.incarnation in begun]
-    inputs = read_inputs(scaled, now_ms=now_ms, complain=_postpone)
-    judged = [_judge(each, begun[each.topic.incarnation], now_ms) for each in inputs]
-    for each in judged:
+    scaled = [record for record in records if record.incarnation in begun]
+    inputs = read_inputs(scaled, now_ms=now_ms, on_error=_postpone)
+    result = [_decide(each, begun[each.topic.incarnation], now_ms) for each in inputs]
+    for each in result:
         _act(each)
-    _keep([each for each in judged if each.is_new])
-    evaluations.settle(_settled(each, now) for each in judged)
-    return judged
+    _record_decisions([each for each in result if each.is_new])
+    evaluations.finish(_final_state(each, now) for each in result)
+    return result
 
 
 def _postpone(topic: TopicRecord, error: Exception) -> None:
-    logger.error("Topic %s cannot be evaluated: %s", topic.name, error)
+    logger.error("Could not evaluate topic %s: %s", topic.name, error)
     evaluations.postpone(topic.incarnation)
 
 
-def _judge(inputs: Inputs, begun: Begun, now_ms: int) -> Judged:
-    return Judged(inputs, begun, decide(inputs.snapshot, now_ms))
+def _decide(inputs: Inputs, begun: EvaluationStart, now_ms: int) -> _Evaluation:
+    return _Evaluation(inputs, begun, decide(inputs.snapshot, now_ms))
 
 
-def _act(judged: Judged) -> None:
-    """Ask for what was decided; an action that is refused stops no other, and is told in the journal."""
-    for action, fired in zip(judged.decision.actions, judged.decision.fired_by, strict=True):
+def _act(result: _Evaluation) -> None:
+    """Request each action. A rejected action is recorded and does not affect the others."""
+    for action, fired in zip(result.decision.actions, result.decision.fired_by, strict=True):
         try:
             with transaction.atomic():
-                operations = _request(judged.topic, action, fired.rule)
+                operations = _request(result.topic, action, fired.rule)
         except ScalableError as error:
-            logger.warning("Topic %s: %s was refused: %s", judged.topic.name, action, error)
-            judged.refused.append(error)
+            logger.warning("Autoscaling of topic %s: %s was rejected: %s", result.topic.name, action, error)
+            result.refused.append(error)
         else:
-            judged.operations += operations
-            judged.flaps += _is_flap(judged, action)
+            result.operations += operations
+            result.flaps += _is_flap(result, action)
 
 
-def _is_flap(judged: Judged, action: Action) -> bool:
-    layout, now_ms = judged.topic.layout, judged.decision.at_ms
+def _is_flap(result: _Evaluation, action: Action) -> bool:
+    layout, now_ms = result.topic.layout, result.decision.at_ms
     window_ms = round(settings.SCALABLE_FLAP_WINDOW_SECONDS * 1000)
-    young = recent(layout, action, now_ms=now_ms, window_ms=window_ms)
-    if not young:  # the most usual case by far, and it asks nothing of the database
+    recent_segments = recent(layout, action, now_ms=now_ms, window_ms=window_ms)
+    if not recent_segments:  # The common case needs no query.
         return False
-    parents = pruned_segments.all_parents(judged.topic.incarnation, young)
+    parents = pruned_segments.all_parents(result.topic.incarnation, recent_segments)
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=window_ms)
 
 
@@ -250,55 +251,55 @@ def _request(topic: TopicRecord, action: Action, reason: str) -> list[OperationR
             ]
 
 
-def _keep(judged: Collection[Judged]) -> None:
-    """Write decisions into the journal and tell those who watch the topics."""
-    if not judged:
+def _record_decisions(result: Collection[_Evaluation]) -> None:
+    """Store the decisions and notify the topics' watchers."""
+    if not result:
         return
-    metadata.insert_many([_entry(each) for each in judged])
-    revisions = topics.raise_revisions([each.topic.incarnation for each in judged])
-    for each in judged:
+    metadata.insert_many([_entry(each) for each in result])
+    revisions = topics.increment_revisions([each.topic.incarnation for each in result])
+    for each in result:
         key = each.topic.incarnation
         events.publish(events.TopicChanged(key, str(each.topic.name), revisions[key]))
 
 
-def _entry(judged: Judged) -> metadata.Entry:
-    return metadata.Entry(
-        incarnation=judged.topic.incarnation,
-        decision=judged.decision,
-        operation_ids=tuple(operation.operation_id for operation in judged.operations),
-        refused=tuple(error.to_json() for error in judged.refused),
-        flaps=judged.flaps,
+def _entry(result: _Evaluation) -> metadata.NewDecision:
+    return metadata.NewDecision(
+        incarnation=result.topic.incarnation,
+        decision=result.decision,
+        operation_ids=tuple(operation.operation_id for operation in result.operations),
+        refused=tuple(error.to_json() for error in result.refused),
+        flaps=result.flaps,
     )
 
 
-def _settled(judged: Judged, now: datetime) -> Settled:
-    decision, policy = judged.decision, judged.inputs.snapshot.policy
+def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
+    decision, policy = result.decision, result.inputs.snapshot.policy
     interval = _interval(policy)
     held_by = {guard.code for guard in decision.held_by}
     may_act = GuardCode.DISABLED not in held_by
     is_split_capped = may_act and GuardCode.MAX_SEGMENTS in held_by
     is_merge_capped = may_act and GuardCode.MAX_DAG_DEPTH in held_by
-    settled = Settled(
-        topic_id=judged.topic.incarnation,
-        marks=judged.begun.marks,
-        due_at=_next_look(decision),
+    state = EvaluationResult(
+        topic_id=result.topic.incarnation,
+        input_version=result.begun.input_version,
+        due_at=_next_due_at(decision),
         not_before=now + interval,
         decision_key=decision.key,
-        load_known=judged.inputs.snapshot.load_known,
-        stale_after_seconds=judged.inputs.stale_after_seconds,
-        wants_tiles=judged.inputs.wants_tiles,
+        load_known=result.inputs.snapshot.load_known,
+        stale_after_seconds=result.inputs.stale_after_seconds,
+        uses_rollups=result.inputs.uses_rollups,
         settings_key=settings_key(),
         is_split_capped=is_split_capped,
         is_merge_capped=is_merge_capped,
         splits_capped=int(is_split_capped),
         merges_capped=int(is_merge_capped),
-        flaps=judged.flaps,
-        **_counted(judged.operations),
+        flaps=result.flaps,
+        **_count_by_kind(result.operations),
     )
-    return replace(settled, due_at=min(settled.due_at, now + interval)) if judged.refused else settled
+    return replace(state, due_at=min(state.due_at, now + interval)) if result.refused else state
 
 
-def _counted(operations: Collection[OperationRecord]) -> dict[str, int]:
+def _count_by_kind(operations: Collection[OperationRecord]) -> dict[str, int]:
     kinds = [operation.kind.value.lower() for operation in operations]
     return {f"auto_{kind}s": kinds.count(kind) for kind in set(kinds)}
 
@@ -307,8 +308,8 @@ def _interval(policy: AutoScalePolicy) -> timedelta:
     return timedelta(seconds=max(bounded_seconds(policy.auto_scale_interval_seconds), MIN_INTERVAL_SECONDS))
 
 
-def _next_look(decision: Decision) -> datetime:
-    """Give the next instant at which a guard lets go by the clock alone; whatever else changes is marked."""
+def _next_due_at(decision: Decision) -> datetime:
+    """Return when the next time-based guard expires. Other changes mark the topic as due themselves."""
     instants = (guard.next_eligible_at_ms for guard in decision.held_by)
     later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
-    return moment(min([*later, decision.at_ms + SLEEP_MS]))
+    return to_datetime(min([*later, decision.at_ms + SLEEP_MS]))

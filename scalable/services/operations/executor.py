@@ -37,7 +37,7 @@ from scalable.metadata.topics import topics
 from scalable.metadata.topics.operations import OperationLease, OperationRecord
 from scalable.services.operations.requests import announce_step
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
-from scalable.storage.base import SegmentKey
+from scalable.storage.base import NewStore, SegmentKey
 from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
@@ -46,14 +46,14 @@ RENEWALS_PER_LEASE = 3
 MAX_ATTEMPTS = 10
 MAX_RETRY_SECONDS = 60
 MAX_REASON_CHARACTERS = 500
-HOPELESS = (SegmentNotFound, SegmentNotActive, LayoutCorrupt)
-"""Errors that no repetition of a plan can overcome."""
-SUPERSEDED = (LeaseLost, OperationNotFound, TopicNotFound)
-"""Errors that say that the operation is no longer ours: taken over, aborted, or gone with its topic."""
+PERMANENT_ERRORS = (SegmentNotFound, SegmentNotActive, LayoutCorrupt)
+"""Errors that a retry of the same plan cannot fix."""
+SUPERSEDED_ERRORS = (LeaseLost, OperationNotFound, TopicNotFound)
+"""Errors raised after the operation was taken over, aborted or deleted with its topic."""
 
 
 class Moment(StrEnum):
-    """Where in a phase a probe is called."""
+    """A point within a phase at which tests and benchmarks can observe or interrupt the worker."""
 
     BEFORE_EFFECT = "before-effect"
     AFTER_EFFECT = "after-effect"
@@ -61,21 +61,21 @@ class Moment(StrEnum):
 
 
 class AttemptsExhausted(Exception):
-    """An operation was begun again and again, and its runners died."""
+    """Workers crashed repeatedly before they could commit the operation."""
 
 
 Probe = Callable[[Phase, Moment], None]
 
 
-def _no_probe(phase: Phase, moment: Moment) -> None:
+def _no_probe(phase: Phase, point: Moment) -> None:
     pass
 
 
 def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe) -> None:
-    """Drive an operation to its end, unless it is finished, held by another runner, or not due again.
+    """Run an operation to completion. Do nothing if it is finished, leased or waiting for a retry.
 
-    `runner` names the holder of the lease; `probe` is called around each phase. An error stays in the
-    operation's row and the sweep tries again; whoever was superseded ends quietly.
+    `runner` identifies the lease holder. Errors are stored on the operation instead of raised, and the
+    recovery sweep schedules the retry.
     """
     lease = metadata.take_lease(
         operation_id, runner=runner, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS
@@ -84,7 +84,7 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
         return
     try:
         _Attempt(metadata.read(operation_id), lease, probe).run()
-    except SUPERSEDED as error:
+    except SUPERSEDED_ERRORS as error:
         logger.info("Worker %s no longer holds operation %s: %s", runner, operation_id, error)
 
 
@@ -105,7 +105,7 @@ class _Attempt:
                     raise AttemptsExhausted(f"The operation did not commit in {MAX_ATTEMPTS} attempts.")
                 self._commit()
             self._notify()
-        except SUPERSEDED:
+        except SUPERSEDED_ERRORS:
             raise
         except Exception as error:
             logger.exception(
@@ -148,7 +148,7 @@ class _Attempt:
         reconcile_subscriptions(topic_id=self.operation.incarnation)
         with transaction.atomic():
             self.probe(Phase.NOTIFIED, Moment.AFTER_EFFECT)
-            revision = topics.raise_revision(self.operation.incarnation)
+            revision = topics.increment_revision(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
             metadata.succeed(self.lease, operation)
             announce_step(operation, revision)
@@ -156,26 +156,28 @@ class _Attempt:
         self.probe(Phase.NOTIFIED, Moment.AFTER_RECORDING)
 
     def _create_children(self) -> None:
-        subscriptions = topics.named_subscriptions(self.operation.incarnation)
-        for child in self.operation.plan.children:
-            get_storage().create(
-                self._key(child.segment_id),
-                hash_range=child.hash_range,
-                subscriptions=topics.cursors_of(subscriptions, child.entry_bucket_splits),
-                fence=None,
+        subscriptions = topics.list_subscription_modes(self.operation.incarnation)
+        stores = [
+            NewStore(
+                child.segment_id,
+                child.hash_range,
+                topics.list_cursor_names(subscriptions, child.entry_bucket_splits),
             )
-            self._renew_lease()
+            for child in self.operation.plan.children
+        ]
+        get_storage().create(incarnation=self.operation.incarnation, stores=stores)
+        self._renew_lease()
 
     def _seal_parents(self) -> None:
         """Seal the parents, in lock order, and copy their deduplication state to the children."""
         storage, plan = get_storage(), self.operation.plan
         parents = [self._key(parent_id) for parent_id in sorted(plan.parent_ids)]
         for key in parents:
-            storage.terminate(key, fence=None)
+            storage.terminate(key)
             events.publish(events.SegmentTerminated(key.incarnation, key.segment_id))
             self._renew_lease()
         for child_id in plan.child_ids:
-            storage.inherit_producer_sequences(parents, self._key(child_id), fence=None)
+            storage.inherit_producer_sequences(parents, self._key(child_id))
             self._renew_lease()
 
     def _key(self, segment_id: int) -> SegmentKey:
@@ -191,15 +193,15 @@ class _Attempt:
     def _fail_or_postpone(self, error: Exception) -> None:
         """Record the error. An operation that has committed its layout is retried indefinitely."""
         attempts = self.operation.attempts
-        permanent = isinstance(error, HOPELESS) or attempts >= MAX_ATTEMPTS
+        permanent = isinstance(error, PERMANENT_ERRORS) or attempts >= MAX_ATTEMPTS
         if permanent and may_abort(self.operation.phase):
             with transaction.atomic():
-                revision = topics.raise_revision(self.operation.incarnation)
-                metadata.fail(self.lease, _described(error))
+                revision = topics.increment_revision(self.operation.incarnation)
+                metadata.fail(self.lease, _serialize_error(error))
                 announce_step(self.operation, revision)
         else:
             metadata.postpone(
-                self.lease, error=_described(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)
+                self.lease, error=_serialize_error(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)
             )
 
 
@@ -208,8 +210,8 @@ def _with_phase(operation: OperationRecord, phase: Phase, started_at: float) -> 
     return replace(operation, phase=phase, timings={**operation.timings, phase.value: elapsed_ms})
 
 
-def _described(error: Exception) -> dict[str, Any]:
+def _serialize_error(error: Exception) -> dict[str, Any]:
     if isinstance(error, ScalableError):
         return error.to_json()
     reason = f"{type(error).__name__}: {error}"[:MAX_REASON_CHARACTERS]
-    return {"code": "internal", "reason": reason, "fields": {}, "hint": "The runner's log has more."}
+    return {"code": "internal", "reason": reason, "fields": {}, "hint": "See the worker log for details."}

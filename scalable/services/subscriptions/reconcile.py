@@ -1,8 +1,7 @@
-"""Settles a subscription: marks segments that it has drained, then gives every open segment its owner.
+"""Mark a subscription's drained segments and assign an owner to every readable segment.
 
-Drained is evaluated after the commits that may complete it, by the last acknowledgement, the layout's commit
-and a sweep, never inside them: a last acknowledgement and a seal in flight at the same time do not see each
-other, and the children would stay shut.
+Reconciliation runs after an acknowledgement or a layout change has committed. Inside those transactions, a
+concurrent final acknowledgement and seal would not see each other, and the children would stay blocked.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -19,8 +18,8 @@ from scalable.domain.subscriptions.assignment import (
     BucketKey,
     SubscriptionType,
     assignable,
-    parents_owners,
-    units_of,
+    assignment_units,
+    parent_owners,
 )
 from scalable.domain.subscriptions.cursors import bucket_ranges, cursor_name, cursor_names
 from scalable.domain.subscriptions.ownership import Ownership, rebalance
@@ -33,154 +32,156 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
 SETTLED_TOGETHER = 200
-"""So many subscriptions of a topic are settled in one transaction, which makes their members wait."""
+"""Subscriptions per transaction. Their consumers cannot join or leave until it commits."""
 OVERDUE_LIMIT = 100
 UNDRAINED_LIMIT = 50
-PLACES_MAX = 4_096
-_HAD_MORE: dict[tuple[int, int], str] = {}
-"""By subscription and segment an entry bucket that was not at its end; a hint, which any of them may be."""
+MAX_BACKLOG_HINTS = 4_096
+_BACKLOG_HINTS: dict[tuple[int, int], str] = {}
+"""The last cursor seen with a backlog, by (subscription id, segment id). It is only a hint."""
 GENERATIONS_PER_SUBSCRIPTION = 2**20
-"""A subscription made again under its name counts from elsewhere: acks of its former life never fit."""
+"""Each subscription has its own generation range, so a recreated one rejects old acknowledgements."""
 
 
 def reconcile_subscriptions(*, topic_id: int) -> None:
-    """Settle every subscription of a topic that is assigned, after its layout changed; no topic is fine."""
-    keys = metadata.assigned_of_topic(topic_id)
+    """Reconcile a topic's STREAM and CHECKPOINT subscriptions. A deleted topic is ignored."""
+    keys = metadata.list_assignable_ids(topic_id)
     for start in range(0, len(keys), SETTLED_TOGETHER):
         with transaction.atomic():
-            _settle_all(metadata.lock_many(keys[start : start + SETTLED_TOGETHER]))
+            _reconcile_all(metadata.lock_many(keys[start : start + SETTLED_TOGETHER]))
 
 
 def reconcile_subscription(*, subscription_id: int) -> bool:
-    """Settle one subscription and tell whether anything changed; one that is gone is fine."""
+    """Reconcile a subscription, if it exists, and return whether anything changed."""
     with transaction.atomic():
-        return _settle_all(metadata.lock_many([subscription_id]))
+        return _reconcile_all(metadata.lock_many([subscription_id]))
 
 
 def reconcile_drained(*, subscription: SubscriptionRecord, segment_id: int, position: int) -> bool:
-    """After an acknowledgement up to `position` committed: settle, if that drained a sealed segment."""
-    known = metadata.find_segment(subscription.incarnation, segment_id)
-    if known is None or known.segment.is_active:
+    """Reconcile if a committed acknowledgement up to `position` drained a sealed segment."""
+    current = metadata.find_segment(subscription.incarnation, segment_id)
+    if current is None or current.segment.is_active:
         return False
     try:
         end_offset = get_storage().stats(SegmentKey(subscription.incarnation, segment_id)).end_offset
-        if position < end_offset or _has_more(subscription, segment_id, end_offset):
+        if position < end_offset or _has_bucket_backlog(subscription, segment_id, end_offset):
             return False
-    except SegmentStoreMissing:  # somebody else settled, and it was pruned
+    except SegmentStoreMissing:  # Already drained and pruned.
         return False
     return reconcile_subscription(subscription_id=subscription.subscription_id)
 
 
-def _has_more(subscription: SubscriptionRecord, segment_id: int, end_offset: int) -> bool:
-    """Tell whether some entry bucket of a segment is not read to its end.
+def _has_bucket_backlog(subscription: SubscriptionRecord, segment_id: int, end_offset: int) -> bool:
+    """Return whether any entry bucket of the segment still has a backlog.
 
-    To settle costs as much as all buckets together, and each of them comes to its end. So the one that had
-    more is asked first; in whatever order they end, that is seldom one that ended before the others.
+    Reading all cursors whenever one bucket finishes would take quadratic time. The bucket that had a
+    backlog last time usually still has one, so it is checked first.
     """
     if not subscription.key_shared:
         return False
-    port, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
-    place = (subscription.subscription_id, segment_id)
-    known = _HAD_MORE.get(place)
-    state = port.cursor(key, subscription=known) if known else None
+    storage, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
+    hint_key = (subscription.subscription_id, segment_id)
+    current = _BACKLOG_HINTS.get(hint_key)
+    state = storage.cursor(key, subscription=current) if current else None
     if state is not None and state.position < end_offset:
         return True
-    own = f"{subscription.name}/"
+    prefix = f"{subscription.name}/"
     last = max(
         (
-            each
-            for each in port.cursors(key)
-            if each.subscription.startswith(own) and each.position < end_offset
+            cursor
+            for cursor in storage.cursors(key)
+            if cursor.subscription.startswith(prefix) and cursor.position < end_offset
         ),
-        key=lambda each: each.subscription,
+        key=lambda cursor: cursor.subscription,
         default=None,
     )
     if last is None:
-        _HAD_MORE.pop(place, None)
+        _BACKLOG_HINTS.pop(hint_key, None)
         return False
-    if len(_HAD_MORE) >= PLACES_MAX:
-        _HAD_MORE.clear()
-    _HAD_MORE[place] = last.subscription
+    if len(_BACKLOG_HINTS) >= MAX_BACKLOG_HINTS:
+        _BACKLOG_HINTS.clear()
+    _BACKLOG_HINTS[hint_key] = last.subscription
     return True
 
 
 def force_releases() -> None:
-    """Pass on the segments whose owner was asked to release them and did not in time."""
+    """Reassign segments whose owners missed the release deadline."""
     for subscription_id in metadata.with_overdue_release(limit=OVERDUE_LIMIT):
         reconcile_subscription(subscription_id=subscription_id)
 
 
 def sweep(*, above: int = 0) -> int:
-    """Settle some of the subscriptions that wait for a sealed segment to be drained.
+    """Reconcile a page of subscriptions that have undrained sealed segments.
 
-    Heals what was lost with a process between a commit and its evaluation. Returns the id to go on above,
-    0 at the end.
+    This recovers from a crash between a commit and its reconciliation. Returns the `above` value for the
+    next page, or 0 after the last page.
     """
-    undrained = metadata.with_undrained_end(above=above, limit=UNDRAINED_LIMIT)
+    undrained = metadata.with_undrained_segments(above=above, limit=UNDRAINED_LIMIT)
     for subscription_id in undrained:
         reconcile_subscription(subscription_id=subscription_id)
     return undrained[-1] if len(undrained) == UNDRAINED_LIMIT else 0
 
 
 def reconcile_locked(subscription: SubscriptionRecord, *, ended: Collection[int] = ()) -> bool:
-    """Settle a subscription whose lock is held and tell whether anything changed.
+    """Reconcile a locked subscription and return whether anything changed.
 
-    `ended` names sealed segments that a CHECKPOINT group has read to their end, for it acknowledges nothing.
+    `ended` lists sealed segments that a CHECKPOINT group has fully read.
     """
-    scene = Scene([subscription])
-    known = scene.known(subscription)
-    return write_all([_settled(scene, subscription, known, known.owned, known.drained.union(ended))])
+    state = _TopicState([subscription])
+    current = state.current(subscription)
+    return write_all(
+        [_plan_assignment(state, subscription, current, current.owned, current.drained.union(ended))]
+    )
 
 
 def reconcile_after_seek(
     subscription: SubscriptionRecord, *, segment_ids: Collection[int], ended: Collection[int] = ()
 ) -> None:
-    """Follow the cursors of these segments, which the caller moved in its present transaction.
+    """Update assignments after the caller has moved cursors in the current transaction.
 
-    The caller holds the topic's and the subscription's lock. Owners stay and go on under a new generation:
-    acknowledgements of what was delivered before are refused. Segments that are no longer drained open again,
-    and what came after them is withdrawn. `ended`: of these segments, those whose end a CHECKPOINT group's
-    checkpoint has reached; for other subscriptions the cursors tell. `fences`: generations of which the data
-    plane alone may know; owners get none below them.
+    The caller holds the topic and subscription locks. Owners get a new generation, which invalidates
+    earlier deliveries. A segment that is no longer drained is assigned again, and its descendants are
+    revoked.
+
+    `ended` lists the segments that a restored checkpoint marks as fully read.
     """
-    scene = Scene([subscription])
-    known = scene.known(subscription)
+    state = _TopicState([subscription])
+    current = state.current(subscription)
     moved = set(segment_ids)
-    owned = {key: one.sought() if key.segment_id in moved else one for key, one in known.owned.items()}
-    write_all([_settled(scene, subscription, known, owned, (known.drained - moved).union(ended))])
+    owned = {
+        key: ownership.after_seek() if key.segment_id in moved else ownership
+        for key, ownership in current.owned.items()
+    }
+    write_all([_plan_assignment(state, subscription, current, owned, (current.drained - moved).union(ended))])
 
 
 def unowned(subscription: SubscriptionRecord) -> Ownership:
-    """Give the ownership of what never had an owner: it begins at the subscription's own generations."""
+    """Return the initial ownership, at the start of the subscription's generation range."""
     return Ownership(generation=subscription.subscription_id * GENERATIONS_PER_SUBSCRIPTION)
 
 
-class Scene:
-    """What settling looks at: of subscriptions of one topic, which are locked, all owners and consumers.
-
-    All of them are read together, and the cursors only when that is called for.
-    """
+class _TopicState:
+    """The layout, owners and consumers for locked subscriptions of one topic. Cursors load lazily."""
 
     def __init__(self, subscriptions: Sequence[SubscriptionRecord]) -> None:
         keys = [subscription.subscription_id for subscription in subscriptions]
         self.incarnation = subscriptions[0].incarnation
         self.layout = metadata.read_layout(self.incarnation)
-        self.consumers = metadata.consumers_of(keys)
+        self.consumers = metadata.consumers_by_subscription(keys)
         self.now_ms = milliseconds(database_now())
         self._only = subscriptions[0].name if len(keys) == 1 else None
-        self._rows = metadata.ownerships_of(keys)
+        self._rows = metadata.ownerships_by_subscription(keys)
 
-    def known(self, subscription: SubscriptionRecord) -> Ownerships:
-        """Give the owners of all that is kept; what has none begins at the subscription's own generations."""
+    def current(self, subscription: SubscriptionRecord) -> Ownerships:
+        """Return the ownership of every segment or bucket, including those never assigned."""
         rows = self._rows[subscription.subscription_id]
-        unheld = unowned(subscription)
-        keys = units_of(self.layout, self.layout.segments, key_shared=subscription.key_shared)
-        owned = {key: rows.owned.get(key, unheld) for key in keys}
-        # With `&` it would be a set that `|=` changes in place, as if it were known already.
+        initial = unowned(subscription)
+        keys = assignment_units(self.layout, self.layout.segments, key_shared=subscription.key_shared)
+        owned = {key: rows.owned.get(key, initial) for key in keys}
+        # Using & here would return a mutable set, which a later |= would modify in place.
         return Ownerships(owned, rows.drained.intersection(self.layout.segments))
 
     def acknowledged(self, subscription: SubscriptionRecord) -> frozenset[int]:
-        """Give the sealed segments all of whose cursors stand at their end."""
+        """Return the sealed segments that are fully acknowledged."""
         return frozenset(
             key
             for key, segment in self.layout.segments.items()
@@ -195,37 +196,39 @@ class Scene:
 
     @cached_property
     def _finished(self) -> frozenset[tuple[int, str]]:
-        """The cursors that stand at the end of a sealed store; one statement of the data plane."""
+        """The (segment id, cursor name) pairs that are at the end of a sealed segment."""
         rows = get_storage().backlogs(incarnation=self.incarnation, subscription=self._only)
         return frozenset(
-            (each.segment_id, each.cursor)
-            for each in rows
-            if each.terminated and each.position >= each.end_offset
+            (cursor.segment_id, cursor.cursor)
+            for cursor in rows
+            if cursor.terminated and cursor.position >= cursor.end_offset
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a locked subscription's owners and drained segments are to be, beside what is `known` of them."""
+    """The new owners and drained segments of a subscription. `current` is the stored state."""
 
     subscription: SubscriptionRecord
     layout: Layout
-    known: Ownerships
+    current: Ownerships
     after: Mapping[BucketKey, Ownership]
     drained: frozenset[int]
 
     @property
     def changed(self) -> dict[BucketKey, Ownership]:
-        """Give what has to be written."""
-        marked, known = self.drained ^ self.known.drained, self.known.owned
+        """The ownerships that differ from the stored state."""
+        marked, current = self.drained ^ self.current.drained, self.current.owned
         return {
-            key: owned for key, owned in self.after.items() if owned != known[key] or key.segment_id in marked
+            key: owned
+            for key, owned in self.after.items()
+            if owned != current[key] or key.segment_id in marked
         }
 
     def fences(self, changed: Mapping[BucketKey, Ownership]) -> list[tuple[int, str, int]]:
-        """Give (segment, cursor, generation) of what former owners may acknowledge no more."""
-        known = self.known.owned
-        raised = sorted(key for key in changed if changed[key].generation > known[key].generation)
+        """Return (segment id, cursor name, generation) for each cursor whose generation increased."""
+        current = self.current.owned
+        raised = sorted(key for key in changed if changed[key].generation > current[key].generation)
         cursors = {
             segment_id: cursors_of(self.subscription, self.layout.get(segment_id))
             for segment_id in {key.segment_id for key in raised}
@@ -235,74 +238,77 @@ class Outcome:
         ]
 
 
-def _settle_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
+def _reconcile_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
     if not subscriptions:
         return False
-    scene = Scene(subscriptions)
-    settled = []
+    state = _TopicState(subscriptions)
+    plans = []
     for subscription in subscriptions:
-        known = scene.known(subscription)
-        settled.append(_settled(scene, subscription, known, known.owned, known.drained))
-    return write_all(settled)
+        current = state.current(subscription)
+        plans.append(_plan_assignment(state, subscription, current, current.owned, current.drained))
+    return write_all(plans)
 
 
-def _settled(
-    scene: Scene,
+def _plan_assignment(
+    state: _TopicState,
     subscription: SubscriptionRecord,
-    known: Ownerships,
+    current: Ownerships,
     owned: Mapping[BucketKey, Ownership],
     drained: frozenset[int],
 ) -> Outcome:
-    layout = scene.layout
-    drained = _with_newly_drained(scene, subscription, drained)
-    keys = units_of(layout, assignable(layout, drained), key_shared=subscription.key_shared)
-    owners = {key: one.owner for key, one in known.owned.items() if one.owner is not None}
+    layout = state.layout
+    drained = _with_newly_drained(state, subscription, drained)
+    keys = assignment_units(layout, assignable(layout, drained), key_shared=subscription.key_shared)
+    owners = {key: ownership.owner for key, ownership in current.owned.items() if ownership.owner is not None}
     after = rebalance(
         owned,
         keys,
-        scene.consumers.get(subscription.subscription_id, []),
-        shut={key for key in owned if key.segment_id not in drained} - set(keys),
-        preferred=parents_owners(layout, keys, owners, key_shared=subscription.key_shared),
-        now_ms=scene.now_ms,
+        state.consumers.get(subscription.subscription_id, []),
+        blocked={key for key in owned if key.segment_id not in drained} - set(keys),
+        preferred=parent_owners(layout, keys, owners, key_shared=subscription.key_shared),
+        now_ms=state.now_ms,
         hand_over_ms=round(settings.SCALABLE_HANDOVER_SECONDS * 1000),
     )
-    return Outcome(subscription, layout, known, after, drained)
+    return Outcome(subscription, layout, current, after, drained)
 
 
-def write_all(outcomes: Sequence[Outcome]) -> bool:
-    """Write the owners that changed, fence the former ones, announce it; tells whether anything changed.
+def write_all(plans: Sequence[Outcome]) -> bool:
+    """Store changed assignments, fence the previous owners and return whether anything changed.
 
-    The subscriptions are of one topic, and locked. A cursor that is gone goes with its segment or topic.
+    The subscriptions must be locked and belong to one topic.
     """
-    changes = [(outcome, changed) for outcome in outcomes if (changed := outcome.changed)]
+    changes = [(plan, changed) for plan in plans if (changed := plan.changed)]
     if not changes:
         return False
     incarnation = changes[0][0].subscription.incarnation
-    fences = [fence for outcome, changed in changes for fence in outcome.fences(changed)]
+    fences = [fence for plan, changed in changes for fence in plan.fences(changed)]
     if fences:
-        get_storage().own_all(incarnation=incarnation, generations=fences)
+        get_storage().advance_generations(incarnation=incarnation, generations=fences)
     metadata.write_ownerships(
-        {outcome.subscription.subscription_id: (changed, outcome.drained) for outcome, changed in changes}
+        {plan.subscription.subscription_id: (changed, plan.drained) for plan, changed in changes}
     )
-    keys = [outcome.subscription.subscription_id for outcome, _ in changes]
-    metadata.raise_generations(keys)
+    keys = [plan.subscription.subscription_id for plan, _ in changes]
+    metadata.increment_generations(keys)
     for key in keys:
         events.publish(events.AssignmentChanged(key, incarnation))
     return True
 
 
 def cursors_of(subscription: SubscriptionRecord, segment: Segment) -> list[str]:
-    """Name the cursor of a segment, or those of its entry buckets where keys are shared, by bucket."""
+    """Return a subscription's cursor names in a segment, in bucket order."""
     return cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
 
 
 def find_cursor_of(subscription: SubscriptionRecord, segment_id: int, bucket: int) -> str:
-    """Name the cursor of a segment or bucket by its numbers; raises SegmentNotOwned when there is none."""
+    """Return the cursor name for a segment or bucket. Raises SegmentNotOwned."""
     return cursor_name(subscription.name, find_bucket(subscription, segment_id, bucket))
 
 
 def find_bucket(subscription: SubscriptionRecord, segment_id: int, bucket: int) -> HashRange | None:
-    """Give the range of an entry bucket where keys are shared, else None; raises SegmentNotOwned."""
+    """Return a bucket's hash range, or None if the subscription is not key-shared.
+
+    Raises SegmentNotOwned.
+    """
     if not subscription.key_shared:
         return None
     ranges = _bucket_ranges(subscription.incarnation, segment_id)
@@ -313,7 +319,7 @@ def find_bucket(subscription: SubscriptionRecord, segment_id: int, bucket: int) 
 
 @lru_cache(maxsize=1_024)
 def _bucket_ranges(incarnation: int, segment_id: int) -> tuple[HashRange, ...]:
-    """Give the entry buckets of a segment, which never change; every acknowledgement asks."""
+    """Return a segment's bucket ranges. They never change, and every acknowledgement needs them."""
     found = metadata.find_segment(incarnation, segment_id)
     if found is None:
         raise SegmentNotOwned(consumer="", segment_id=segment_id)
@@ -321,19 +327,19 @@ def _bucket_ranges(incarnation: int, segment_id: int) -> tuple[HashRange, ...]:
 
 
 def _with_newly_drained(
-    scene: Scene, subscription: SubscriptionRecord, drained: frozenset[int]
+    state: _TopicState, subscription: SubscriptionRecord, drained: frozenset[int]
 ) -> frozenset[int]:
-    """Add the sealed segments that are open and fully acknowledged, and then those that this opened.
+    """Add fully acknowledged sealed segments to `drained`, parents before children.
 
-    A CHECKPOINT group's cursors are a floor for pruning and tell nothing of what it has read.
+    CHECKPOINT groups are excluded, because their cursors do not track reading.
     """
     acknowledged: frozenset[int] | None = None
     while subscription.type is SubscriptionType.STREAM:
         sealed = {
-            key for key in assignable(scene.layout, drained) if not scene.layout.segments[key].is_active
+            key for key in assignable(state.layout, drained) if not state.layout.segments[key].is_active
         }
-        if sealed and acknowledged is None:  # most often nothing is sealed, and nothing has to be read
-            acknowledged = scene.acknowledged(subscription)
+        if sealed and acknowledged is None:  # Usually nothing is sealed, which saves the query.
+            acknowledged = state.acknowledged(subscription)
         if not sealed or not acknowledged or not sealed & acknowledged:
             break
         drained |= sealed & acknowledged

@@ -1,0 +1,1 @@
+"""Segment storage in PostgreSQL."""

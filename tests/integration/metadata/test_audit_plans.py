@@ -1,4 +1,4 @@
-"""The audit stays fast however long it is: filters, and what they offer, are read from an index."""
+"""Audit log queries use indexes, so they stay fast as the log grows."""
 
 import pytest
 from django.db import connection
@@ -17,8 +17,8 @@ SELECT clock_timestamp(), 'role-' || n % 7, 'topic.create', 'topic://public/defa
 
 
 @pytest.fixture
-def long_audit() -> None:
-    """Many events of one kind, few of another, and statistics of them."""
+def large_audit_log() -> None:
+    """Insert many common events and a few rare ones, then update the planner statistics."""
     with connection.cursor() as cursor:
         cursor.execute(FILL)
     audit_log.insert(
@@ -28,34 +28,33 @@ def long_audit() -> None:
         cursor.execute("ANALYZE scalable_auditevent")
 
 
-def explained(statement: str) -> str:
-    """The plan of a statement."""
+def explain(statement: str) -> str:
     with connection.cursor() as cursor:
         cursor.execute(f"EXPLAIN {statement}")
         return "\n".join(line for (line,) in cursor.fetchall())
 
 
 @pytest.mark.parametrize(
-    ("wanted", "index", "count"),
+    ("criteria", "index", "count"),
     [
         (AuditFilter(action="rare"), "audit_by_action", 1),
         (AuditFilter(outcome="forbidden"), "audit_by_outcome", 4),
         (AuditFilter(action="nothing"), "audit_by_action", 0),
     ],
 )
-def test_a_filter_reads_its_index(long_audit: None, wanted: AuditFilter, index: str, count: int) -> None:
+def test_filter_uses_index(large_audit_log: None, criteria: AuditFilter, index: str, count: int) -> None:
     with CaptureQueriesContext(connection) as queries:
-        assert len(audit_log.page(wanted, limit=100)) == count
-    plan = explained(queries[0]["sql"])
+        assert len(audit_log.page(criteria, limit=100)) == count
+    plan = explain(queries[0]["sql"])
     assert index in plan
     assert "Seq Scan" not in plan
 
 
-def test_the_values_of_a_column_are_read_from_its_index(long_audit: None) -> None:
+def test_distinct_values_use_index(large_audit_log: None) -> None:
     with CaptureQueriesContext(connection) as queries:
-        assert audit_log.values_of("action", limit=9) == ["rare", "topic.create"]
-        assert audit_log.values_of("outcome", limit=9) == ["done", "forbidden"]
+        assert audit_log.distinct_values("action", limit=9) == ["rare", "topic.create"]
+        assert audit_log.distinct_values("outcome", limit=9) == ["done", "forbidden"]
     for query, index in zip(queries, ("audit_by_action", "audit_by_outcome"), strict=True):
-        plan = explained(query["sql"])
+        plan = explain(query["sql"])
         assert index in plan
         assert "Seq Scan" not in plan

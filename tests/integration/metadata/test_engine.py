@@ -1,4 +1,4 @@
-"""How long a caller waits for the database: as long as a connection may become free, or an answer come."""
+"""The database backend waits for a busy pool but fails fast if the server is down."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pytest_django import DjangoDbBlocker
 from launch.ports import free_port
 from scalable.metadata.engine import base
 from scalable.metadata.engine.base import DatabaseWrapper
-from scalable.settings import SILENT_SERVER, _database
+from scalable.settings import TCP_KEEPALIVE_OPTIONS, _database
 from tests.system.faults.waiting import until
 
 WAIT_SECONDS = 60.0
@@ -25,12 +25,12 @@ WAIT_SECONDS = 60.0
 
 @pytest.fixture
 def database(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> Iterator[DatabaseWrapper]:
-    """A pool of one connection, whose callers would wait for ever for one that others use."""
-    given = deepcopy(connections.settings["default"])
-    given["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 0.05, "reconnect_timeout": 0.1}
-    database = DatabaseWrapper(given, "of one connection")
+    """Provide a pool with one connection and a practically unlimited acquire timeout."""
+    config = deepcopy(connections.settings["default"])
+    config["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 0.05, "reconnect_timeout": 0.1}
+    database = DatabaseWrapper(config, "single_connection")
     with django_db_blocker.unblock(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(base, "PATIENCE_SECONDS", 24 * 3600.0)
+        patch.setattr(base, "ACQUIRE_TIMEOUT_SECONDS", 24 * 3600.0)
         yield database
         database.close_pool()
 
@@ -39,79 +39,85 @@ def connect(database: DatabaseWrapper) -> Any:
     return database.get_new_connection(database.get_connection_params())
 
 
-def lead_to(database: DatabaseWrapper, port: str) -> None:
-    """Have the pool connect to another port from now on."""
+def redirect_pool(database: DatabaseWrapper, port: str) -> None:
+    """Make the pool open new connections to another port."""
     database.settings_dict.update(HOST="127.0.0.1", PORT=port)
     database.pool.kwargs = {**database.pool.kwargs, "host": "127.0.0.1", "port": port}
 
 
-def test_a_server_that_refuses_connections_is_not_waited_for(database: DatabaseWrapper) -> None:
-    lead_to(database, str(free_port()))
+def test_unreachable_server_fails_fast(database: DatabaseWrapper) -> None:
+    redirect_pool(database, str(free_port()))
     with ThreadPoolExecutor(1) as threads:
         for _ in range(3):
             with pytest.raises(PoolTimeout):
                 threads.submit(connect, database).result(WAIT_SECONDS)
 
 
-def test_a_connection_that_another_one_uses_is_waited_for(database: DatabaseWrapper) -> None:
+def test_caller_waits_for_busy_connection(database: DatabaseWrapper) -> None:
     used = connect(database)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(connect, database)
-        until(lambda: database.pool.get_stats().get("requests_errors", 0) > 2, what="looks in vain")
+        until(lambda: database.pool.get_stats().get("requests_errors", 0) > 2, what="several pool timeouts")
         assert not waiting.done()
         database.pool.putconn(used)
         assert waiting.result(WAIT_SECONDS).execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_server_that_came_back_is_found_by_the_next_caller(database: DatabaseWrapper) -> None:
+def test_next_caller_reconnects_after_outage(database: DatabaseWrapper) -> None:
     port = str(database.settings_dict["PORT"])
-    lead_to(database, str(free_port()))
+    redirect_pool(database, str(free_port()))
     with pytest.raises(PoolTimeout):
         connect(database)
     until(lambda: database.pool.get_stats()["pool_size"] == 0, what="the pool to give up")
-    lead_to(database, port)
+    redirect_pool(database, port)
     assert connect(database).execute("SELECT 1").fetchone() == (1,)
 
 
-@pytest.mark.parametrize(("look_seconds", "is_waited_for"), [(24 * 3600.0, True), (0.0, False)])
-def test_a_full_server_is_told_from_one_that_is_away_by_the_connections_that_it_serves(
-    database: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch, look_seconds: float, is_waited_for: bool
+@pytest.mark.parametrize(("poll_seconds", "waits"), [(24 * 3600.0, True), (0.0, False)])
+def test_full_server_is_distinguished_from_unreachable_server(
+    database: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch, poll_seconds: float, waits: bool
 ) -> None:
-    monkeypatch.setattr(base, "POLL_INTERVAL_SECONDS", look_seconds)
+    monkeypatch.setattr(base, "POLL_INTERVAL_SECONDS", poll_seconds)
     database.pool.putconn(connect(database))
     database.pool.resize(1, 2)
-    lead_to(database, str(free_port()))  # no second connection can be made
+    redirect_pool(database, str(free_port()))  # Opening a second connection will fail.
     used = connect(database)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(connect, database)
-        if not is_waited_for:
+        if not waits:
             with pytest.raises(PoolTimeout):
                 waiting.result(WAIT_SECONDS)
             return
-        until(lambda: ("127.0.0.1", database.settings_dict["PORT"]) in base._refusing, what="a refusal")
+        until(
+            lambda: ("127.0.0.1", database.settings_dict["PORT"]) in base._failing_servers,
+            what="a failed connection attempt",
+        )
         errors = database.pool.get_stats().get("requests_errors", 0)
-        until(lambda: database.pool.get_stats().get("requests_errors", 0) > errors + 2, what="looks in vain")
+        until(
+            lambda: database.pool.get_stats().get("requests_errors", 0) > errors + 2,
+            what="several pool timeouts",
+        )
         assert not waiting.done()
         database.pool.putconn(used)
         assert waiting.result(WAIT_SECONDS) is used
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux alone gives sent bytes a time")
-def test_a_server_that_vanished_is_given_up_within_seconds(database: DatabaseWrapper) -> None:
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="TCP_USER_TIMEOUT requires Linux")
+def test_tcp_keepalive_is_configured(database: DatabaseWrapper) -> None:
     names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
     connection = connect(database)
-    with socket.socket(fileno=os.dup(connection.fileno())) as held:
-        assert held.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-        set_to = [held.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
-    assert set_to == list(SILENT_SERVER.values()) == [5, 2, 3, 10_000]
+    with socket.socket(fileno=os.dup(connection.fileno())) as sock:
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+        values = [sock.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
+    assert values == list(TCP_KEEPALIVE_OPTIONS.values()) == [5, 2, 3, 10_000]
 
 
-def test_what_the_url_says_of_a_silent_server_counts_more() -> None:
+def test_url_overrides_keepalive_defaults() -> None:
     options = _database("postgresql://a@b/c?tcp_user_timeout=60000&keepalives_count=9", pool_size=0)[
         "OPTIONS"
     ]
-    assert {name: int(options[name]) for name in SILENT_SERVER} == {
-        **SILENT_SERVER,
+    assert {name: int(options[name]) for name in TCP_KEEPALIVE_OPTIONS} == {
+        **TCP_KEEPALIVE_OPTIONS,
         "tcp_user_timeout": 60_000,
         "keepalives_count": 9,
     }

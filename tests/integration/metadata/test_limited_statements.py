@@ -1,4 +1,4 @@
-"""A statement that takes so many rows at most takes no more, whatever plan it is given."""
+"""Batched updates and deletes respect their limit under every query plan."""
 
 import re
 from collections.abc import Callable
@@ -8,22 +8,22 @@ from django.db import connection
 from django.db.models import Model
 
 from scalable.metadata.audit import idempotency
-from scalable.metadata.clock import moment
+from scalable.metadata.clock import to_datetime
 from scalable.metadata.load import rollups
 from scalable.metadata.topics import retention
-from scalable.models import LoadTile, Topic
+from scalable.models import LoadRollup, Topic
 from scalable.models.audit import IdempotentRequest
 from tests.support.paths import ROOT
 from tests.support.topology import make_topic
 
-ASKED_ANEW = re.compile(
+UNSAFE_SUBQUERY = re.compile(
     r"\bIN\s*\(\s*SELECT\b(?:(?!\"\"\").)*?\bSKIP\s+LOCKED\s*\)", re.DOTALL | re.IGNORECASE
 )
 PLANS = {
-    "as it is chosen": (),
-    "row by row": ("hashjoin", "mergejoin", "hashagg", "sort", "material", "memoize"),
-    "nothing but hashes": ("nestloop", "mergejoin", "indexscan", "indexonlyscan", "bitmapscan"),
-    "nothing but sorts": ("nestloop", "hashjoin", "hashagg"),
+    "default": (),
+    "nested loops": ("hashjoin", "mergejoin", "hashagg", "sort", "material", "memoize"),
+    "hash joins": ("nestloop", "mergejoin", "indexscan", "indexonlyscan", "bitmapscan"),
+    "merge joins": ("nestloop", "hashjoin", "hashagg"),
 }
 
 
@@ -38,44 +38,48 @@ def old_keys() -> None:
     IdempotentRequest.objects.update(status=204, body="", headers={})
 
 
-def old_tiles() -> None:
+def old_rollups() -> None:
     topic = make_topic("measured", segments=1).incarnation
     for number in range(7):
-        LoadTile.objects.create(
-            topic_id=topic, segment_id=0, minute=moment(number * 60_000), mean=[0.0] * 32, peak=[0.0] * 32
+        LoadRollup.objects.create(
+            topic_id=topic,
+            segment_id=0,
+            minute=to_datetime(number * 60_000),
+            mean=[0.0] * 32,
+            peak=[0.0] * 32,
         )
 
 
-def swept() -> None:
+def claim_due_topics() -> None:
     assert len(retention.take_due(limit=2, interval_seconds=60)) == 2
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize(
-    ("fill", "take", "model", "gone"),
+    ("fill", "take", "model", "deleted"),
     [
-        (due_topics, swept, Topic, 0),
+        (due_topics, claim_due_topics, Topic, 0),
         (old_keys, lambda: idempotency.trim(limit=2, kept_seconds=0), IdempotentRequest, 2),
-        (old_keys, lambda: idempotency.drop_answered("r", left_seconds=0, limit=2), IdempotentRequest, 2),
-        (old_tiles, lambda: rollups.trim(now_ms=10**12, limit=2), LoadTile, 2),
+        (old_keys, lambda: idempotency.evict_completed("r", left_seconds=0, limit=2), IdempotentRequest, 2),
+        (old_rollups, lambda: rollups.trim(now_ms=10**12, limit=2), LoadRollup, 2),
     ],
-    ids=["topics to sweep", "free keys", "answered requests", "tiles"],
+    ids=["topics to sweep", "expired keys", "completed requests", "rollups"],
 )
-def test_a_limit_holds_with_any_plan(
-    plan: str, fill: Callable[[], None], take: Callable[[], object], model: type[Model], gone: int
+def test_limit_holds_under_any_plan(
+    plan: str, fill: Callable[[], None], take: Callable[[], object], model: type[Model], deleted: int
 ) -> None:
     fill()
     with connection.cursor() as cursor:
-        for way in PLANS[plan]:
-            cursor.execute(f"SET LOCAL enable_{way} = off")
+        for method in PLANS[plan]:
+            cursor.execute(f"SET LOCAL enable_{method} = off")
     before = model._default_manager.count()
     take()
-    assert before - model._default_manager.count() == gone
+    assert before - model._default_manager.count() == deleted
 
 
-def test_no_statement_passes_over_its_own_locks_in_a_query_that_may_be_asked_anew() -> None:
+def test_skip_locked_is_not_used_in_an_in_subquery() -> None:
     sources = [path for kind in ("*.py", "*.sql") for path in (ROOT / "scalable").rglob(kind)]
     texts = {str(path.relative_to(ROOT)): path.read_text() for path in sources}
-    assert [name for name, text in texts.items() if ASKED_ANEW.search(text)] == []
-    assert ASKED_ANEW.search("WHERE id IN (\n SELECT id FROM t LIMIT 2 FOR UPDATE SKIP LOCKED\n)")
+    assert [name for name, text in texts.items() if UNSAFE_SUBQUERY.search(text)] == []
+    assert UNSAFE_SUBQUERY.search("WHERE id IN (\n SELECT id FROM t LIMIT 2 FOR UPDATE SKIP LOCKED\n)")

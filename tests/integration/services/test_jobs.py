@@ -107,11 +107,11 @@ def test_one_of_a_kind_is_unfinished_and_one_of_all_runs() -> None:
 def test_the_database_keeps_the_locks_by_itself() -> None:
     first, other = start(COMPACT), start(REPORT)
     claim(first)
-    with pytest.raises(IntegrityError, match="job_one_of_a_kind"), transaction.atomic():
+    with pytest.raises(IntegrityError, match="job_one_unfinished_per_kind"), transaction.atomic():
         SparkJob.objects.filter(pk=other.job_id).update(kind="compact")
-    with pytest.raises(IntegrityError, match="job_one_runs"), transaction.atomic():
+    with pytest.raises(IntegrityError, match="job_one_running"), transaction.atomic():
         SparkJob.objects.filter(pk=other.job_id).update(state="RUNNING", runner="b", seen_at=F("created_at"))
-    with pytest.raises(IntegrityError, match="job_end_has_a_time"), transaction.atomic():
+    with pytest.raises(IntegrityError, match="job_finished_has_end_time"), transaction.atomic():
         SparkJob.objects.filter(pk=other.job_id).update(state="SUCCEEDED")
 
 

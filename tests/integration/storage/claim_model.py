@@ -1,7 +1,6 @@
-"""Shared cursors, message by message, and random histories that compare a port with it.
+"""A per-message reference model of a shared cursor, compared with the storage after random steps.
 
-A lease lasts either an hour, so that it never runs out here, or no time at all, so that it is over at once:
-no history depends on the speed of the machine.
+Leases last either an hour or zero seconds, so the results do not depend on timing.
 """
 
 from collections.abc import Iterable
@@ -12,17 +11,16 @@ from hypothesis import strategies as st
 from scalable.domain.errors import CursorReset
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import decode_header
-from tests.integration.storage.samples import batch, delayed, incarnation_of, new_store
+from tests.support.storage import batch, delayed, get_backlog, get_cursor_incarnation, new_store
 
 HOUR = 3600.0
 SESSIONS = st.sampled_from(["x", "y", "z"])
-STEPS = [*["claim"] * 5, *["acknowledge", "give back", "renew", "append"] * 2, "up to", "skip", "seek"]
 LEASES = st.sampled_from([0.0, HOUR])
 
 
 @dataclass(slots=True)
 class Message:
-    """What the model knows of one message; `until` is 0 when it may be given to anybody."""
+    """The expected state of a message. It can be claimed when `until` is 0."""
 
     acknowledged: bool = False
     session: str | None = None
@@ -32,16 +30,16 @@ class Message:
 
 @dataclass(slots=True)
 class ClaimModel:
-    """A port beside a list of messages."""
+    """Applies each step to both the storage and a list of messages."""
 
-    port: SegmentStorage
+    storage: SegmentStorage
     key: SegmentKey
     messages: list[Message] = field(default_factory=list)
     incarnation: int = field(init=False)
     frontier: int = 0
 
     def __post_init__(self) -> None:
-        self.incarnation = incarnation_of(self.port, self.key)
+        self.incarnation = get_cursor_incarnation(self.storage, self.key)
 
     @property
     def unacknowledged(self) -> list[int]:
@@ -50,12 +48,12 @@ class ClaimModel:
     def append(self, count: int, *, later: bool) -> None:
         first = len(self.messages)
         payload = delayed(first, first + count) if later else batch(first, first + count)
-        self.port.append(self.key, [payload], producer="p")
+        self.storage.append(self.key, [payload], producer="p")
         self.messages += [Message(until=HOUR if later else 0) for _ in range(count)]
 
     def claim(self, session: str, count: int, lease: float) -> None:
         free = [offset for offset in self.unacknowledged if not self.messages[offset].until]
-        result = self.port.claim(
+        result = self.storage.claim(
             self.key,
             subscription="s",
             consumer="c",
@@ -64,7 +62,7 @@ class ClaimModel:
             max_bytes=10**9,
             lease_seconds=lease,
         )
-        got: list[int] = []
+        offsets: list[int] = []
         for claimed in result.batches:
             for first, end, deliveries in claimed.ranges:
                 assert claimed.base_offset <= first < end <= claimed.base_offset + claimed.count
@@ -73,41 +71,41 @@ class ClaimModel:
                     message.deliveries += 1
                     assert message.deliveries == deliveries
                     message.session, message.until = session, lease
-                    got.append(offset)
-        assert len(got) == len(set(got)) == min(count, len(free))
-        assert set(got) <= set(free)
+                    offsets.append(offset)
+        assert len(offsets) == len(set(offsets)) == min(count, len(free))
+        assert set(offsets) <= set(free)
         assert result.incarnation == self.incarnation
-        assert (result.next_due_seconds is None) == bool(got or not self.unacknowledged)
+        assert (result.next_due_seconds is None) == bool(offsets or not self.unacknowledged)
 
     def acknowledge(self, first: int, end: int) -> None:
-        self.port.acknowledge_ranges(
+        self.storage.acknowledge_ranges(
             self.key, subscription="s", generation=None, ranges=[(first, end)], incarnation=self.incarnation
         )
-        self._settle(first, end)
+        self._set_acknowledged(first, end)
 
     def acknowledge_up_to(self, position: int) -> None:
-        self.port.acknowledge(self.key, subscription="s", generation=0, position=position)
-        self._settle(0, position)
+        self.storage.acknowledge(self.key, subscription="s", generation=0, position=position)
+        self._set_acknowledged(0, position)
 
-    def give_back(
-        self, session: str, ranges: list[tuple[int, int]] | None, delay: float, counts: bool
+    def return_claims(
+        self, session: str, ranges: list[tuple[int, int]] | None, delay: float, count_delivery: bool
     ) -> None:
         held = self._held(session, ranges)
-        assert len(held) == self.port.return_claims(
+        assert len(held) == self.storage.return_claims(
             self.key,
             subscription="s",
             session=session,
             ranges=ranges,
             delay_seconds=delay,
-            count_delivery=counts,
+            count_delivery=count_delivery,
         )
         for message in held:
             message.session, message.until = None, delay
-            message.deliveries -= not counts
+            message.deliveries -= not count_delivery
 
     def renew(self, session: str, ranges: list[tuple[int, int]] | None, lease: float) -> None:
         held = self._held(session, ranges)
-        assert len(held) == self.port.renew(
+        assert len(held) == self.storage.renew(
             self.key, subscription="s", session=session, lease_seconds=lease, ranges=ranges
         )
         for message in held:
@@ -115,11 +113,11 @@ class ClaimModel:
 
     def skip(self, count: int) -> None:
         skipped = self.unacknowledged[:count]
-        self.port.skip(self.key, subscription="s", count=count)
+        self.storage.skip(self.key, subscription="s", count=count)
         self._skipped(skipped)
 
     def skip_to(self, position: int) -> None:
-        self.port.skip_to(self.key, subscription="s", position=position)
+        self.storage.skip_to(self.key, subscription="s", position=position)
         self._skipped(range(position))
 
     def _skipped(self, offsets: Iterable[int]) -> None:
@@ -128,14 +126,14 @@ class ClaimModel:
             self.messages[offset].acknowledged = True
         for message in self.messages:
             if message.session is not None:
-                message.deliveries -= message.until > 0  # nobody's fault, unlike a claim that timed out
+                message.deliveries -= message.until > 0  # Only expired claims count as deliveries.
                 message.session, message.until = None, 0
 
     def seek(self, position: int) -> None:
-        self.port.seek(self.key, subscription="s", position=position)
+        self.storage.seek(self.key, subscription="s", position=position)
         self._raise_incarnation()
-        later = self.port.read(self.key, offset=0, max_bytes=10**9, max_batches=1000).batches
-        held_back = {
+        later = self.storage.read(self.key, offset=0, max_bytes=10**9, max_batches=1000).batches
+        delayed_offsets = {
             offset
             for stored in later
             if decode_header(stored.payload).deliver_at_ms
@@ -144,50 +142,50 @@ class ClaimModel:
         for offset, message in enumerate(self.messages):
             message.acknowledged = offset < position
             message.session, message.deliveries = None, 0
-            message.until = HOUR if offset in held_back else 0
+            message.until = HOUR if offset in delayed_offsets else 0
 
     def check(self) -> None:
-        cursor = self.port.cursor(self.key, subscription="s")
+        cursor = self.storage.cursor(self.key, subscription="s")
         assert cursor is not None
-        opened = self.unacknowledged
-        assert cursor.position == (opened[0] if opened else len(self.messages))
+        unacknowledged = self.unacknowledged
+        assert cursor.position == (unacknowledged[0] if unacknowledged else len(self.messages))
         assert cursor.incarnation == self.incarnation
-        done = {offset for first, end in cursor.acknowledged for offset in range(first, end)}
-        known = {offset for offset, message in enumerate(self.messages) if message.acknowledged}
-        assert done == {offset for offset in known if offset > cursor.position}
-        assert self.port.backlog(self.key, subscription="s") == len(opened)
+        actual = {offset for first, end in cursor.acknowledged for offset in range(first, end)}
+        expected = {offset for offset, message in enumerate(self.messages) if message.acknowledged}
+        assert actual == {offset for offset in expected if offset > cursor.position}
+        assert get_backlog(self.storage, self.key, subscription="s") == len(unacknowledged)
 
     def _raise_incarnation(self) -> None:
         if self.messages:
             try:
-                self.port.acknowledge_ranges(
+                self.storage.acknowledge_ranges(
                     self.key,
                     subscription="s",
                     generation=None,
                     ranges=[(0, len(self.messages))],
                     incarnation=self.incarnation,
                 )
-                raise AssertionError("an acknowledgement from before a seek was taken")
+                raise AssertionError("a stale acknowledgement was accepted")
             except CursorReset:
                 pass
         self.incarnation += 1
 
     def _held(self, session: str, ranges: list[tuple[int, int]] | None) -> list[Message]:
-        wanted = range(len(self.messages)) if ranges is None else range(*ranges[0])
+        offsets = range(len(self.messages)) if ranges is None else range(*ranges[0])
         return [
             self.messages[offset]
-            for offset in wanted
+            for offset in offsets
             if self.messages[offset].session == session and not self.messages[offset].acknowledged
         ]
 
-    def _settle(self, first: int, end: int) -> None:
+    def _set_acknowledged(self, first: int, end: int) -> None:
         for message in self.messages[first:end]:
             message.acknowledged = True
 
 
-def check_claims(port: SegmentStorage, data: st.DataObject) -> None:
-    """Play a random history on a new store."""
-    model = ClaimModel(port, new_store(port, "s"))
+def check_claims(storage: SegmentStorage, data: st.DataObject) -> None:
+    """Run random steps on a new store and compare it with the model after each one."""
+    model = ClaimModel(storage, new_store(storage, "s"))
     model.append(12, later=False)
     for _ in range(data.draw(st.integers(5, 25), label="steps")):
         _step(model, data)
@@ -199,7 +197,7 @@ def _step(model: ClaimModel, data: st.DataObject) -> None:
     kind = data.draw(
         st.sampled_from(
             [
-                *("append", "claim", "claim", "acknowledge", "give back", "renew"),
+                *("append", "claim", "claim", "acknowledge", "return", "renew"),
                 *("up to", "skip", "skip to", "seek"),
             ]
         )
@@ -212,9 +210,9 @@ def _step(model: ClaimModel, data: st.DataObject) -> None:
         model.acknowledge(*_range(data, end))
     elif kind == "up to":
         model.acknowledge_up_to(data.draw(st.integers(0, end)))
-    elif kind == "give back":
+    elif kind == "return":
         ranges = data.draw(st.sampled_from([None, [_range(data, end)]]))
-        model.give_back(data.draw(SESSIONS), ranges, data.draw(LEASES), data.draw(st.booleans()))
+        model.return_claims(data.draw(SESSIONS), ranges, data.draw(LEASES), data.draw(st.booleans()))
     elif kind == "renew":
         ranges = data.draw(st.sampled_from([None, [_range(data, end)]]))
         model.renew(data.draw(SESSIONS), ranges, data.draw(LEASES))

@@ -1,7 +1,7 @@
-"""A producer and the DAG that it writes to, for the test of duplicates across splits and merges.
+"""A simulated producer and segment DAG for testing deduplication across splits and merges.
 
-The producer knows for each record only whether an acknowledgement came. It sends a segment's records in the
-order of their sequences, and sends again, cut in whatever way, what was not acknowledged.
+The producer sends each segment's records in sequence order. It resends unacknowledged records in batches
+of random size.
 """
 
 from dataclasses import dataclass, field
@@ -13,144 +13,142 @@ from scalable.domain.errors import BatchPartlyDuplicate, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE, HashRange, segment_hash
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.deduplication import cut
-from tests.integration.storage.samples import fresh_key, stored
+from scalable.wire.records.deduplication import rebatch_unstored
+from tests.support.storage import create_store, fresh_key, read_all
 
 PRODUCER = "producer"
 KEYS = tuple(f"key-{index}" for index in range(12))
 
 
-def place_of(record: Record) -> int:
-    """Give the segment hash of a keyed record."""
+def hash_record(record: Record) -> int:
     assert record.key_hash is not None
     return segment_hash(record.key_hash)
 
 
 @dataclass
 class Lineage:
-    """The segments of one topic: who is active, and all in the order in which they were made."""
+    """A topic's active segments, and all its segments in creation order."""
 
-    port: SegmentStorage
+    storage: SegmentStorage
     incarnation: int = field(default_factory=lambda: fresh_key().incarnation)
     active: dict[HashRange, SegmentKey] = field(default_factory=dict)
-    made: list[SegmentKey] = field(default_factory=list)
+    segments: list[SegmentKey] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self._make(FULL_RANGE, [])
+        self._create(FULL_RANGE, [])
 
     def split(self, hash_range: HashRange) -> None:
-        """Replace an active segment by two."""
         if hash_range.size > 1:
             self._replace([hash_range], list(hash_range.midpoint_split()))
 
     def merge(self, ranges: list[HashRange]) -> None:
-        """Replace neighbours by one segment."""
         self._replace(ranges, [HashRange(ranges[0].start, ranges[-1].end)])
 
     def _replace(self, ranges: list[HashRange], children: list[HashRange]) -> None:
         parents = [self.active.pop(hash_range) for hash_range in ranges]
         for parent in parents:
-            self.port.terminate(parent, fence=None)
+            self.storage.terminate(parent)
         for child in children:
-            self._make(child, parents)
+            self._create(child, parents)
 
-    def _make(self, hash_range: HashRange, parents: list[SegmentKey]) -> None:
-        key = SegmentKey(self.incarnation, len(self.made))
-        self.port.create(key, hash_range=hash_range, subscriptions=[], fence=None)
-        self.port.inherit_producer_sequences(parents, key, fence=None)
+    def _create(self, hash_range: HashRange, parents: list[SegmentKey]) -> None:
+        key = SegmentKey(self.incarnation, len(self.segments))
+        create_store(self.storage, key, hash_range=hash_range, subscriptions=[])
+        self.storage.inherit_producer_sequences(parents, key)
         self.active[hash_range] = key
-        self.made.append(key)
+        self.segments.append(key)
 
     def route(self, record: Record) -> SegmentKey:
-        """Give the active segment of a record's key."""
-        return next(key for hash_range, key in self.active.items() if hash_range.contains(place_of(record)))
+        return next(
+            key for hash_range, key in self.active.items() if hash_range.contains(hash_record(record))
+        )
 
-    def everything(self) -> list[Record]:
+    def all_records(self) -> list[Record]:
         """Read all segments, parents before children."""
-        return [record for key in self.made for record in stored(self.port, key)]
+        return [record for key in self.segments for record in read_all(self.storage, key)]
 
 
 @dataclass
 class Sender:
-    """The producer's side: what it made, and what it must still see acknowledged, by ascending sequence."""
+    """A producer that keeps its unacknowledged records in sequence order."""
 
     lineage: Lineage
     random: Random
     produced: int = 0
-    waiting: list[Record] = field(default_factory=list)
+    pending: list[Record] = field(default_factory=list)
 
     def produce(self, number: int) -> None:
-        """Make new records of random keys."""
+        """Queue new records with random keys."""
         for _ in range(number):
-            self.waiting.append(Record(self.random.choice(KEYS), b"", self.produced))
+            self.pending.append(Record(self.random.choice(KEYS), b"", self.produced))
             self.produced += 1
 
-    def send(self, key: SegmentKey, *, limit: int, lose_the_answer: bool) -> None:
-        """Send the first waiting records of a segment in batches of random size; maybe never hear of it."""
-        records = [record for record in self.waiting if self.lineage.route(record) == key][:limit]
-        at = 0
-        while at < len(records):
+    def send(self, key: SegmentKey, *, limit: int, lose_receipt: bool) -> None:
+        """Send a segment's oldest pending records. They stay pending if the receipt is lost."""
+        records = [record for record in self.pending if self.lineage.route(record) == key][:limit]
+        start = 0
+        while start < len(records):
             size = self.random.randint(1, 5)
-            self._append(key, records[at : at + size])
-            at += size
-        if not lose_the_answer:
+            self._append(key, records[start : start + size])
+            start += size
+        if not lose_receipt:
             acknowledged = {record.sequence for record in records}
-            self.waiting = [record for record in self.waiting if record.sequence not in acknowledged]
+            self.pending = [record for record in self.pending if record.sequence not in acknowledged]
 
     def _append(self, key: SegmentKey, records: list[Record]) -> None:
         try:
-            self.lineage.port.append(key, [encode_batch(records, published_at_ms=0)], producer=PRODUCER)
-        except BatchPartlyDuplicate as refusal:
-            for part in cut(records, refusal.marks):
-                (result,) = self.lineage.port.append(
+            self.lineage.storage.append(key, [encode_batch(records, published_at_ms=0)], producer=PRODUCER)
+        except BatchPartlyDuplicate as error:
+            for part in rebatch_unstored(records, error.marks):
+                (result,) = self.lineage.storage.append(
                     key, [encode_batch(part, published_at_ms=0)], producer=PRODUCER
                 )
                 assert not result.duplicate
 
     def send_late(self, key: SegmentKey) -> None:
-        """Send to a segment that is sealed already, as a producer with an old layout does."""
+        """Check that a sealed segment rejects a producer with a stale layout."""
         try:
-            self.lineage.port.append(
-                key, [encode_batch(self.waiting[:1], published_at_ms=0)], producer=PRODUCER
+            self.lineage.storage.append(
+                key, [encode_batch(self.pending[:1], published_at_ms=0)], producer=PRODUCER
             )
         except SegmentTerminated:
             return
-        raise AssertionError("a sealed segment took an append")
+        raise AssertionError("a sealed segment accepted an append")
 
     def finish(self) -> None:
-        """Send what is left until everything is acknowledged."""
+        """Send all pending records."""
         for key in self.lineage.active.values():
-            self.send(key, limit=10**6, lose_the_answer=False)
-        assert not self.waiting
+            self.send(key, limit=10**6, lose_receipt=False)
+        assert not self.pending
 
 
-def check_history(port: SegmentStorage, data: st.DataObject) -> None:
-    """Draw a history of sends, lost answers, splits, merges: each record is stored once, keys in order."""
-    lineage = Lineage(port)
+def check_history(storage: SegmentStorage, data: st.DataObject) -> None:
+    """Run random sends, splits and merges. Each record must be stored once and in order for its key."""
+    lineage = Lineage(storage)
     sender = Sender(lineage, Random(data.draw(st.integers(0, 2**32 - 1))))
     for _ in range(data.draw(st.integers(1, 25))):
         _step(lineage, sender, data)
     sender.finish()
-    everything = lineage.everything()
-    assert sorted(record.sequence for record in everything) == list(range(sender.produced))
+    all_records = lineage.all_records()
+    assert sorted(record.sequence for record in all_records) == list(range(sender.produced))
     for key in KEYS:
-        own = [record.sequence for record in everything if record.key == key]
-        assert own == sorted(own)
+        sequences = [record.sequence for record in all_records if record.key == key]
+        assert sequences == sorted(sequences)
 
 
 def _step(lineage: Lineage, sender: Sender, data: st.DataObject) -> None:
     ranges = sorted(lineage.active)
-    place = data.draw(st.integers(0, len(ranges) - 1))
+    position = data.draw(st.integers(0, len(ranges) - 1))
     match data.draw(st.sampled_from(["produce", "send", "lose", "split", "merge", "late"])):
         case "produce":
             sender.produce(data.draw(st.integers(1, 15)))
         case "send" | "lose" as kind:
             limit = data.draw(st.integers(1, 15))
-            sender.send(lineage.active[ranges[place]], limit=limit, lose_the_answer=kind == "lose")
+            sender.send(lineage.active[ranges[position]], limit=limit, lose_receipt=kind == "lose")
         case "split" if len(ranges) < 8:
-            lineage.split(ranges[place])
+            lineage.split(ranges[position])
         case "merge" if len(ranges) > 1:
-            lineage.merge(ranges[place : place + data.draw(st.integers(2, 4))])
-        case "late" if sender.waiting and len(lineage.made) > len(ranges):
-            sealed = [key for key in lineage.made if key not in lineage.active.values()]
-            sender.send_late(sealed[place % len(sealed)])
+            lineage.merge(ranges[position : position + data.draw(st.integers(2, 4))])
+        case "late" if sender.pending and len(lineage.segments) > len(ranges):
+            sealed = [key for key in lineage.segments if key not in lineage.active.values()]
+            sender.send_late(sealed[position % len(sealed)])

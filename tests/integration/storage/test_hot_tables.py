@@ -1,7 +1,7 @@
-"""While an old transaction is open nothing can be vacuumed; the data plane must not slow down for that.
+"""Storage stays fast while a long-running transaction blocks vacuum.
 
-Cost is counted in pages that a statement touches, which no other load on the machine changes; `python -m
-bench.hot_tables` measures time.
+The tests count buffer pages, which do not depend on machine load. `python -m bench.hot_tables` measures
+time.
 """
 
 import json
@@ -14,30 +14,30 @@ import pytest
 from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.metadata.schema import SQL_FILES
 from scalable.storage.base import SegmentKey
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.postgres.schema import SQL
-from tests.integration.storage.samples import batch, fresh_key
+from tests.support.storage import batch, create_store, fresh_key
 
 SECONDS = 30
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) "
-# A version of a row is at the same place, and of the same transaction, until the row is updated or deleted.
+# A row's (ctid, xmin) changes whenever the row is updated.
 VERSIONS = """
 SELECT (SELECT array_agg((c.ctid, c.xmin)::text) FROM segment_cursor c WHERE c.log_id = l.log_id)
     || (SELECT array_agg((b.ctid, b.xmin)::text ORDER BY base_offset) FROM segment_batch b
         WHERE b.log_id = l.log_id AND b.base_offset < %s)
-    || (SELECT array_agg((m.ctid, m.xmin)::text) FROM segment_mark m WHERE m.log_id = l.log_id)
+    || (SELECT array_agg((m.ctid, m.xmin)::text) FROM segment_sequence m WHERE m.log_id = l.log_id)
     || (l.ctid, l.xmin)::text
 FROM segment_log l WHERE l.incarnation = %s
 """
-SET_FOR = re.compile(r"ALTER FUNCTION (\w+) SET enable_seqscan = off")
-TABLES = ("log", "batch", "mark", "cursor", "position", "pending")
+INDEX_ONLY = re.compile(r"CREATE FUNCTION (\w+)[^$]*SET enable_seqscan = off")
+TABLES = ("log", "batch", "sequence", "cursor", "position", "pending")
 
 
 @pytest.fixture
-def old_snapshot(postgres_storage: PostgresStorage) -> Iterator[None]:
-    """Keep a transaction open whose snapshot is older than everything that the test writes."""
+def old_snapshot(storage: PostgresStorage) -> Iterator[None]:
+    """Block vacuum by holding a snapshot open for the duration of the test."""
     connection = connections.create_connection("default")
     with connection.cursor() as cursor:
         cursor.execute("SET idle_in_transaction_session_timeout = 0")
@@ -49,22 +49,22 @@ def old_snapshot(postgres_storage: PostgresStorage) -> Iterator[None]:
 
 
 class Load:
-    """One producer and one consumer of one segment, and the pages that their next calls touch."""
+    """A produce and consume workload on one segment that can measure the pages each query touches."""
 
-    def __init__(self, port: PostgresStorage) -> None:
-        self.port = port
+    def __init__(self, storage: PostgresStorage) -> None:
+        self.storage = storage
         self.key = fresh_key()
         self.sequence = 0
-        port.create(self.key, hash_range=FULL_RANGE, subscriptions=["s", "shared"], fence=None)
+        create_store(storage, self.key, hash_range=FULL_RANGE, subscriptions=["s", "shared"])
 
     def step(self) -> None:
-        self.port.append(self.key, [batch(self.sequence, self.sequence + 2)], producer="p")
+        self.storage.append(self.key, [batch(self.sequence, self.sequence + 2)], producer="p")
         self.sequence += 2
-        self.port.acknowledge(self.key, subscription="s", generation=0, position=self.sequence)
+        self.storage.acknowledge(self.key, subscription="s", generation=0, position=self.sequence)
 
     def share(self) -> None:
-        """Claim and acknowledge what is there, all but the first message, which is given back."""
-        claimed = self.port.claim(
+        """Claim and acknowledge messages, but leave the one at offset 0 pending."""
+        claimed = self.storage.claim(
             self.key,
             subscription="shared",
             consumer="c",
@@ -76,10 +76,10 @@ class Load:
         found = [(first, end) for each in claimed.batches for first, end, _ in each.ranges]
         for first, end in found:
             if first == 0:
-                self.port.return_claims(
+                self.storage.return_claims(
                     self.key, subscription="shared", session="x", ranges=[(0, 1)], delay_seconds=3_600
                 )
-            self.port.acknowledge_ranges(
+            self.storage.acknowledge_ranges(
                 self.key, subscription="shared", generation=None, ranges=[(max(1, first), end)]
             )
 
@@ -106,7 +106,7 @@ class Load:
             "position": self.sequence,
         }
         read = {"offset": self.sequence - 1, "max_bytes": 1, "max_batches": 1}
-        ranges = {"firsts": [1], "behinds": [2], "max_ahead": 1_000}
+        ranges = {"firsts": [1], "ends": [2], "max_ahead": 1_000}
         claim = {
             "subscription": "shared",
             "session": "x",
@@ -123,7 +123,7 @@ class Load:
                 queries.ACKNOWLEDGE_RANGES,
                 {**names, **ranges, **acknowledge, "subscription": "shared", "generation": None},
             ),
-            # A table that grows, or a page of an index that splits, costs a single append more.
+            # Take the minimum, because a single append may extend the table or split an index page.
             "append": min(_pages(queries.APPEND, {**names, **self._next()}) for _ in range(3)),
             "acknowledge": _pages(queries.ACKNOWLEDGE, {**names, **acknowledge}),
             "cursor": _pages(queries.CURSORS, {**names, "subscription": "s", "max_ranges": 9}),
@@ -140,7 +140,7 @@ def _pages(statement: str, values: dict[str, Any]) -> int:
 
 
 def _versions(load: Load) -> list[str]:
-    """Give where the rows of the log lie that were there after its first step."""
+    """Return the row versions of the log, its cursors, its sequences and its first batch."""
     with connections["default"].cursor() as cursor:
         cursor.execute(VERSIONS, [2, load.key.incarnation])
         (found,) = cursor.fetchone()
@@ -148,7 +148,7 @@ def _versions(load: Load) -> list[str]:
 
 
 def _analyze() -> None:
-    """Have the planner know what autovacuum would tell it."""
+    """Update the planner statistics, as autovacuum would."""
     with connections["default"].cursor() as cursor:
         cursor.execute("ANALYZE " + ", ".join(f"segment_{name}" for name in TABLES))
 
@@ -156,72 +156,69 @@ def _analyze() -> None:
 @pytest.mark.parametrize(
     "seconds", [pytest.param(2, id="short"), pytest.param(SECONDS, id="long", marks=pytest.mark.slow)]
 )
-def test_appends_and_acknowledgements_cost_the_same_however_many_came_before(
-    postgres_storage: PostgresStorage, old_snapshot: None, seconds: int
+def test_query_cost_does_not_grow_with_dead_rows(
+    storage: PostgresStorage, old_snapshot: None, seconds: int
 ) -> None:
-    load = Load(postgres_storage)
+    load = Load(storage)
     for _ in range(100):
         load.step()
-    young = load.pages()
+    baseline = load.pages()
     until = time.perf_counter() + seconds
     while time.perf_counter() < until:
         load.step()
-    old = load.pages()
-    assert {name: pages for name, pages in old.items() if pages > young[name] + 12} == {}
+    final = load.pages()
+    assert {name: pages for name, pages in final.items() if pages > baseline[name] + 12} == {}
 
 
-def test_a_function_that_was_replaced_has_what_was_set_for_it(postgres_storage: PostgresStorage) -> None:
-    """`CREATE OR REPLACE` forgets the settings."""
-    demanded = {name for path in SQL.glob("*.sql") for name in SET_FOR.findall(path.read_text())}
+def test_hot_functions_disable_sequential_scans(storage: PostgresStorage) -> None:
+    expected = {name for path in SQL_FILES for name in INDEX_ONLY.findall(path.read_text())}
     with connections["default"].cursor() as cursor:
         cursor.execute(
             "SELECT proname FROM pg_proc WHERE proname = ANY(%s) AND 'enable_seqscan=off' = ANY(proconfig)",
-            [list(demanded)],
+            [list(expected)],
         )
-        assert {name for (name,) in cursor.fetchall()} == demanded
-    assert "segment_claim" in demanded
+        assert {name for (name,) in cursor.fetchall()} == expected
+    assert "segment_claim" in expected
 
 
-def test_appends_and_acknowledgements_update_no_row(postgres_storage: PostgresStorage) -> None:
-    load = Load(postgres_storage)
+def test_appends_and_acks_update_no_rows(storage: PostgresStorage) -> None:
+    load = Load(storage)
     load.step()
     before = _versions(load)
     for _ in range(20):
         load.step()
     assert _versions(load) == before
-    postgres_storage.own(load.key, subscription="s", generation=1)
+    storage.advance_generations(incarnation=load.key.incarnation, generations=[(load.key.segment_id, "s", 1)])
     assert _versions(load) != before
 
 
-def test_statistics_that_count_no_dead_rows_lead_no_lookup_astray(
-    postgres_storage: PostgresStorage, old_snapshot: None
+def test_queries_use_indexes_despite_misleading_statistics(
+    storage: PostgresStorage, old_snapshot: None
 ) -> None:
-    """After many moves a cursor has one live row among pages of dead ones, and so has a trimmed log."""
-    load = Load(postgres_storage)
+    """ANALYZE sees only a few live rows, although the tables hold many pages of dead ones."""
+    load = Load(storage)
     for _ in range(100):
         load.step()
         load.share()
-    load.pages()  # plans, which reads the catalogue
-    young = load.pages()
+    load.pages()  # Warm up, because planning reads catalog pages.
+    baseline = load.pages()
     for _ in range(1_200):
         load.step()
         load.share()
-    postgres_storage.trim(load.key, before_offset=load.sequence - 2, max_batches=10_000)
+    storage.trim(load.key, before_offset=load.sequence - 2, max_batches=10_000)
     _analyze()
-    load.pages()  # plans again, and passes once by what was trimmed
+    load.pages()  # Replan and discard the trimmed ranges.
     load.step()
-    old = load.pages()
-    # A scan of all of the dead rows costs 40 pages more at least, some dead rows on the way a dozen.
-    assert {name: pages for name, pages in old.items() if pages > young[name] + 25} == {}
+    final = load.pages()
+    # A full scan adds at least 40 pages. Passing a few dead rows adds about 12.
+    assert {name: pages for name, pages in final.items() if pages > baseline[name] + 25} == {}
 
 
-def test_reads_far_into_a_segment_touch_few_pages(postgres_storage: PostgresStorage) -> None:
-    load = Load(postgres_storage)
+def test_queries_on_long_log_touch_few_pages(storage: PostgresStorage) -> None:
+    load = Load(storage)
     key: SegmentKey = load.key
     for first in range(0, 2_000, 100):
-        postgres_storage.append(
-            key, [batch(number, number + 1) for number in range(first, first + 100)], producer="p"
-        )
+        storage.append(key, [batch(number, number + 1) for number in range(first, first + 100)], producer="p")
     load.sequence = 2_000
     pages = load.pages()
     assert max(pages[name] for name in ("append", "acknowledge", "cursor", "read")) < 60

@@ -18,5 +18,5 @@ def test_database_is_reset_to_seeded_rows(run: str) -> None:
     assert count("SELECT count(*) FROM scalable_namespace") == 2
     assert count("SELECT count(*) FROM segment_log") == 1
     with connection.cursor() as cursor:
-        cursor.execute("SELECT segment_create(4711, 0, 0, 65535, '{}', NULL, NULL)")
+        cursor.execute("SELECT segment_create(4711, '{0}', '{0}', '{65535}', '{}', '{}')")
     assert count("SELECT count(*) FROM segment_log") == 2

@@ -18,7 +18,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Ack,
     Acked,
     Assignment,
@@ -42,10 +42,10 @@ from scalable.wire.frames.control import (
     SegmentEnded,
     Welcome,
 )
-from tests.integration.storage.samples import incarnation_of
 from tests.support.services.aged_topics import acknowledge, subscribe
+from tests.support.storage import get_cursor_incarnation
 from tests.support.topology import append, drive, make_topic, request, topic_name
-from tests.support.ws.peers import Peer, ask, rest, socket
+from tests.support.ws.peers import Peer, rest, run_sync, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL
 
 START, END = 4, 10
@@ -80,12 +80,12 @@ def incarnation() -> int:
 
 def life_of_queue() -> int:
     """The incarnation of the queue's cursor on segment 0."""
-    return incarnation_of(get_storage(), SegmentKey(incarnation(), 0), "q")
+    return get_cursor_incarnation(get_storage(), SegmentKey(incarnation(), 0), "q")
 
 
 async def checkpoint_at(position: int) -> CheckpointBody:
     """A checkpoint that stands there."""
-    return CheckpointBody(incarnation=await ask(incarnation), positions={"0": position})
+    return CheckpointBody(incarnation=await run_sync(incarnation), positions={"0": position})
 
 
 async def register(peer: Peer, frame: Register) -> Assignment:
@@ -218,7 +218,7 @@ async def queue_ack(node: LiveNode, position: int) -> str:
     """A queue consumer acknowledges the message below."""
     async with socket(node, QUEUE, consumer="a") as peer:
         await peer.expect(Welcome)
-        life = await ask(life_of_queue)
+        life = await run_sync(life_of_queue)
         frame = QueueAck(segment_id=0, incarnation=life, ranges=[(position - 1, position)])
         return told(await answer(peer, frame))
 
@@ -293,9 +293,9 @@ TABLE: dict[Door, tuple[str, str, str, str]] = {
 
 
 @pytest.mark.usefixtures("topic")
-@pytest.mark.parametrize("door", TABLE, ids=lambda door: door.__name__)
-async def test_a_position_is_refused_or_taken_as_documented(live_node: LiveNode, door: Door) -> None:
-    behind, *others = TABLE[door]
+@pytest.mark.parametrize("endpoint", TABLE, ids=lambda endpoint: endpoint.__name__)
+async def test_a_position_is_refused_or_taken_as_documented(live_node: LiveNode, endpoint: Door) -> None:
+    behind, *others = TABLE[endpoint]
     expected = [behind, behind, *others]
-    found = [await door(live_node, position) for position in (BEHIND, FAR, BELOW, START, END)]
+    found = [await endpoint(live_node, position) for position in (BEHIND, FAR, BELOW, START, END)]
     assert found == expected

@@ -31,14 +31,20 @@ STEPS: list[tuple[str, str, object, str, str]] = [
     ("PUT", f"{TOPIC}/properties", {"team": "b"}, "topic.properties", NAME),
     ("POST", f"{TOPIC}/autoScalePolicy", {"maxSegments": 4}, "topic.policy", NAME),
     ("DELETE", f"{TOPIC}/autoScalePolicy", None, "topic.policy", NAME),
-    ("POST", f"{TOPIC}/lifetimes", {"retentionSeconds": 60}, "topic.lifetimes", NAME),
+    ("POST", f"{TOPIC}/retentionPolicy", {"retentionSeconds": 60}, "topic.retention", NAME),
     ("PUT", f"{TOPIC}/subscriptions/s?type=QUEUE", None, "subscription.create", f"{NAME}/subscriptions/s"),
     ("POST", f"{TOPIC}/subscriptions/s/skip-all", None, "subscription.seek", f"{NAME}/subscriptions/s"),
     ("DELETE", f"{TOPIC}/subscriptions/s", None, "subscription.delete", f"{NAME}/subscriptions/s"),
     ("POST", f"{TOPIC}/permissions/r", ["lookup"], "grant.set", "public/default/audited/permissions/r"),
     ("DELETE", f"{TOPIC}/permissions/r", None, "grant.remove", "public/default/audited/permissions/r"),
     ("PUT", f"{SPACES}/audited", None, "namespace.create", "public/audited"),
-    ("POST", f"{SPACES}/audited/lifetimes", {"retentionSeconds": 9}, "namespace.lifetimes", "public/audited"),
+    (
+        "POST",
+        f"{SPACES}/audited/retentionPolicy",
+        {"retentionSeconds": 9},
+        "namespace.retention",
+        "public/audited",
+    ),
     ("DELETE", f"{SPACES}/audited", None, "namespace.delete", "public/audited"),
     ("DELETE", TOPIC, None, "topic.delete", NAME),
 ]
@@ -46,7 +52,7 @@ STEPS: list[tuple[str, str, object, str, str]] = [
 
 def test_each_change_leaves_an_event_with_who_what_and_which_request(db: None) -> None:
     for number, (method, path, body, action, target) in enumerate(STEPS):
-        with log_context.about(request_id=f"r{number}"):
+        with log_context.bind(request_id=f"r{number}"):
             answer = Rest().call(method, path, body)
         assert answer.status_code in {200, 204}, (method, path, answer.content)
         (event,) = [each for each in events() if each.request_id == f"r{number}"]
@@ -70,7 +76,7 @@ def test_what_is_done_again_changes_nothing_and_leaves_nothing(db: None) -> None
 
 
 def test_a_namespace_that_is_going_is_neither_made_nor_deleted_again(db: None) -> None:
-    with log_context.about(actor="a"):
+    with log_context.bind(actor="a"):
         namespaces.create_namespace(tenant="public", namespace="going", actor="a")
     Namespace.objects.filter(name="going").update(deleting=True)
     assert Rest().refused("PUT", f"{SPACES}/going") == (409, "namespace_deleting")
@@ -106,7 +112,7 @@ def test_what_is_done_to_single_segments_is_named(db: None) -> None:
     ]
     for number, (method, end, action, target) in enumerate(steps):
         path = segment.replace("ffff-0", "ffff-7") if action == "segment.delete" else segment
-        with log_context.about(request_id=f"s{number}"):
+        with log_context.bind(request_id=f"s{number}"):
             assert system.call(method, path + end).status_code == 204, (method, end)
         (event,) = [each for each in events() if each.request_id == f"s{number}"]
         name = f"{NAME}/segments/{path.rpartition('/')[2]}{target}"
@@ -131,8 +137,8 @@ def test_what_is_rolled_back_was_not_done(db: None) -> None:
 
 CHANGES = [
     pytest.param(method, path, id=name)
-    for name, (method, path, door) in KNOCKS.items()
-    if door.changes(method) and door.right is not Permission.KNOWN
+    for name, (method, path, endpoint) in KNOCKS.items()
+    if endpoint.changes(method) and endpoint.permission is not Permission.KNOWN
 ]
 MACHINERY = {"POST-load-reports", "POST-tile-reports"}
 ONLY_ASKED = {"POST-decision-preview"}
@@ -168,11 +174,11 @@ def test_strangers_and_unreadable_requests_leave_nothing(db: None) -> None:
 
 def test_the_audit_is_listed_page_by_page(db: None) -> None:
     for number in range(5):
-        with log_context.about(actor="a" if number % 2 else "b"):
+        with log_context.bind(actor="a" if number % 2 else "b"):
             audit_log.record("topic.create", f"topic://public/default/t{number}")
     first = Rest().json("/admin/v2/audit?limit=3")
     assert [each["target"][-2:] for each in first["events"]] == ["t4", "t3", "t2"]
-    rest = Rest().json(f"/admin/v2/audit?limit=3&belowId={first['nextBelowId']}")
+    rest = Rest().json(f"/admin/v2/audit?limit=3&beforeId={first['nextBelowId']}")
     assert ([each["target"][-2:] for each in rest["events"]], rest["nextBelowId"]) == (["t1", "t0"], None)
     assert len(Rest().json("/admin/v2/audit?actor=a")["events"]) == 2
     assert len(Rest().json("/admin/v2/audit?target=topic://public/default/t3")["events"]) == 1
@@ -192,13 +198,13 @@ def test_the_audit_is_searched_for_what_can_be_in_it(db: None, sought: str) -> N
     [
         "UPDATE scalable_auditevent SET actor = 'nobody'",
         "DELETE FROM scalable_auditevent",
-        "ALTER TABLE scalable_auditevent ENABLE TRIGGER audit_stays; TRUNCATE scalable_auditevent",
+        "ALTER TABLE scalable_auditevent ENABLE TRIGGER audit_no_truncate; TRUNCATE scalable_auditevent",
     ],
 )
 def test_the_database_keeps_events_as_they_are(db: None, statement: str) -> None:
     audit_log.record("topic.create", NAME, actor="a")
     with (
-        pytest.raises(DatabaseError, match="neither changed nor deleted"),
+        pytest.raises(DatabaseError, match="append-only"),
         transaction.atomic(),
         connection.cursor() as cursor,
     ):
@@ -210,13 +216,13 @@ def test_old_events_are_forgotten_and_young_ones_never(db: None) -> None:
     for _ in range(3):
         audit_log.record("topic.create", NAME, actor="a")
     with connection.cursor() as cursor:
-        cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_rows_stay")
+        cursor.execute("ALTER TABLE scalable_auditevent DISABLE TRIGGER audit_append_only")
         for days, event in zip((29, 31, 400), events(), strict=True):
             cursor.execute(
                 "UPDATE scalable_auditevent SET at = at - %s::interval WHERE id = %s",
                 [f"{days} days", event.event_id],
             )
-        cursor.execute("ALTER TABLE scalable_auditevent ENABLE TRIGGER audit_rows_stay")
+        cursor.execute("ALTER TABLE scalable_auditevent ENABLE TRIGGER audit_append_only")
     assert audit_log.forget_old() == 1
     with override_settings(SCALABLE_AUDIT_RETENTION_DAYS=0):
         assert audit_log.forget_old() == 1
@@ -243,5 +249,5 @@ def test_reads_and_previews_work_on_a_read_only_server(db: None) -> None:
         assert preview.status_code == 200
         assert Rest().call("POST", f"{TOPIC}/decisions/preview", {"maxSegments": 2}).status_code == 200
         assert Rest().refused("POST", f"{TOPIC}/subscriptions/s/skip-all?preview=false") == (403, "read_only")
-        tiles = Rest("system").call("POST", "/admin/v2/scalable-load/tiles", {"tiles": []})
+        tiles = Rest("system").call("POST", "/admin/v2/scalable-load/loadHistory", {"rollups": []})
         assert tiles.status_code in {200, 204}

@@ -9,6 +9,7 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Orders, Rest
+from tests.support.storage import get_backlog, remove_store
 
 ORDERS = TopicName("public", "default", "orders")
 ROOT = "/admin/v2/segments/public/default/orders"
@@ -44,16 +45,16 @@ def test_a_missing_store_of_an_active_segment_is_made_with_its_cursors(
     rest: Rest, orders: Orders, system: Rest
 ) -> None:
     rest.call("PUT", f"{orders.path}/subscriptions/s")
-    get_storage().delete(key_of(orders.free))
+    remove_store(get_storage(), key_of(orders.free))
     for body in (["s"], None, []):
         assert system.call("PUT", path_of(orders.free), body).status_code == 204
-    assert get_storage().backlog(key_of(orders.free), subscription="s") == 0
+    assert get_backlog(get_storage(), key_of(orders.free), subscription="s") == 0
     assert system.refused("PUT", path_of(orders.free), ["other"]) == (404, "subscription_not_found")
 
 
 def test_a_sealed_segment_is_not_made_again(rest: Rest, orders: Orders, system: Rest) -> None:
     assert system.call("PUT", path_of(orders.sealed)).status_code == 204
-    get_storage().delete(key_of(orders.sealed))
+    remove_store(get_storage(), key_of(orders.sealed))
     assert system.refused("PUT", path_of(orders.sealed)) == (404, "segment_store_missing")
 
 
@@ -70,7 +71,7 @@ def test_terminate_may_be_repeated_and_a_split_completes_it(rest: Rest, orders: 
     assert get_storage().stats(key_of(orders.free)).terminated
     missing = f"{ROOT}/0000-3fff-99/terminate"
     assert system.refused("POST", missing) == (404, "segment_not_found")
-    get_storage().delete(key_of(2))
+    remove_store(get_storage(), key_of(2))
     assert system.refused("POST", f"{path_of(2)}/terminate") == (503, "segment_not_loaded")
 
 
@@ -87,7 +88,7 @@ def test_delete_prunes_what_is_sealed_and_drained(rest: Rest, orders: Orders, sy
 
 @pytest.mark.django_db(transaction=True)
 def test_delete_by_force_does_not_ask_who_has_read(rest: Rest, orders: Orders, system: Rest) -> None:
-    path = f"{NAMESPACE}/lifetimes".replace("scalable", "namespaces")
+    path = f"{NAMESPACE}/retentionPolicy".replace("scalable", "namespaces")
     assert rest.call("POST", path, {"retentionSeconds": 3600}).status_code == 204
     assert system.refused("DELETE", path_of(orders.sealed)) == (412, "segment_not_prunable")
     assert system.call("DELETE", f"{path_of(orders.sealed)}?force=true").status_code == 204
@@ -140,7 +141,7 @@ def test_a_segment_that_is_not_loaded_is_told_from_an_unknown_subscription(
 ) -> None:
     rest.call("PUT", f"{orders.path}/subscriptions/s")
     cursor = f"{path_of(orders.free)}/subscription/s"
-    get_storage().delete(key_of(orders.free))
+    remove_store(get_storage(), key_of(orders.free))
     assert system.refused("POST", f"{cursor}/seek?timestamp=0") == (503, "segment_not_loaded")
     assert system.refused("POST", f"{cursor}/skip-all") == (503, "segment_not_loaded")
     assert system.refused("GET", f"{cursor}/backlog") == (404, "segment_store_missing")

@@ -9,8 +9,8 @@ from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from tests.integration.storage.samples import LOW, batch
 from tests.support.rest.client import NAMESPACE, Rest, settle
+from tests.support.storage import LOW, batch
 from tests.support.topology import append
 
 PATH = f"{NAMESPACE}/orders"
@@ -192,18 +192,18 @@ REFUSED: list[tuple[str, str, object, int, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("method", "door", "body", "status", "code"), REFUSED)
+@pytest.mark.parametrize(("method", "endpoint", "body", "status", "code"), REFUSED)
 def test_what_is_refused_changes_nothing(
-    grown: Rest, method: str, door: str, body: object, status: int, code: str
+    grown: Rest, method: str, endpoint: str, body: object, status: int, code: str
 ) -> None:
-    assert grown.refused(method, f"{SUBSCRIPTION}{door}", body) == (status, code)
+    assert grown.refused(method, f"{SUBSCRIPTION}{endpoint}", body) == (status, code)
     assert grown.json(f"{PATH}/subscriptions")["subscriptions"] == []
 
 
 def test_a_checkpoint_group_is_not_moved(grown: Rest) -> None:
     done(grown, "PUT", f"{SUBSCRIPTION}?type=CHECKPOINT")
-    for door in ("/seek?timestamp=1", "/skip-all", "/skip?count=1"):
-        assert grown.refused("POST", f"{SUBSCRIPTION}{door}") == (409, "subscription_type_mismatch")
+    for endpoint in ("/seek?timestamp=1", "/skip-all", "/skip?count=1"):
+        assert grown.refused("POST", f"{SUBSCRIPTION}{endpoint}") == (409, "subscription_type_mismatch")
 
 
 @pytest.mark.parametrize(

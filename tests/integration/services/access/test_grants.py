@@ -50,8 +50,8 @@ def test_a_grant_holds_in_its_scope_and_below(scope: Scope, action: Permission) 
     give(scope, action)
     for each in (TENANT, NAMESPACE, TOPIC):
         rights = {permission for permission in GRANTABLE if has(permission, each)}
-        assert rights == (implied(frozenset({action})) if scope in each.around else set())
-    for each in (other for other in OTHERS if scope not in other.around):
+        assert rights == (implied(frozenset({action})) if scope in each.enclosing else set())
+    for each in (other for other in OTHERS if scope not in other.enclosing):
         assert not any(
             has(permission, each) for permission in Permission if permission is not Permission.KNOWN
         )
@@ -270,8 +270,8 @@ BROKEN: dict[str, Callable[[], object]] = {
     ),
     "namespace_has_tenant-gone": lambda: Tenant.objects.filter(name="public").delete(),
     "tenant_system_has_no_admins": lambda: Tenant.objects.filter(name="system").update(admin_roles=["r"]),
-    "token_stays-revived": lambda: ServiceToken.objects.filter(pk=_token().pk).update(revoked_at=None),
-    "token_stays-role": lambda: ServiceToken.objects.filter(pk=_token().pk).update(role="admin"),
+    "token_immutable-revived": lambda: ServiceToken.objects.filter(pk=_token().pk).update(revoked_at=None),
+    "token_immutable-role": lambda: ServiceToken.objects.filter(pk=_token().pk).update(role="admin"),
 }
 
 

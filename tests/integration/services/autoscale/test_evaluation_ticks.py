@@ -134,7 +134,7 @@ def test_changed_settings_wait_for_the_rhythm_and_skip_what_fails_or_is_new(sett
     let_time_come(ill)
     assert evaluate_due_topics() == []
     let_rhythm_come()
-    marks = Evaluation.objects.get(pk=ill.incarnation).marks
+    marks = Evaluation.objects.get(pk=ill.incarnation).input_version
     evaluate_due_topics()
-    assert Evaluation.objects.get(pk=ill.incarnation).marks == marks
+    assert Evaluation.objects.get(pk=ill.incarnation).input_version == marks
     assert due_in_seconds(new) > 30

@@ -10,9 +10,9 @@ from django.utils import timezone
 
 from scalable.domain.autoscale.decision import Guard
 from scalable.domain.autoscale.evaluate import Decision, Snapshot
-from scalable.domain.autoscale.policy import LONGEST_PEAK_SECONDS
-from scalable.metadata.clock import milliseconds, moment
-from scalable.models import LoadTile, Topic
+from scalable.domain.autoscale.policy import MAX_PEAK_SECONDS
+from scalable.metadata.clock import milliseconds, to_datetime
+from scalable.models import LoadRollup, Topic
 from scalable.services import retention
 from scalable.services.autoscale.evaluate import preview_decision
 from scalable.services.autoscale.snapshot import read_inputs
@@ -31,7 +31,7 @@ PEAKS: dict[str, Any] = {"mergePeakSeconds": 1_200, "mergeTargetShare": 0.9}
 MERGES: dict[str, Any] = {**PEAKS, "mergeMinAgeSeconds": 0}
 
 _MANY_TILES = """
-INSERT INTO scalable_loadtile (topic_id, segment_id, minute, mean, peak, span_minutes, observed_ms)
+INSERT INTO scalable_loadrollup (topic_id, segment_id, minute, mean, peak, span_minutes, observed_ms)
 SELECT %(topic)s, segment_id, %(newest)s - make_interval(mins => back), %(mean)s, %(mean)s, 1, 60000
 FROM generate_series(%(first)s, %(last)s) AS segment_id,
      generate_series(0, %(minutes)s - 1) AS back
@@ -172,7 +172,7 @@ def test_what_is_known_of_a_topic_does_not_depend_on_those_that_are_read_with_it
         ruled("short", segments=2, **PEAKS),
         ruled("none", segments=2),
         ruled("trend", segments=2, lookAheadSeconds=60),
-        ruled("long", segments=2, **{**PEAKS, "mergePeakSeconds": LONGEST_PEAK_SECONDS}),
+        ruled("long", segments=2, **{**PEAKS, "mergePeakSeconds": MAX_PEAK_SECONDS}),
         ruled("balanced", segments=2, loadBalancedSplit=True),
     ]
     for view in views:
@@ -199,7 +199,7 @@ def fill(topic: TopicRecord, newest_ms: int, *, segments: tuple[int, int], minut
             _MANY_TILES,
             {
                 "topic": topic.incarnation,
-                "newest": moment(newest_ms),
+                "newest": to_datetime(newest_ms),
                 "mean": [rate],
                 "first": segments[0],
                 "last": segments[1],
@@ -217,10 +217,10 @@ def test_peaks_count_for_an_hour_at_most_and_no_longer_is_told(newest_ms: int) -
     report_minute(topic, {0: 100.0, 1: 100.0}, newest_ms)
     report_minute(topic, {0: 90_000.0}, newest_ms - 100 * MINUTE_MS)
     report_minute(topic, {0: 50_000.0}, newest_ms - 30 * MINUTE_MS)
-    assert LoadTile.objects.filter(topic_id=topic.incarnation, span_minutes=1).count() == 4
+    assert LoadRollup.objects.filter(topic_id=topic.incarnation, span_minutes=1).count() == 4
     assert highest(read(topic)) == {0: 50_000, 1: 0}
     guard = told(topic)[1]["RECENT_PEAK"]
-    assert guard.next_eligible_at_ms == newest_ms - 29 * MINUTE_MS + LONGEST_PEAK_SECONDS * 1_000
+    assert guard.next_eligible_at_ms == newest_ms - 29 * MINUTE_MS + MAX_PEAK_SECONDS * 1_000
 
 
 def test_the_number_of_statements_is_that_of_one_topic(newest_ms: int) -> None:

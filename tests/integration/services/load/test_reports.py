@@ -13,8 +13,8 @@ from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicN
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.clock import milliseconds, moment
-from scalable.models import LoadTile
+from scalable.metadata.clock import milliseconds, to_datetime
+from scalable.models import LoadRollup
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
 from scalable.services.load import reports as load_reports
 from scalable.services.load.reports import ReportOutcome
@@ -337,13 +337,13 @@ class TestTiles:
         old_ms = recent_ms - 31 * 24 * 60 * MINUTE_MS
         mine = {"topic_id": topic.incarnation, "segment_id": 1, "mean": [1.0] * 32, "peak": [1.0] * 32}
         for span, age_hours in ((1, 4), (10, 50), (60, 31 * 24)):
-            minute = moment((recent_ms - age_hours * 60 * MINUTE_MS) // 3_600_000 * 3_600_000)
-            LoadTile.objects.create(**mine, span_minutes=span, observed_ms=60_000, minute=minute)
+            minute = to_datetime((recent_ms - age_hours * 60 * MINUTE_MS) // 3_600_000 * 3_600_000)
+            LoadRollup.objects.create(**mine, span_minutes=span, observed_ms=60_000, minute=minute)
         refused = load_reports.report_load_history(
             tiles=[tile(topic, old_ms), tile(topic, recent_ms, observedMs=1)]
         )
         assert refused == ReportOutcome(written=1, unchanged=1, unknown=0)
-        assert LoadTile.objects.filter(topic_id=topic.incarnation).count() == 1
+        assert LoadRollup.objects.filter(topic_id=topic.incarnation).count() == 1
         found = load_reports.tiles(name=topic.name, from_ms=0, to_ms=recent_ms)
         assert [entry.minute_ms for entry in found] == [recent_ms]
 

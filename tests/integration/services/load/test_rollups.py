@@ -5,10 +5,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from scalable.domain.load.rollups import HOURS, MINUTES, TENS, TIERS, layers, lived_ms
+from scalable.domain.load.rollups import HOURS, MINUTES, TEN_MINUTES, TIERS, active_duration_ms, layers
 from scalable.domain.topics.operations import OperationKind
-from scalable.metadata.clock import database_now, milliseconds, moment
-from scalable.models import LoadTile, Segment
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
+from scalable.models import LoadRollup, Segment
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
 from scalable.services.topics.lifecycle import TopicRecord
@@ -32,23 +32,25 @@ def reported(topic: TopicRecord, minute_ms: int, rate: float, observed_ms: int =
     }
 
 
-def row(topic: TopicRecord, minutes: int, start_ms: int) -> LoadTile:
-    return LoadTile.objects.get(topic_id=topic.incarnation, span_minutes=minutes, minute=moment(start_ms))
+def row(topic: TopicRecord, minutes: int, start_ms: int) -> LoadRollup:
+    return LoadRollup.objects.get(
+        topic_id=topic.incarnation, span_minutes=minutes, minute=to_datetime(start_ms)
+    )
 
 
 @pytest.mark.parametrize("offset_ms", [0, 1, 59 * MINUTE_MS, HOUR_MS - 1, 17 * HOUR_MS + 12_345])
 def test_the_layers_cover_the_past_once(offset_ms: int) -> None:
     now_ms = 1_795_737_600_000 + offset_ms
     hours, tens, minutes = layers(now_ms)
-    assert (hours.ring, tens.ring, minutes.ring) == (HOURS, TENS, MINUTES)
+    assert (hours.ring, tens.ring, minutes.ring) == (HOURS, TEN_MINUTES, MINUTES)
     assert (hours.to_ms, tens.to_ms, minutes.to_ms) == (tens.from_ms, minutes.from_ms, None)
     for layer in (hours, tens, minutes):
         assert layer.from_ms % HOUR_MS == 0
-        assert layer.ring.kept_ms <= now_ms - layer.from_ms < layer.ring.kept_ms + HOUR_MS
+        assert layer.tier.retention_ms <= now_ms - layer.from_ms < layer.tier.retention_ms + HOUR_MS
 
 
 def test_a_ring_holds_a_bounded_number_of_tiles() -> None:
-    assert sum((ring.kept_ms + HOUR_MS) // ring.width_ms for ring in TIERS) == 180 + 294 + 721
+    assert sum((ring.retention_ms + HOUR_MS) // ring.width_ms for ring in TIERS) == 180 + 294 + 721
 
 
 @pytest.mark.parametrize(
@@ -70,7 +72,7 @@ def test_a_life_ends_at_its_seal(
     observed: int, start: int, width: int, created: int, sealed: int, lived: int
 ) -> None:
     day = 24 * HOUR_MS
-    found = lived_ms(
+    found = active_duration_ms(
         observed,
         start_ms=day + start,
         width_ms=width * MINUTE_MS,
@@ -96,7 +98,7 @@ def test_what_was_hot_until_it_was_sealed_does_not_look_cold(
     sealed = Segment.objects.get(topic_id=topic.incarnation, segment_id=0)
     assert sealed.sealed_at is not None
     minute_ms = milliseconds(sealed.sealed_at) // MINUTE_MS * MINUTE_MS
-    sealed.created_at = moment(minute_ms - HOUR_MS)
+    sealed.created_at = to_datetime(minute_ms - HOUR_MS)
     sealed.save(update_fields=["created_at"])
     body = reported(topic, minute_ms, 1.0) | {"max": [burst * (part + 1) for part in range(32)]}
     load_reports.report_load_history(tiles=[body])
@@ -163,7 +165,7 @@ class TestRollUp:
         topic = make_topic("running", segments=1)
         running_ms = milliseconds(database_now()) // MINUTE_MS * MINUTE_MS
         load_reports.report_load_history(tiles=[reported(topic, running_ms + MINUTE_MS, 1.0, 59_999)])
-        assert set(LoadTile.objects.values_list("span_minutes", flat=True)) == {1}
+        assert set(LoadRollup.objects.values_list("span_minutes", flat=True)) == {1}
 
     @pytest.mark.parametrize("ahead_minutes", [1, 2, 10])
     def test_a_pipeline_whose_clock_is_ahead_leaves_no_minute_out(self, ahead_minutes: int) -> None:
@@ -173,7 +175,7 @@ class TestRollUp:
         for minute_ms in minutes:
             load_reports.report_load_history(tiles=[reported(topic, minute_ms, 1.0)])
         for span in (10, 60):
-            found = LoadTile.objects.filter(topic_id=topic.incarnation, span_minutes=span)
+            found = LoadRollup.objects.filter(topic_id=topic.incarnation, span_minutes=span)
             assert sum(tile.observed_ms for tile in found) == 3 * MINUTE_MS
 
     @pytest.mark.parametrize("hours_ago", [0, 1])
@@ -183,7 +185,7 @@ class TestRollUp:
         last_ms = (now_ms // HOUR_MS - hours_ago) * HOUR_MS
         first_ms = last_ms - MINUTE_MS  # of another hour
         mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
-        LoadTile.objects.create(**mine, span_minutes=1, minute=moment(first_ms), observed_ms=20_000)
+        LoadRollup.objects.create(**mine, span_minutes=1, minute=to_datetime(first_ms), observed_ms=20_000)
         load_reports.report_load_history(tiles=[reported(topic, last_ms, 1.0)])
         assert row(topic, 60, last_ms - HOUR_MS).observed_ms == 20_000
 
@@ -192,8 +194,10 @@ class TestRollUp:
         first_ms = MINUTES.start_ms(milliseconds(database_now()))
         mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
         for span, start_ms in ((1, first_ms - MINUTE_MS), (10, first_ms - 10 * MINUTE_MS)):
-            LoadTile.objects.create(**mine, span_minutes=span, minute=moment(start_ms), observed_ms=60_000)
-        LoadTile.objects.filter(span_minutes=10).update(observed_ms=600_000)
+            LoadRollup.objects.create(
+                **mine, span_minutes=span, minute=to_datetime(start_ms), observed_ms=60_000
+            )
+        LoadRollup.objects.filter(span_minutes=10).update(observed_ms=600_000)
         load_reports.report_load_history(tiles=[reported(topic, first_ms, 1.0)])
         assert row(topic, 10, first_ms - 10 * MINUTE_MS).observed_ms == 600_000
 
@@ -205,7 +209,7 @@ class TestRollUp:
         mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
         for start_ms in (week_ms, day_ms):
             for span in (1, 10, 60):
-                LoadTile.objects.create(**mine, span_minutes=span, minute=moment(start_ms))
+                LoadRollup.objects.create(**mine, span_minutes=span, minute=to_datetime(start_ms))
         hour_ms = (now_ms // HOUR_MS - 1) * HOUR_MS
         load_reports.report_load_history(tiles=[reported(topic, hour_ms, 1.0)])
         found = load_reports.tiles(name=topic.name, from_ms=0, to_ms=now_ms)

@@ -29,7 +29,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
-from tests.integration.storage.samples import incarnation_of
+from tests.support.storage import get_backlog, get_cursor_incarnation
 from tests.support.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
 
 pytestmark = pytest.mark.django_db
@@ -77,7 +77,7 @@ class Worker:
         """Give the incarnation of a segment's cursor; 0 when there is none."""
         with suppress(SegmentStoreMissing):
             key = SegmentKey(self.topic.incarnation, segment_id)
-            return incarnation_of(get_storage(), key, self.subscription.name)
+            return get_cursor_incarnation(get_storage(), key, self.subscription.name)
         return 0
 
     def give_back(self, *offsets: int, **options: float | bool) -> None:
@@ -199,12 +199,12 @@ def test_delivered_is_not_acknowledged() -> None:
     assert offsets(dies.claim()) == list(range(100))
     dies.acknowledge(*range(0, 100, 2))
     key = SegmentKey(topic.incarnation, 0)
-    assert get_storage().backlog(key, subscription="q") == 50
+    assert get_backlog(get_storage(), key, subscription="q") == 50
     assert not heir.claim().batches
     dies.give_back()
     assert sorted(offsets(heir.claim())) == list(range(1, 100, 2))
     dies.acknowledge(1)
-    assert get_storage().backlog(key, subscription="q") == 49
+    assert get_backlog(get_storage(), key, subscription="q") == 49
 
 
 def test_one_unacknowledged_message_stops_nothing_behind_it() -> None:
@@ -222,9 +222,9 @@ def test_one_unacknowledged_message_stops_nothing_behind_it() -> None:
         worker.acknowledge(*(offset for offset in claimed if offset % 3))
     state = get_storage().cursor(key, subscription="q")
     assert state is not None
-    assert (state.position, get_storage().backlog(key, subscription="q")) == (0, 1_000)
+    assert (state.position, get_backlog(get_storage(), key, subscription="q")) == (0, 1_000)
     worker.acknowledge(*range(0, 3_000, 3))
-    assert get_storage().backlog(key, subscription="q") == 0
+    assert get_backlog(get_storage(), key, subscription="q") == 0
 
 
 def test_nothing_is_acknowledged_far_above_what_was_delivered() -> None:
@@ -236,7 +236,7 @@ def test_nothing_is_acknowledged_far_above_what_was_delivered() -> None:
     for offset in (1_999, 2_000, 9_000):
         with pytest.raises(PositionInvalid):
             worker.acknowledge(offset)
-    assert get_storage().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 2_000
+    assert get_backlog(get_storage(), SegmentKey(topic.incarnation, 0), subscription="q") == 2_000
 
 
 def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements() -> None:
@@ -338,4 +338,4 @@ def test_a_message_that_is_never_due_waits_for_ever_and_in_nobodys_way() -> None
     worker.acknowledge(1)
     waiting = worker.claim()
     assert (waiting.batches, waiting.next_due_seconds is not None) == ((), True)
-    assert get_storage().backlog(SegmentKey(topic.incarnation, 0), subscription="q") == 1
+    assert get_backlog(get_storage(), SegmentKey(topic.incarnation, 0), subscription="q") == 1

@@ -108,7 +108,7 @@ def test_a_refusal_names_successors_up_to_its_bound_and_no_crowd(more: int, told
 
 def test_a_segment_that_is_terminated_before_its_layout_names_the_next_epoch() -> None:
     topic = make_topic(segments=1)
-    get_storage().terminate(Group(topic).key(0), fence=None)
+    get_storage().terminate(Group(topic).key(0))
     with pytest.raises(SegmentTerminated) as refused:
         append(topic, 0, batch())
     assert (refused.value.epoch, refused.value.successors) == (topic.epoch + 1, [])

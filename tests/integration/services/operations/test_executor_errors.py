@@ -14,7 +14,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import Moment
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import Fence, SegmentKey, SegmentStorage
+from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
 from tests.support.services.interruptions import Crash, assert_sound, crash, expire_lease, interrupted
@@ -37,10 +37,10 @@ class Unreachable(Exception):
 class FailingStorage(PostgresStorage):
     broken = False
 
-    def create(self, key: SegmentKey, **arguments: Any) -> None:
+    def create(self, **arguments: Any) -> None:
         if self.broken:
             raise Unreachable("create")
-        super().create(key, **arguments)
+        super().create(**arguments)
 
 
 def _exhaust(operation: OperationRecord) -> OperationRecord:
@@ -89,10 +89,10 @@ class UnsealableSegments(PostgresStorage):
 
     broken = True
 
-    def terminate(self, key: SegmentKey, *, fence: Fence | None) -> int:
+    def terminate(self, key: SegmentKey) -> int:
         if self.broken:
             raise Unreachable("terminate")
-        return super().terminate(key, fence=fence)
+        return super().terminate(key)
 
 
 def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
@@ -186,13 +186,13 @@ def test_a_long_effect_renews_its_lease(storage: SegmentStorage, settings: Setti
         name=topic.name, segment_id=0, boundaries=range(1, 20), actor=ACTOR
     )
     expiries: list[Any] = []
-    original = storage.create
+    original = storage.inherit_producer_sequences
 
-    def create(key: SegmentKey, **arguments: Any) -> None:
+    def inherit(*arguments: Any) -> None:
         expiries.append(Operation.objects.values_list("lease_expires_at", flat=True).get())
-        original(key, **arguments)
+        original(*arguments)
 
-    with patch.object(storage, "create", create):
+    with patch.object(storage, "inherit_producer_sequences", inherit):
         assert drive(operation).outcome is Outcome.SUCCEEDED
     assert len(expiries) == 20
     assert expiries == sorted(set(expiries)), "each one later than the one before"

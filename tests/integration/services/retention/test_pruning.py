@@ -12,7 +12,7 @@ from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.metadata.topics import retention
-from scalable.models import Assignment, LoadTile, Namespace, PrunedSegment, SegmentLoad
+from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad
 from scalable.services import retention as pruning
 from scalable.services.load import reports as load_reports
 from scalable.services.messaging import streams
@@ -319,12 +319,12 @@ def test_tiles_are_the_past_and_stay() -> None:
     load_reports.report_load_history(
         tiles=[{**tile, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}]
     )
-    before = set(LoadTile.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True))
+    before = set(LoadRollup.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True))
     assert before
     assert prune(topic) == (0,)
-    assert set(LoadTile.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True)) == before
+    assert set(LoadRollup.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True)) == before
     topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert not LoadTile.objects.filter(topic_id=topic.incarnation).exists()
+    assert not LoadRollup.objects.filter(topic_id=topic.incarnation).exists()
 
 
 def test_a_new_subscription_begins_at_the_oldest_that_is_kept() -> None:
@@ -377,8 +377,8 @@ def test_policy_retention_and_properties_outlive_every_change() -> None:
 @pytest.fixture
 def short_memory(monkeypatch: pytest.MonkeyPatch) -> int:
     """Remember a few pruned segments and operations only."""
-    monkeypatch.setattr(retention, "KEPT_HISTORY", 10)
-    monkeypatch.setattr(retention, "KEPT_OPERATIONS", 12)
+    monkeypatch.setattr(retention, "MAX_PRUNED_SEGMENTS", 10)
+    monkeypatch.setattr(retention, "MAX_FINISHED_OPERATIONS", 12)
     return 10
 
 

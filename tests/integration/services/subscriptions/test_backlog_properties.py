@@ -17,9 +17,9 @@ from scalable.services.subscriptions.positions import AtPositions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
-from scalable.wire.records.bucket_batch import cut_batch, decode_cut
+from scalable.wire.records.bucket_batch import decode_slice, slice_batch
 from tests.integration.services.subscriptions.test_lifecycle import create
-from tests.integration.storage.samples import keys_within
+from tests.support.storage import keys_within
 from tests.support.topology import ACTOR, drive, layout_of, make_topic
 
 pytestmark = pytest.mark.django_db
@@ -155,8 +155,8 @@ class History:
             assert state is not None
             acknowledged = {each for first, end in state.acknowledged for each in range(first, end)}
             for base, _, payload in self.batches(segment):
-                cut = cut_batch(payload, bucket, base_offset=base)
-                records = decode_cut(cut.payload, bucket, base_offset=base).records if cut else ()
+                cut = slice_batch(payload, bucket, base_offset=base)
+                records = decode_slice(cut.payload, bucket, base_offset=base).records if cut else ()
                 for place, _ in records:
                     if base + place >= state.position and base + place not in acknowledged:
                         yield base + place

@@ -183,8 +183,8 @@ def live_on(topic: TopicRecord, group: Group, *, generations: int) -> None:
 
 def test_what_belongs_to_segments_goes_with_them(monkeypatch: pytest.MonkeyPatch) -> None:
     """However often a topic is split and merged, it has as many rows as after the first few times."""
-    monkeypatch.setattr(retention, "KEPT_HISTORY", 10)
-    monkeypatch.setattr(retention, "KEPT_OPERATIONS", 12)
+    monkeypatch.setattr(retention, "MAX_PRUNED_SEGMENTS", 10)
+    monkeypatch.setattr(retention, "MAX_FINISHED_OPERATIONS", 12)
     node_id, before = new_node(), counts()
     topic = topics.create_topic(
         name=TopicName("public", "default", "restless"), initial_segments=1, actor=ACTOR
@@ -286,7 +286,7 @@ def test_the_database_refuses_a_topic_of_a_namespace_that_goes() -> None:
     create(count=1)
     Namespace.objects.filter(name="doomed").update(deleting=True)
     row = Topic.objects.get(namespace__name="doomed")
-    with pytest.raises(IntegrityError, match="takes no topics"), transaction.atomic():
+    with pytest.raises(IntegrityError, match="does not accept new topics"), transaction.atomic():
         Topic.objects.create(
             namespace_id=row.namespace_id,
             name="late",

@@ -29,6 +29,7 @@ from scalable.services.topics import watch
 from scalable.storage.base import NewStore, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
+from tests.support.storage import create_store
 from tests.support.topology import (
     ACTOR,
     append_everywhere,
@@ -51,8 +52,8 @@ class BrokenDisk(Exception):
 class FailingStorage(PostgresStorage):
     """The embedded data plane, failing behind the first stores of a topic."""
 
-    def create_all(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
-        super().create_all(incarnation=incarnation, stores=stores[:1])
+    def create(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
+        super().create(incarnation=incarnation, stores=stores[:1])
         raise BrokenDisk
 
 
@@ -100,7 +101,7 @@ def test_an_orphaned_store_is_swept_and_a_planned_one_is_not() -> None:
     operation = drive(request(OperationKind.SPLIT, topic))
     orphans = [SegmentKey(topic.incarnation, 77), SegmentKey(topic.incarnation + 1_000, 0)]
     for key in orphans:
-        get_storage().create(key, hash_range=HashRange(0, 1), subscriptions=[], fence=None)
+        create_store(get_storage(), key, hash_range=HashRange(0, 1), subscriptions=[])
     assert recovery.sweep_stores() == orphans
     assert store_ids(topic) == {0, 1, *operation.plan.child_ids}
 

@@ -11,16 +11,16 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.errors import TopicNotFound
 from scalable.services.operations import recovery
 from scalable.services.topics import lifecycle as topics
-from scalable.storage.base import STORES_AT_ONCE
+from scalable.storage.base import STORE_BATCH_SIZE
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.backend import PostgresStorage
-from scalable.storage.postgres.tables import Row
+from scalable.storage.postgres.base import Row
 from scalable.storage.registry import override_storage
 from tests.support.topology import ACTOR, make_topic, store_ids
 
 pytestmark = pytest.mark.django_db
 
-MANY = 2 * STORES_AT_ONCE + 1
+MANY = 2 * STORE_BATCH_SIZE + 1
 
 
 class CountingSegments(PostgresStorage):
@@ -40,8 +40,8 @@ class DyingSegments(PostgresStorage):
 
     dies = True
 
-    def delete_all(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
-        super().delete_all(incarnation=incarnation, segment_ids=segment_ids)
+    def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
+        super().delete(incarnation=incarnation, segment_ids=segment_ids)
         if self.dies:
             raise ConnectionError
 
@@ -105,11 +105,11 @@ def test_a_half_deleted_topic_is_finished_with_one_line_and_no_warning(
         topics.delete_topic(name=topic.name, actor=ACTOR)
     with pytest.raises(TopicNotFound):
         topics.get_topic(name=topic.name)
-    assert store_ids(topic) == set(range(STORES_AT_ONCE, MANY))
+    assert store_ids(topic) == set(range(STORE_BATCH_SIZE, MANY))
     dying.dies = False
     with caplog.at_level(logging.INFO):
         orphans = recovery.sweep_stores()
-    assert [key.segment_id for key in orphans] == list(range(STORES_AT_ONCE, MANY))
+    assert [key.segment_id for key in orphans] == list(range(STORE_BATCH_SIZE, MANY))
     assert (store_ids(topic), store_ids(kept)) == (set(), {0, 1, 2})
     (line,) = lines_of(topic, caplog)
     assert line.levelno == logging.INFO

@@ -86,5 +86,5 @@ def test_each_is_asked_about_once() -> None:
     ],
 )
 def test_pauses_double_within_bounds(quiet: int, interval: float, retention: int, pause: float) -> None:
-    found = pause_seconds(quiet_sweeps=quiet, interval_seconds=interval, retention_seconds=retention)
+    found = pause_seconds(idle_sweeps=quiet, interval_seconds=interval, retention_seconds=retention)
     assert found == pytest.approx(pause)

@@ -13,7 +13,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Ack,
     Acked,
     Delivery,
@@ -29,8 +29,9 @@ from scalable.wire.frames.control import (
     Welcome,
 )
 from scalable.wire.records.batch import decode_batch
+from tests.support.storage import get_backlog
 from tests.support.topology import ACTOR, drive, make_topic
-from tests.support.ws.peers import Peer, any_keys, ask, batch, keys_in, socket
+from tests.support.ws.peers import Peer, any_keys, batch, keys_in, run_sync, socket
 from tests.support.ws.stream_members import PRODUCE, attach, member, reader
 
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
@@ -45,7 +46,7 @@ def topic(live_node: LiveNode) -> TopicRecord:
 
 async def publish(topic: TopicRecord, segment_id: int, *batches: bytes) -> None:
     """Append from the test's own process, which is no node."""
-    await ask(
+    await run_sync(
         streams.append,
         name=topic.name,
         incarnation=topic.incarnation,
@@ -60,7 +61,7 @@ def low(count: int, first_sequence: int = 0) -> bytes:
     return batch(keys_in(LOW, 1) * count, first_sequence=first_sequence)
 
 
-async def nothing_comes(peer: Peer, seconds: float = 0.5) -> None:
+async def assert_no_delivery(peer: Peer, seconds: float = 0.5) -> None:
     """Nothing is sent for a while."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -72,9 +73,9 @@ async def test_permits_bound_what_is_delivered(live_node: LiveNode, topic: Topic
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 0, permits=3)
         assert [(await peer.expect(Delivery)).base_offset for _ in range(2)] == [0, 2]
-        await nothing_comes(peer)
+        await assert_no_delivery(peer)
         await peer.send(Flow(segment_id=0, permits=1))
-        await nothing_comes(peer)
+        await assert_no_delivery(peer)
         await peer.send(Flow(segment_id=0, permits=1))
         assert (await peer.expect(Delivery)).base_offset == 4
 
@@ -94,7 +95,7 @@ async def test_reading_goes_on_behind_what_is_acknowledged(live_node: LiveNode, 
         await peer.send(Detach(segment_id=0))
         assert await peer.wait_for(Detached) == Detached(segment_id=0, generation=a.owned[0])
         await publish(topic, 0, low(1, 4))
-        await nothing_comes(peer)
+        await assert_no_delivery(peer)
         await attach(peer, a, 0)
         rest = await peer.expect(Delivery)
         assert (rest.base_offset, rest.first_offset in {2, 3}) == (0, True)
@@ -110,7 +111,7 @@ async def test_a_member_of_a_group_acknowledges_nothing(live_node: LiveNode, top
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=3))
         assert (await peer.wait_for(ErrorFrame)).code == "frame_invalid"
         assert await peer.close_code() == 4400
-    assert await ask(get_storage().backlog, SegmentKey(topic.incarnation, 0), subscription="s") == 4
+    assert await run_sync(get_backlog, get_storage(), SegmentKey(topic.incarnation, 0), subscription="s") == 4
 
 
 async def test_to_attach_again_begins_anew_and_is_not_answered_by_an_end(
@@ -122,7 +123,7 @@ async def test_to_attach_again_begins_anew_and_is_not_answered_by_an_end(
         for _ in range(3):
             await attach(peer, a, 0)
             assert (await peer.expect(Delivery)).base_offset == 0
-        await nothing_comes(peer)
+        await assert_no_delivery(peer)
         await peer.send(Detach(segment_id=0))
         assert await peer.expect(Detached) == Detached(segment_id=0, generation=a.owned[0])
         await peer.send(Detach(segment_id=0))
@@ -132,7 +133,7 @@ async def test_to_attach_again_begins_anew_and_is_not_answered_by_an_end(
 async def test_an_append_wakes_its_readers_on_every_node(processes: ProcessFactory) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)
-    topic = await ask(make_topic, "orders", segments=1)
+    topic = await run_sync(make_topic, "orders", segments=1)
     async with (
         member(near, "a") as a,
         reader(near, "a") as here,
@@ -142,7 +143,7 @@ async def test_an_append_wakes_its_readers_on_every_node(processes: ProcessFacto
         await producer.expect(Welcome)
         for peer in (here, there):
             await attach(peer, a, 0)
-            await nothing_comes(peer, 0.3)
+            await assert_no_delivery(peer, 0.3)
         for number in range(3):
             await producer.send(Publish(number, 0, False, batch(any_keys(1), first_sequence=number)))
             await producer.expect(Receipt)
@@ -155,7 +156,7 @@ async def test_an_append_wakes_its_readers_on_every_node(processes: ProcessFacto
 async def test_a_lost_hint_heals_by_itself(processes: ProcessFactory) -> None:
     without = {"SCALABLE_PUBSUB_ENABLED": "false", "SCALABLE_WATCH_RESYNC_SECONDS": "1"}
     near, far = processes.node(**without), processes.node(**without)
-    await ask(make_topic, "orders", segments=1)
+    await run_sync(make_topic, "orders", segments=1)
     async with (
         member(near, "a") as a,
         reader(far, "a") as peer,
@@ -163,7 +164,7 @@ async def test_a_lost_hint_heals_by_itself(processes: ProcessFactory) -> None:
     ):
         await producer.expect(Welcome)
         await attach(peer, a, 0)
-        await nothing_comes(peer, 0.2)
+        await assert_no_delivery(peer, 0.2)
         await producer.send(Publish(0, 0, False, batch(any_keys(1))))
         async with asyncio.timeout(5):
             assert (await peer.expect(Delivery)).base_offset == 0
@@ -175,7 +176,7 @@ async def test_children_follow_their_parent(live_node: LiveNode, topic: TopicRec
         parent = a.owned[0]
         await attach(peer, a, 0)
         await peer.expect(Delivery)
-        await ask(split, topic, 0)
+        await run_sync(split, topic, 0)
         await publish(topic, 2, batch(keys_in(HashRange(0, 0x3FFF), 1), first_sequence=3))
         end = await peer.expect(EndOfSegment)
         assert end == EndOfSegment(segment_id=0, end_offset=3, generation=parent)
@@ -194,12 +195,12 @@ async def test_children_open_within_a_second_of_the_last_acknowledgement_without
 ) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)
-    topic = await ask(make_topic, "orders", segments=1)
+    topic = await run_sync(make_topic, "orders", segments=1)
     await publish(topic, 0, batch(any_keys(1)))
     async with member(near, "a") as a, reader(far, "a") as peer:
         await attach(peer, a, 0)
         await peer.expect(Delivery)
-        await ask(split, topic, 0)
+        await run_sync(split, topic, 0)
         await peer.expect(EndOfSegment)
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=1))
         async with asyncio.timeout(1):
@@ -236,7 +237,7 @@ async def test_a_hand_over_doubles_nothing(live_node: LiveNode, topic: TopicReco
 
 async def test_an_owner_that_does_not_let_go_is_cut_off(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_HANDOVER_SECONDS="0.5")
-    topic = await ask(make_topic, "orders", segments=2)
+    topic = await run_sync(make_topic, "orders", segments=2)
     async with member(node, "a") as a, reader(node, "a") as from_a:
         for segment_id in (0, 1):
             await attach(from_a, a, segment_id)
@@ -250,7 +251,7 @@ async def test_an_owner_that_does_not_let_go_is_cut_off(processes: ProcessFactor
             assert await from_a.expect(Detached) == Detached(segment_id=moving, generation=held[moving])
             keys = keys_in((LOW, HIGH)[moving], 1)
             await publish(topic, moving, batch(keys))
-            await nothing_comes(from_a)
+            await assert_no_delivery(from_a)
             await from_a.send(Ack(segment_id=moving, generation=a.owned[moving], position=1))
             assert (await from_a.expect(ErrorFrame)).code == "generation_superseded"
 
@@ -264,7 +265,7 @@ async def test_only_owners_read(live_node: LiveNode, topic: TopicRecord) -> None
 
 async def test_a_reader_that_does_not_read_is_closed(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="1")
-    topic = await ask(make_topic, "orders", segments=2)
+    topic = await run_sync(make_topic, "orders", segments=2)
     megabyte = batch(keys_in(LOW, 1), value=bytes(MIB))
     for _ in range(8):
         await publish(topic, 0, *[megabyte] * 8)

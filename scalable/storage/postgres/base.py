@@ -1,0 +1,91 @@
+"""Query helpers shared by the PostgreSQL storage roles."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from scalable.domain.errors import (
+    SegmentStoreMissing,
+    SegmentTerminated,
+    SubscriptionNotFound,
+)
+from scalable.storage.base import (
+    MAX_ACKNOWLEDGED_RANGES,
+    CursorState,
+    Ranges,
+    SegmentKey,
+)
+from scalable.storage.postgres import queries
+
+Row = tuple[Any, ...]
+
+
+class PostgresBase:
+    """Runs queries on the Django connection of the current thread."""
+
+    def _execute(self, statement: str, values: Mapping[str, object]) -> psycopg.Cursor[Row]:
+        # Bypass Django's cursor to get prepared statements, server-side binding and binary results.
+        connection = connections[DEFAULT_DB_ALIAS]
+        connection.ensure_connection()
+        connection.validate_no_broken_transaction()
+        with connection.wrap_database_errors:
+            cursor = psycopg.Cursor(connection.connection)
+            return cursor.execute(statement, values, prepare=True, binary=True)
+
+    def _call(self, statement: str, key: SegmentKey, **values: object) -> Row:
+        """Call a SQL function on one store and return its result row."""
+        (row,) = self._execute(statement, {**key_parameters(key), **values}).fetchall()
+        return row
+
+    def _read_cursors(self, key: SegmentKey, subscription: str | None) -> tuple[list[CursorState], int, int]:
+        """Return the matching cursors and the start and end offsets of the log."""
+        parameters = {
+            **key_parameters(key),
+            "subscription": subscription,
+            "max_ranges": MAX_ACKNOWLEDGED_RANGES,
+        }
+        rows = self._execute(queries.CURSORS, parameters).fetchall()
+        if not rows:
+            raise SegmentStoreMissing(segment_id=key.segment_id)
+        end_offset, start_offset = rows[0][5:]
+        return [_cursor_state(row) for row in rows if row[0] is not None], start_offset, end_offset
+
+    def _require_cursor(self, key: SegmentKey, subscription: str) -> tuple[CursorState, int, int]:
+        cursors, start_offset, end_offset = self._read_cursors(key, subscription)
+        if not cursors:
+            raise SubscriptionNotFound(subscription=subscription)
+        return cursors[0], start_offset, end_offset
+
+    def _raise_missing(self, key: SegmentKey, subscription: str) -> None:
+        self._require_cursor(key, subscription)
+        raise SubscriptionNotFound(subscription=subscription)
+
+
+def key_parameters(key: SegmentKey) -> dict[str, object]:
+    return {"incarnation": key.incarnation, "segment_id": key.segment_id}
+
+
+def range_parameters(ranges: Ranges | None) -> dict[str, object]:
+    if ranges is None:
+        return {"firsts": None, "ends": None}
+    return {"firsts": [first for first, _ in ranges], "ends": [end for _, end in ranges]}
+
+
+def raise_for_error(error: str | None, key: SegmentKey) -> None:
+    if error == "missing":
+        raise SegmentStoreMissing(segment_id=key.segment_id)
+    if error == "terminated":
+        raise SegmentTerminated(segment_id=key.segment_id, epoch=0)
+
+
+def concurrent_change_error(key: SegmentKey, subscription: str) -> RuntimeError:
+    """Build the error for a rejected request whose cause disappeared before it could be identified."""
+    return RuntimeError(f"Cursor {subscription} of {key} changed concurrently. Retry the request.")
+
+
+def _cursor_state(row: Row) -> CursorState:
+    name, position, incarnation, generation, acknowledged = row[:5]
+    ranges = tuple((bounds.lower, bounds.upper) for bounds in acknowledged)
+    return CursorState(name, position, incarnation, generation, ranges)

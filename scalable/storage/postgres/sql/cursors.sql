@@ -1,0 +1,370 @@
+-- Cursors: create, acknowledge, seek and skip.
+--
+-- A writer locks the segment_cursor row, loads the current segment_position into a variable, passes it
+-- through the helper functions and stores it with segment_save_position.
+
+-- Create any missing cursors at p_position, or at the earliest retained offset if it is NULL.
+CREATE FUNCTION segment_add_cursors(log segment_log, subscriptions text[], p_position bigint) RETURNS void
+LANGUAGE sql VOLATILE AS $$
+    WITH inserted AS (
+        INSERT INTO segment_cursor (log_id, subscription) SELECT log.log_id, name FROM unnest(subscriptions) AS name
+        ON CONFLICT ON CONSTRAINT segment_cursor_key DO NOTHING RETURNING cursor_id, incarnation
+    )
+    INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
+    SELECT cursor_id, incarnation, coalesce(p_position, log.start_offset), coalesce(p_position, log.start_offset)
+    FROM inserted
+$$;
+
+-- Delete one cursor, or all cursors of the log if p_subscription is NULL. The first DELETE waits for
+-- concurrent writers, so the later ones see their rows.
+CREATE FUNCTION segment_delete_cursors(p_log_id bigint, p_subscription text) RETURNS void
+LANGUAGE plpgsql VOLATILE AS $$
+DECLARE
+    cursor_ids bigint[];
+BEGIN
+    WITH deleted AS (
+        DELETE FROM segment_cursor
+        WHERE log_id = p_log_id AND subscription = coalesce(p_subscription, subscription) RETURNING cursor_id
+    )
+    SELECT array_agg(cursor_id) INTO cursor_ids FROM deleted;
+    DELETE FROM segment_pending WHERE cursor_id = ANY (cursor_ids);
+    DELETE FROM segment_position WHERE cursor_id = ANY (cursor_ids);
+END
+$$;
+
+-- Return a cursor's current state.
+CREATE FUNCTION segment_current_position(p_cursor_id bigint) RETURNS segment_position
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+DECLARE
+    newest segment_position;
+BEGIN
+    SELECT * INTO newest FROM segment_position p
+    WHERE p.cursor_id = p_cursor_id ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1;
+    RETURN newest;
+END
+$$;
+
+-- Replace a cursor's state. The new position is the first pending offset, or the frontier if none is pending.
+CREATE FUNCTION segment_save_position(before segment_position, INOUT after segment_position) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    after.position := after.frontier;
+    IF after.ranges > 0 THEN
+        SELECT p.first_offset INTO after.position FROM segment_pending p
+        WHERE p.cursor_id = before.cursor_id AND p.first_offset >= before.position ORDER BY p.first_offset LIMIT 1;
+    END IF;
+    IF after IS NOT DISTINCT FROM before THEN
+        RETURN;
+    END IF;
+    after.revision := CASE WHEN (after.incarnation, after.position) > (before.incarnation, before.position)
+                           THEN 0 ELSE before.revision + 1 END;
+    INSERT INTO segment_position SELECT after.*;
+    DELETE FROM segment_position p
+    WHERE p.cursor_id = before.cursor_id AND p.incarnation = before.incarnation
+      AND p.position = before.position AND p.revision = before.revision;
+END
+$$;
+
+-- Split the pending range that spans an offset, so that a range starts there.
+CREATE FUNCTION segment_split_pending(INOUT state segment_position, p_log_id bigint, at_offset bigint)
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    original segment_pending;
+BEGIN
+    IF state.ranges = 0 OR at_offset <= state.position OR at_offset >= state.frontier THEN
+        RETURN;
+    END IF;
+    SELECT * INTO original FROM segment_pending p
+    WHERE p.cursor_id = state.cursor_id AND p.first_offset >= segment_batch_at(p_log_id, at_offset - 1)
+      AND p.first_offset < at_offset AND p.end_offset > at_offset;
+    IF FOUND THEN
+        UPDATE segment_pending p SET end_offset = at_offset
+        WHERE p.cursor_id = original.cursor_id AND p.first_offset = original.first_offset;
+        original.first_offset := at_offset;
+        INSERT INTO segment_pending SELECT original.*;
+        state.ranges := state.ranges + 1;
+    END IF;
+END
+$$;
+
+-- Remove [low, high) from the pending ranges, whether or not a session has claimed it.
+CREATE FUNCTION segment_remove_pending(INOUT state segment_position, p_log_id bigint, low bigint, high bigint)
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    messages    bigint;
+    range_count integer;
+BEGIN
+    IF state.ranges = 0 OR low >= state.frontier THEN
+        RETURN;
+    END IF;
+    state := segment_split_pending(state, p_log_id, low);
+    state := segment_split_pending(state, p_log_id, high);
+    WITH deleted AS (
+        DELETE FROM segment_pending p
+        WHERE p.cursor_id = state.cursor_id AND p.first_offset >= low AND p.first_offset < high
+        RETURNING p.end_offset - p.first_offset AS messages
+    )
+    SELECT coalesce(sum(deleted.messages), 0), count(*) INTO messages, range_count FROM deleted;
+    state.pending := state.pending - messages;
+    state.ranges := state.ranges - range_count;
+END
+$$;
+
+-- Move the frontier forward to an offset. The messages in between become pending and unclaimed.
+CREATE FUNCTION segment_advance_frontier(INOUT state segment_position, p_log_id bigint, p_offset bigint)
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    range_count integer;
+BEGIN
+    IF p_offset <= state.frontier THEN
+        RETURN;
+    END IF;
+    INSERT INTO segment_pending
+    SELECT state.cursor_id, greatest(b.base_offset, state.frontier), least(b.base_offset + b.count, p_offset),
+           b.base_offset, greatest(clock_timestamp(), state.due_floor, segment_due_at(b.deliver_at_ms)), 0, NULL, NULL
+    FROM segment_batch b
+    WHERE b.log_id = p_log_id AND b.base_offset >= segment_batch_at(p_log_id, state.frontier)
+      AND b.base_offset < p_offset AND b.base_offset + b.count > state.frontier;
+    GET DIAGNOSTICS range_count = ROW_COUNT;
+    state.ranges := state.ranges + range_count;
+    state.pending := state.pending + p_offset - state.frontier;
+    state.frontier := p_offset;
+END
+$$;
+
+-- Drop unacknowledged messages that retention has deleted.
+CREATE FUNCTION segment_discard_trimmed(INOUT state segment_position, log segment_log) LANGUAGE plpgsql AS $$
+BEGIN
+    IF state.position < log.start_offset THEN
+        state := segment_remove_pending(state, log.log_id, state.position, log.start_offset);
+        state.frontier := greatest(state.frontier, log.start_offset);
+    END IF;
+END
+$$;
+
+-- Return the lowest acknowledged ranges above the position, which are the gaps between pending ranges.
+CREATE FUNCTION segment_acknowledged_ranges(state segment_position, max_ranges integer) RETURNS int8range[]
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+BEGIN
+    IF state.ranges = 0 THEN
+        RETURN '{}';
+    END IF;
+    RETURN coalesce((
+        SELECT array_agg(int8range(gap.first_offset, gap.end_offset)) FROM (
+            SELECT row.first_offset, row.end_offset FROM (
+                SELECT p.end_offset AS first_offset,
+                       lead(p.first_offset, 1, state.frontier) OVER (ORDER BY p.first_offset) AS end_offset
+                FROM segment_pending p WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position
+            ) AS row
+            WHERE row.first_offset < row.end_offset ORDER BY row.first_offset LIMIT max_ranges
+        ) AS gap), '{}');
+END
+$$;
+
+-- Acknowledge everything below new_position. The generation and incarnation are checked under the cursor
+-- lock, so an acknowledgement cannot take effect after a change of owner or a seek.
+CREATE FUNCTION segment_acknowledge(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_generation bigint, p_cursor_incarnation bigint,
+    new_position bigint, OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log    segment_log;
+    cursor segment_cursor;
+    before segment_position;
+    after  segment_position;
+BEGIN
+    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
+    SELECT * INTO cursor FROM segment_cursor c
+    WHERE c.log_id = log.log_id AND c.subscription = p_subscription AND c.generation = p_generation
+      AND c.incarnation = coalesce(p_cursor_incarnation, c.incarnation)
+    FOR NO KEY UPDATE;
+    rejected := NOT FOUND OR new_position NOT BETWEEN 0 AND segment_end_offset(log);
+    IF rejected THEN
+        RETURN;
+    END IF;
+    before := segment_current_position(cursor.cursor_id);
+    after := before;
+    IF new_position > before.position THEN
+        after := segment_remove_pending(after, log.log_id, before.position, new_position);
+        after.frontier := greatest(after.frontier, new_position);
+        after := segment_save_position(before, after);
+    END IF;
+    cursor_position := after.position;
+    cursor_incarnation := cursor.incarnation;
+END
+$$;
+
+-- Acknowledge ranges, regardless of which session claimed them.
+--
+-- `rejected` reports a missing cursor, a stale generation or incarnation, or an invalid range.
+-- `too_far_offset` is set if a range starts more than max_ahead batches after the frontier. Nothing changes
+-- in either case.
+CREATE FUNCTION segment_acknowledge_ranges(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_generation bigint, p_cursor_incarnation bigint,
+    firsts bigint[], ends bigint[], max_ahead integer,
+    OUT rejected boolean, OUT too_far_offset bigint, OUT cursor_position bigint, OUT cursor_incarnation bigint,
+    OUT cursor_generation bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log        segment_log;
+    cursor     segment_cursor;
+    before     segment_position;
+    after      segment_position;
+    max_offset bigint;
+BEGIN
+    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
+    SELECT * INTO cursor FROM segment_cursor c
+    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+      AND c.generation = coalesce(p_generation, c.generation)
+      AND c.incarnation = coalesce(p_cursor_incarnation, c.incarnation)
+    FOR NO KEY UPDATE;
+    rejected := NOT FOUND;
+    IF NOT rejected THEN
+        max_offset := segment_end_offset(log);
+        rejected := EXISTS (SELECT FROM generate_subscripts(firsts, 1) i
+                           WHERE NOT (0 <= firsts[i] AND firsts[i] < ends[i] AND ends[i] <= max_offset));
+    END IF;
+    IF rejected THEN
+        RETURN;
+    END IF;
+    before := segment_current_position(cursor.cursor_id);
+    after := before;
+    max_offset := (SELECT max(first_offset) FROM unnest(firsts) AS first_offset);
+    IF max_offset > before.frontier AND max_ahead < (
+        SELECT count(*) FROM (
+            SELECT FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset >= before.frontier
+              AND b.base_offset < max_offset ORDER BY b.base_offset LIMIT max_ahead + 1) AS ahead)
+    THEN
+        too_far_offset := max_offset;
+        RETURN;
+    END IF;
+    FOR i IN 1 .. coalesce(cardinality(firsts), 0) LOOP
+        after := segment_advance_frontier(after, log.log_id, firsts[i]);
+        after := segment_remove_pending(after, log.log_id, firsts[i], ends[i]);
+        after.frontier := greatest(after.frontier, ends[i]);
+    END LOOP;
+    after := segment_save_position(before, after);
+    cursor_position := after.position;
+    cursor_incarnation := cursor.incarnation;
+    cursor_generation := cursor.generation;
+END
+$$;
+
+-- Move a cursor to any retained offset, discard its pending ranges and increment its incarnation.
+CREATE FUNCTION segment_seek(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, new_position bigint,
+    OUT rejected boolean, OUT cursor_incarnation bigint, OUT cursor_generation bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log       segment_log;
+    target_id bigint;
+BEGIN
+    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
+    rejected := NOT coalesce(new_position BETWEEN log.start_offset AND segment_end_offset(log), false);
+    IF rejected THEN
+        RETURN;
+    END IF;
+    UPDATE segment_cursor c SET incarnation = c.incarnation + 1
+    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+    RETURNING c.cursor_id, c.incarnation, c.generation INTO target_id, cursor_incarnation, cursor_generation;
+    rejected := NOT FOUND;
+    IF rejected THEN
+        RETURN;
+    END IF;
+    DELETE FROM segment_pending p WHERE p.cursor_id = target_id;
+    DELETE FROM segment_position p WHERE p.cursor_id = target_id;
+    INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
+    VALUES (target_id, cursor_incarnation, new_position, new_position);
+END
+$$;
+
+-- Acknowledge everything below `target` and revoke the remaining claims. An unexpired claim does not count as
+-- a delivery, because its consumer did not fail.
+CREATE FUNCTION segment_skip_below(
+    before segment_position, INOUT state segment_position, log segment_log, target bigint, new_incarnation bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+BEGIN
+    target := greatest(target, state.position);
+    state := segment_remove_pending(state, log.log_id, state.position, target);
+    state.frontier := greatest(state.frontier, target);
+    state.incarnation := new_incarnation;
+    UPDATE segment_pending p
+    SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > clock_timestamp())::integer,
+        due_at = greatest(clock_timestamp(), state.due_floor)
+    WHERE p.cursor_id = state.cursor_id AND p.session IS NOT NULL AND p.first_offset >= target;
+    state := segment_save_position(before, state);
+END
+$$;
+
+-- Skip the next p_count unacknowledged messages and increment the cursor's incarnation.
+CREATE FUNCTION segment_skip(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_count bigint,
+    OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint, OUT cursor_generation bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log    segment_log;
+    before segment_position;
+    state  segment_position;
+    target bigint;
+BEGIN
+    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
+    UPDATE segment_cursor c SET incarnation = c.incarnation + 1
+    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+    RETURNING c.cursor_id, c.incarnation, c.generation INTO before.cursor_id, cursor_incarnation, cursor_generation;
+    rejected := NOT FOUND;
+    IF rejected THEN
+        RETURN;
+    END IF;
+    before := segment_current_position(before.cursor_id);
+    state := segment_discard_trimmed(before, log);
+    IF p_count <= state.pending THEN
+        SELECT p.first_offset + p_count - p.earlier INTO target FROM (
+            SELECT first_offset, end_offset, coalesce(sum(end_offset - first_offset) OVER (
+                ORDER BY first_offset ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS earlier
+            FROM segment_pending WHERE cursor_id = state.cursor_id AND first_offset >= state.position
+        ) AS p
+        WHERE p.earlier + p.end_offset - p.first_offset >= p_count ORDER BY p.first_offset LIMIT 1;
+    ELSE
+        target := least(state.frontier + p_count - state.pending, segment_end_offset(log));
+    END IF;
+    state := segment_skip_below(before, state, log, coalesce(target, state.position), cursor_incarnation);
+    cursor_position := state.position;
+END
+$$;
+
+-- Skip to an offset and increment the cursor's incarnation. Unlike a seek, this never undoes
+-- acknowledgements.
+CREATE FUNCTION segment_skip_to(
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, new_position bigint,
+    OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint, OUT cursor_generation bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    log    segment_log;
+    before segment_position;
+    state  segment_position;
+BEGIN
+    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
+    UPDATE segment_cursor c SET incarnation = c.incarnation + 1
+    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
+    RETURNING c.cursor_id, c.incarnation, c.generation INTO before.cursor_id, cursor_incarnation, cursor_generation;
+    rejected := NOT FOUND;
+    IF rejected THEN
+        RETURN;
+    END IF;
+    before := segment_current_position(before.cursor_id);
+    state := segment_discard_trimmed(before, log);
+    state := segment_skip_below(before, state, log, least(new_position, segment_end_offset(log)), cursor_incarnation);
+    cursor_position := state.position;
+END
+$$;

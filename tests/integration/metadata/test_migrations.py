@@ -1,0 +1,78 @@
+"""The migrations, and the installation of SQL functions by `manage.py migrate`."""
+
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import ProgrammingError, connection
+from django.db.migrations.recorder import MigrationRecorder
+from django.test.utils import CaptureQueriesContext
+
+from scalable.metadata import schema
+from scalable.models import Topic
+
+pytestmark = pytest.mark.django_db
+
+TRIGGERS = "SELECT array_agg(tgname::text ORDER BY tgname) FROM pg_trigger WHERE NOT tgisinternal"
+
+
+def fetch_value(query: str) -> Any:
+    with connection.cursor() as cursor:
+        cursor.execute(query)
+        return cursor.fetchone()[0]
+
+
+@pytest.fixture
+def extra_sql(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    path = tmp_path / "extra.sql"
+    monkeypatch.setattr(schema, "SQL_FILES", (*schema.SQL_FILES, path))
+    return path
+
+
+def test_migrations_match_models() -> None:
+    output = StringIO()
+    call_command("makemigrations", "scalable", check=True, dry_run=True, stdout=output)
+    assert "No changes" in output.getvalue()
+
+
+def test_migrations_are_reversible() -> None:
+    triggers = fetch_value(TRIGGERS)
+    call_command("migrate", "scalable", "zero", verbosity=0)
+    call_command("migrate", verbosity=0)
+    assert fetch_value(TRIGGERS) == triggers
+    assert str(Topic.objects.get()) == "system/load/samples"
+
+
+def test_current_functions_are_not_reinstalled() -> None:
+    assert not schema.install_functions(connection)
+
+
+def test_migrate_adds_changes_and_removes_functions(extra_sql: Path) -> None:
+    triggers = fetch_value(TRIGGERS)
+    for return_type, expected in (("integer", 1), ("text", "1")):
+        extra_sql.write_text(f"CREATE FUNCTION example() RETURNS {return_type} RETURN 1;")
+        call_command("migrate", verbosity=0)
+        assert fetch_value("SELECT example()") == expected
+    extra_sql.write_text("")
+    call_command("migrate", verbosity=0)
+    assert fetch_value("SELECT to_regproc('example')") is None
+    assert fetch_value(TRIGGERS) == triggers
+
+
+def test_failed_installation_keeps_previous_functions(extra_sql: Path) -> None:
+    triggers = fetch_value(TRIGGERS)
+    extra_sql.write_text("not SQL")
+    with pytest.raises(ProgrammingError):
+        schema.install_functions(connection)
+    assert fetch_value(TRIGGERS) == triggers
+
+
+def test_pre_release_database_is_rejected_without_writes() -> None:
+    recorder = MigrationRecorder(connection)
+    recorder.flush()
+    recorder.record_applied("scalable", "0001_initial")
+    with CaptureQueriesContext(connection) as queries, pytest.raises(CommandError, match="--data-dir"):
+        call_command("migrate", verbosity=0)
+    assert {query["sql"].split()[0] for query in queries} == {"SELECT"}

@@ -1,0 +1,140 @@
+"""Deduplication of resent batches, including across splits, merges and trimming."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from scalable.domain.errors import (
+    BatchPartlyDuplicate,
+)
+from scalable.domain.keyspace import FULL_RANGE
+from scalable.storage.base import AppendResult, SegmentKey, SegmentStorage
+from scalable.wire.records.batch import Record, encode_batch
+from tests.integration.storage.lineage import check_history
+from tests.support.storage import (
+    HIGH,
+    LOW,
+    batch,
+    create_store,
+    fresh_key,
+    new_store,
+    sequences,
+    unnumbered,
+)
+
+
+def test_resent_batch_returns_original_offset(storage: SegmentStorage) -> None:
+    key = new_store(storage)
+    storage.append(key, [batch(0, 3), batch(3, 5)], producer="p")
+    again = storage.append(key, [batch(3, 5), batch(5, 6)], producer="p")
+    assert again == [AppendResult(3, True), AppendResult(5, False)]
+    assert storage.append(key, [batch(1, 4)], producer="p") == [AppendResult(-1, True)]
+    assert sequences(storage, key) == [0, 1, 2, 3, 4, 5]
+
+
+def test_duplicate_within_one_append_is_stored_once(storage: SegmentStorage) -> None:
+    key = new_store(storage)
+    first, second = storage.append(key, [batch(0, 3), batch(0, 3)], producer="p")
+    assert (first, second.duplicate) == (AppendResult(0, False), True)
+    assert sequences(storage, key) == [0, 1, 2]
+
+
+def test_partly_duplicate_batch_rejects_the_entire_append(storage: SegmentStorage) -> None:
+    key = new_store(storage)
+    storage.append(key, [batch(0, 3)], producer="p")
+    with pytest.raises(BatchPartlyDuplicate) as caught:
+        storage.append(key, [batch(3, 4), batch(2, 6)], producer="p")
+    assert caught.value.sequence == 2
+    assert caught.value.marks == [[0, 65535, 2]]
+    assert sequences(storage, key) == [0, 1, 2]
+
+
+def test_deduplication_is_per_producer_and_needs_sequences(storage: SegmentStorage) -> None:
+    key = new_store(storage)
+    for producer in ("p", "q", None, None):
+        assert not storage.append(key, [batch(0, 2)], producer=producer)[0].duplicate
+    for _ in range(2):
+        assert not storage.append(key, [unnumbered(1)], producer="p")[0].duplicate
+    assert [entry.last_sequence for entry in storage.producer_sequences(key, producer="p")] == [1]
+    assert sequences(storage, key) == [0, 1] * 4 + [-1, -1]
+
+
+def test_sequences_are_inherited_per_hash_range(storage: SegmentStorage) -> None:
+    parent, low, high, merged = (SegmentKey(fresh_key().incarnation, number) for number in range(4))
+    create_store(storage, parent, hash_range=FULL_RANGE, subscriptions=[])
+    storage.append(parent, [batch(0, 5)], producer="p")
+    storage.terminate(parent)
+    for child, hash_range in ((low, LOW), (high, HIGH)):
+        create_store(storage, child, hash_range=hash_range, subscriptions=[])
+        storage.inherit_producer_sequences([parent], child)
+        assert [(m.hash_range, m.last_sequence) for m in storage.producer_sequences(child, producer="p")] == [
+            (hash_range, 4)
+        ]
+    assert storage.append(low, [batch(0, 5, within=LOW)], producer="p")[0].duplicate
+    storage.append(low, [batch(5, 8, within=LOW)], producer="p")
+    storage.append(high, [batch(100, 101, within=HIGH)], producer="p")
+    for key in (low, high):
+        storage.terminate(key)
+    create_store(storage, merged, hash_range=FULL_RANGE, subscriptions=[])
+    for _ in range(2):
+        storage.inherit_producer_sequences([low, high], merged)
+    inherited = [(m.hash_range, m.last_sequence) for m in storage.producer_sequences(merged, producer="p")]
+    assert inherited == [(LOW, 7), (HIGH, 100)]
+    with pytest.raises(BatchPartlyDuplicate) as caught:
+        storage.append(merged, [batch(8, 30)], producer="p")
+    assert caught.value.marks == [[LOW.start, LOW.end, 7], [HIGH.start, HIGH.end, 100]]
+    assert not storage.append(merged, [batch(8, 10, within=LOW)], producer="p")[0].duplicate
+    assert storage.append(merged, [batch(50, 60, within=HIGH)], producer="p")[0].duplicate
+
+
+def test_inheriting_requires_terminated_parents(storage: SegmentStorage) -> None:
+    parent, child = new_store(storage), new_store(storage)
+    with pytest.raises(ValueError, match="must be terminated"):
+        storage.inherit_producer_sequences([parent], child)
+
+
+def test_keyless_batch_is_deduplicated_by_routing_hash(storage: SegmentStorage) -> None:
+    parent, low, high = (SegmentKey(fresh_key().incarnation, number) for number in range(3))
+    keyless = [
+        encode_batch([Record(None, b"", 7)], published_at_ms=0, keyless_hash=routing_hash)
+        for routing_hash in (None, LOW.start, HIGH.start)
+    ]
+    create_store(storage, parent, hash_range=FULL_RANGE, subscriptions=[])
+    storage.append(parent, keyless[:1], producer="p")
+    storage.terminate(parent)
+    for child, hash_range in ((low, LOW), (high, HIGH)):
+        create_store(storage, child, hash_range=hash_range, subscriptions=[])
+    storage.inherit_producer_sequences([parent], low)
+    assert [result.duplicate for result in storage.append(low, keyless[:2], producer="p")] == [True, True]
+    assert not storage.append(high, keyless[2:], producer="p")[0].duplicate
+
+
+def test_trim_preserves_sequences_and_offsets(storage: SegmentStorage) -> None:
+    key, child = new_store(storage), new_store(storage)
+    storage.append(key, [batch(0, 4)], producer="old")
+    storage.append(key, [batch(0, 4), batch(4, 8)], producer="p")
+    assert storage.trim(key, before_offset=3, max_batches=10) == 0
+    assert storage.trim(key, before_offset=11, max_batches=1) == 4
+    assert storage.trim(key, before_offset=11, max_batches=10) == 8
+    assert sequences(storage, key) == [4, 5, 6, 7]
+    for _ in range(2):
+        assert storage.trim(key, before_offset=99, max_batches=10) == 12
+    assert storage.append(key, [batch(0, 4), batch(4, 8)], producer="p") == [AppendResult(-1, True)] * 2
+    assert storage.append(key, [batch(0, 4)], producer="old") == [AppendResult(-1, True)]
+    assert storage.append(key, [batch(8, 9)], producer="p") == [AppendResult(12, False)]
+    assert storage.read(key, offset=0, max_bytes=1, max_batches=1).batches[0].base_offset == 12
+    storage.terminate(key)
+    storage.inherit_producer_sequences([key], child)
+    inherited = {
+        name: storage.producer_sequences(child, producer=name)[0].last_sequence for name in ("old", "p")
+    }
+    assert inherited == {"old": 3, "p": 8}
+
+
+def test_resent_records_are_stored_once_and_in_order(storage: SegmentStorage) -> None:
+    @settings(max_examples=40, deadline=None, derandomize=True)
+    @given(st.data())
+    def history(data: st.DataObject) -> None:
+        check_history(storage, data)
+
+    history()
