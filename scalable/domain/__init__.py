@@ -1,1 +1,1 @@
-"""The rules of scalable topics as pure values and functions: no I/O, no clock, no randomness."""
+"""Pure domain logic for scalable topics, with no I/O, clock or randomness."""

@@ -1,7 +1,7 @@
-"""Who may do what where: rights, the scopes that they hold in, and what one right implies.
+"""Permissions, scopes and the authorization check.
 
-A grant on a tenant holds in all its namespaces, one on a namespace for all its topics. Names are compared as
-they are written, so a scope may name what does not exist: who has no right learns nothing of that.
+A grant on a tenant applies to all of its namespaces, and a grant on a namespace to all of its topics. The
+check compares names only, so it never reveals whether a resource exists.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from scalable.domain.errors import InvalidName
 from scalable.domain.names import validate_part
 
 SYSTEM_TENANT = "system"
-"""Its topics belong to the product's own machinery alone."""
+"""The tenant reserved for internal topics."""
 
 
-def role_of_user(name: str) -> str:
-    """The role of a user of the dashboard, to which grants are made."""
+def user_role(name: str) -> str:
+    """Return the role that represents a dashboard user in grants."""
     return f"user:{name}"
 
 
 def validate_role(role: str) -> str:
-    """Give back a role that may be given rights; raises InvalidName, also for one that looks like another."""
+    """Return `role`, or raise InvalidName. Surrounding spaces are rejected to prevent look-alike roles."""
     if role != role.strip():
         raise InvalidName(field="role", value=role, problem="it begins or ends with a space")
     return validate_part(role, "role")
 
 
 class Permission(StrEnum):
-    """What a door asks for: the first four in the scope that its path names, the others as such."""
+    """A permission that an endpoint can require. The grantable ones are scoped; the others are global."""
 
     PRODUCE = "produce"
     CONSUME = "consume"
@@ -39,13 +39,12 @@ class Permission(StrEnum):
     SUPERUSER = "superuser"
     SYSTEM = "system"
     OBSERVE = "observe"
-    """A superuser, or the product's own machinery: figures of the whole instance."""
+    """Read instance-wide metrics. Held by superusers and system components."""
     KNOWN = "known"
-    """Any valid token or session; what is answered is no secret, or is cut to the subject's rights."""
+    """Held by any authenticated caller. For responses that are not sensitive or are filtered per caller."""
 
 
 GRANTABLE = frozenset({Permission.PRODUCE, Permission.CONSUME, Permission.LOOKUP, Permission.ADMIN})
-"""What a grant may hold."""
 
 _IMPLIED = {
     Permission.PRODUCE: frozenset({Permission.PRODUCE, Permission.LOOKUP}),
@@ -56,7 +55,7 @@ _IMPLIED = {
 
 
 class Level(StrEnum):
-    """How much of the name space a scope covers."""
+    """The granularity of a scope."""
 
     TENANT = "tenant"
     NAMESPACE = "namespace"
@@ -65,50 +64,49 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Scope:
-    """A tenant, a namespace of it, or a topic of that; the empty strings stand for all of them."""
+    """A tenant, namespace or topic. An empty part matches everything at its level."""
 
     tenant: str = ""
     namespace: str = ""
     topic: str = ""
 
     @classmethod
-    def of_path(cls, path: Mapping[str, str], level: Level = Level.TOPIC) -> Scope:
-        """The scope that the parts of a path name, down to the level; parts are not checked."""
+    def from_path(cls, path: Mapping[str, str], level: Level = Level.TOPIC) -> Scope:
+        """Build a scope from unvalidated URL path parameters, down to `level`."""
         depth = list(Level).index(level) + 1
         return cls(*(path.get(part.value, "") for part in list(Level)[:depth]))
 
     @property
     def is_system(self) -> bool:
-        """True inside the tenant of the product's own machinery."""
         return self.tenant == SYSTEM_TENANT
 
     @property
-    def around(self) -> tuple[Scope, ...]:
-        """The scopes whose grants hold here: the tenant, the namespace, the topic."""
+    def enclosing(self) -> tuple[Scope, ...]:
+        """The scopes whose grants apply to this one, from the tenant down to the scope itself."""
         parts = (self.tenant, self.namespace, self.topic)
         return tuple(Scope(*parts[:depth]) for depth in (1, 2, 3) if parts[depth - 1])
 
 
 Grants = Mapping[Scope, frozenset[Permission]]
-"""What a role was granted, by scope."""
+"""A role's granted permissions by scope."""
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Whoever asks: a role, and whether it is a superuser or the product's own machinery."""
+    """An authenticated caller. `system` is true for internal components such as the load pipeline."""
 
     role: str
     superuser: bool = False
     system: bool = False
     token_id: str = ""
-    """The id (`jti`) of the token that speaks for it; the empty one cannot be revoked by itself."""
+    """The token's `jti` claim. A token without one cannot be revoked individually."""
     expires_at_seconds: float | None = None
-    """When its token expires, in seconds since the epoch; None is never."""
+    """The token's expiry in Unix seconds, or None if it never expires."""
 
 
-def allowed(subject: Subject, right: Permission, scope: Scope, grants: Grants) -> bool:
-    """True when the subject, whose role was granted `grants`, has the right in the scope."""
-    match right:
+def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Grants) -> bool:
+    """Return whether `subject` has `permission` in `scope`, based on its role's `grants`."""
+    match permission:
         case Permission.KNOWN:
             return True
         case Permission.SUPERUSER:
@@ -118,12 +116,12 @@ def allowed(subject: Subject, right: Permission, scope: Scope, grants: Grants) -
         case Permission.OBSERVE:
             return subject.superuser or subject.system
     if scope.is_system:
-        return subject.system or (subject.superuser and right is Permission.LOOKUP)
-    if subject.superuser or (subject.system and right is Permission.LOOKUP):
+        return subject.system or (subject.superuser and permission is Permission.LOOKUP)
+    if subject.superuser or (subject.system and permission is Permission.LOOKUP):
         return True
-    return any(right in implied(grants.get(each, frozenset())) for each in scope.around)
+    return any(permission in implied(grants.get(outer, frozenset())) for outer in scope.enclosing)
 
 
 def implied(actions: frozenset[Permission]) -> frozenset[Permission]:
-    """The rights that actions give: to administer is to do all; to produce or consume is to look, too."""
+    """Expand granted permissions: admin implies all grantable ones; produce and consume imply lookup."""
     return frozenset().union(*(_IMPLIED[action] for action in actions))

@@ -1,4 +1,4 @@
-"""Batch jobs on Spark: kinds, states, and what each kind may be told."""
+"""Kinds, states and option validation for Spark batch jobs."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import NamespaceName
 
 PUBLISHED_RULES = ("pravega", "ydb")
-"""Rules that a replay compares with, beside the profiles."""
+"""Scaling rules of other systems that a replay can use as baselines."""
 MAX_POLICIES = 16
 MAX_SEGMENTS = 65_536
 MAX_RATE = 1e12
 MAX_WARM_UP_SECONDS = 86_400.0
 FIRST_DAY = date(1970, 1, 1)
-"""Minutes of a history are counted from here."""
+"""The earliest valid day, because load history uses Unix time."""
 DAY_OPTIONS = ("day", "lastDay", "before")
 _DAY = re.compile(r"\d{4}-\d{2}-\d{2}", re.ASCII)
 _POLICY_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
 class JobKind(StrEnum):
-    """What is done; the value is the name of the module that does it."""
+    """A type of batch job. The value is the name of the module that implements it."""
 
     DAILY_REPORT = "daily_report"
     COMPACT = "compact"
@@ -35,7 +35,7 @@ class JobKind(StrEnum):
 
 
 class JobState(StrEnum):
-    """How far a job is."""
+    """The lifecycle state of a job."""
 
     QUEUED = "QUEUED"
     RUNNING = "RUNNING"
@@ -44,8 +44,7 @@ class JobState(StrEnum):
     CANCELLED = "CANCELLED"
 
     @property
-    def is_over(self) -> bool:
-        """Tell whether nothing follows."""
+    def is_finished(self) -> bool:
         return self not in UNFINISHED
 
 
@@ -54,7 +53,7 @@ UNFINISHED = (JobState.QUEUED, JobState.RUNNING)
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Stages and tasks of a job, done and known so far."""
+    """A job's progress. The totals grow as Spark plans more stages."""
 
     stages_done: int = 0
     stages_total: int = 0
@@ -72,37 +71,38 @@ OPTIONS: Mapping[JobKind, frozenset[str]] = {
         }
     ),
 }
-"""The options of each kind; what is left out has the default of the job itself."""
+"""The options that each kind accepts. The job provides defaults for omitted ones."""
 
 
 def parse_day(text: str) -> date:
-    """Read a day written as `YYYY-MM-DD`; raises ValueError for anything else, and for one before 1970.
+    """Parse a `YYYY-MM-DD` date from 1970 onwards, or raise ValueError.
 
-    `date.fromisoformat` alone also takes `20261127` and `2026-W48-5`.
+    This is stricter than `date.fromisoformat`, which also accepts `20261127` and `2026-W48-5`.
     """
     day = date.fromisoformat(text)
     if not _DAY.fullmatch(text) or day < FIRST_DAY:
-        raise ValueError(f"{text!r} is no day such as 2026-11-27")
+        raise ValueError(f"{text!r} is not a YYYY-MM-DD date from 1970 onwards")
     return day
 
 
 def check_options(kind: JobKind, options: Mapping[str, Any], *, today: date) -> dict[str, Any]:
-    """Read what a job is told; a day (UTC) is `today` at the latest.
+    """Validate and normalize a job's options. Dates are in UTC and must not be after `today`.
 
-    Raises InvalidParameter, InvalidName, and for policies UnknownField, MalformedPolicy, PolicyInvalid.
+    Raises InvalidParameter or InvalidName. Policies can also raise UnknownField, MalformedPolicy or
+    PolicyInvalid.
     """
     checked = {}
     for name, value in options.items():
         if name not in OPTIONS[kind]:
-            raise _refused(name, value, f"a job of the kind {kind} has no such option")
+            raise _invalid(name, value, f"{kind} jobs have no such option")
         checked[name] = _day(name, value, today) if name in DAY_OPTIONS else _CHECKS[name](name, value)
     first, last = checked.get("day"), checked.get("lastDay")
     if last is not None and (first is None or last < first):
-        raise _refused("lastDay", last, "it is not after the day")
+        raise _invalid("lastDay", last, "it requires 'day' and must not be before it")
     return checked
 
 
-def _refused(name: str, value: object, problem: str) -> InvalidParameter:
+def _invalid(name: str, value: object, problem: str) -> InvalidParameter:
     return InvalidParameter(parameter=name, value=str(value)[:100], problem=problem)
 
 
@@ -110,9 +110,9 @@ def _day(name: str, value: Any, today: date) -> str:
     try:
         day = parse_day(value)
     except (TypeError, ValueError):
-        raise _refused(name, value, f"it is no day such as 2026-11-27, from {FIRST_DAY} on") from None
+        raise _invalid(name, value, f"it must be a YYYY-MM-DD date on or after {FIRST_DAY}") from None
     if day > today:
-        raise _refused(name, value, f"it has not begun: today, in UTC, is {today}")
+        raise _invalid(name, value, f"it is in the future (today is {today} in UTC)")
     return day.isoformat()
 
 
@@ -120,10 +120,10 @@ def _namespace(name: str, value: Any) -> str:
     return str(NamespaceName.parse(value)) if value else ""
 
 
-def _number(most: float, *, least: str = "above 0") -> Callable[[str, Any], float]:
+def _number(maximum: float, *, lower_bound: str = "above 0") -> Callable[[str, Any], float]:
     def check(name: str, value: Any) -> float:
-        if not 0 <= value <= most or (value == 0 and least == "above 0"):
-            raise _refused(name, value, f"it is {least}, and {most:g} at most")
+        if not 0 <= value <= maximum or (value == 0 and lower_bound == "above 0"):
+            raise _invalid(name, value, f"it must be {lower_bound} and at most {maximum:g}")
         return float(value)
 
     return check
@@ -137,21 +137,25 @@ def _profiles(name: str, value: Sequence[str]) -> list[str]:
     known = (*PROFILES, *PUBLISHED_RULES)
     for profile in value:
         if profile not in known:
-            raise _refused(name, profile, f"only {', '.join(known)} are known")
+            raise _invalid(name, profile, f"it must be one of {', '.join(known)}")
     return list(dict.fromkeys(value))
 
 
 def check_policies(name: str, value: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Read policies by the names under which their results are shown; raises what `check_options` does."""
+    """Validate a mapping of display names to policy overrides. Raises the same errors as `check_options`."""
     if len(value) > MAX_POLICIES:
-        raise _refused(name, len(value), f"it has {MAX_POLICIES} policies at most")
-    found = {}
+        raise _invalid(name, len(value), f"at most {MAX_POLICIES} policies are allowed")
+    policies = {}
     for policy, body in value.items():
         if not _POLICY_NAME.fullmatch(policy) or policy in PROFILES or policy in PUBLISHED_RULES:
-            raise _refused(name, policy, "a name has a-z, 0-9, . _ - and is not that of a profile")
-        found[policy] = parse_override(body)
-        validate(resolve(found[policy]).policy)
-    return found
+            raise _invalid(
+                name,
+                policy,
+                "a name must use only a-z, 0-9, '.', '_' and '-', and must not be a profile name",
+            )
+        policies[policy] = parse_override(body)
+        validate(resolve(policies[policy]).policy)
+    return policies
 
 
 _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
@@ -159,7 +163,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "segmentRate": _number(MAX_RATE),
     "capacity": _number(MAX_RATE),
     "maxSegments": _count,
-    "warmUpSeconds": _number(MAX_WARM_UP_SECONDS, least="0 or more"),
+    "warmUpSeconds": _number(MAX_WARM_UP_SECONDS, lower_bound="0 or more"),
     "profiles": _profiles,
     "policies": check_policies,
 }

@@ -1,4 +1,4 @@
-"""Names of topics and segments, as `topic://tenant/namespace/name` and `segment://.../0000-7fff-1`."""
+"""Parse and validate namespace, topic and segment names."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ _INVISIBLE = frozenset({"Cc", "Cs", "Zl", "Zp"})
 
 
 def validate_part(value: str, field: str) -> str:
-    """Return a tenant, namespace, topic, subscription or consumer name unchanged; raises InvalidName."""
-    problem = _problem_of(value)
+    """Return a valid tenant, namespace, topic, subscription or consumer name, or raise InvalidName."""
+    problem = _find_problem(value)
     if problem:
         raise InvalidName(field=field, value=value[:MAX_NAME_LENGTH], problem=problem)
     return value
 
 
-def _problem_of(value: str) -> str | None:
+def _find_problem(value: str) -> str | None:
     if not 1 <= len(value) <= MAX_NAME_LENGTH:
         return f"it has {len(value)} characters"
     if "/" in value:
         return "it contains '/'"
     if value in {".", ".."}:
-        return "it is a path step"
-    if not value.isprintable() and any(unicodedata.category(each) in _INVISIBLE for each in value):
+        return "'.' and '..' are reserved"
+    if not value.isprintable() and any(unicodedata.category(char) in _INVISIBLE for char in value):
         return "it contains a control character"
     return None
 
@@ -46,7 +46,7 @@ def _without_scheme(text: str, scheme: str, field: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True, order=True)
 class NamespaceName:
-    """The full name of a namespace; raises InvalidName when a part is invalid."""
+    """A fully qualified namespace name. Raises InvalidName if a part is invalid."""
 
     tenant: str
     namespace: str
@@ -60,21 +60,21 @@ class NamespaceName:
 
     @property
     def path(self) -> str:
-        """Give `tenant/namespace`."""
+        """The name as `tenant/namespace`."""
         return f"{self.tenant}/{self.namespace}"
 
     @classmethod
     def parse(cls, text: str) -> NamespaceName:
-        """Read `tenant/namespace`; raises InvalidName."""
+        """Parse `tenant/namespace`, or raise InvalidName."""
         parts = text.split("/")
         if len(parts) != 2:
-            raise InvalidName(field="namespace name", value=text, problem="it has not two parts")
+            raise InvalidName(field="namespace name", value=text, problem="expected tenant/namespace")
         return cls(*parts)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class TopicName:
-    """The full name of a topic; raises InvalidName when a part is invalid."""
+    """A fully qualified topic name. Raises InvalidName if a part is invalid."""
 
     tenant: str
     namespace: str
@@ -89,25 +89,27 @@ class TopicName:
 
     @property
     def path(self) -> str:
-        """Give `tenant/namespace/name`, without the scheme."""
+        """The name as `tenant/namespace/name`, without the scheme."""
         return f"{self.tenant}/{self.namespace}/{self.name}"
 
     @classmethod
     def parse(cls, text: str) -> TopicName:
-        """Read `topic://tenant/namespace/name`; raises InvalidName."""
+        """Parse `topic://tenant/namespace/name`, or raise InvalidName."""
         parts = _without_scheme(text, TOPIC_SCHEME, "topic name")
         if len(parts) != 3:
-            raise InvalidName(field="topic name", value=text, problem="it has not three parts")
+            raise InvalidName(
+                field="topic name", value=text, problem="expected topic://tenant/namespace/name"
+            )
         return cls(*parts)
 
 
 SAMPLES_TOPIC = TopicName("system", "load", "samples")
-"""Where nodes publish what they measure, and the load pipeline begins."""
+"""The system topic to which nodes publish samples for the load pipeline."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class SegmentName:
-    """The full name of a segment: its topic, range and id."""
+    """A fully qualified segment name."""
 
     topic: TopicName
     hash_range: HashRange
@@ -118,14 +120,18 @@ class SegmentName:
 
     @property
     def descriptor(self) -> str:
-        """Give the last part of the name, as in `0000-7fff-1`."""
+        """The last part of the name, such as `0000-7fff-1`."""
         return f"{self.hash_range.hex}-{self.segment_id}"
 
     @classmethod
     def parse(cls, text: str) -> SegmentName:
-        """Read `segment://tenant/namespace/name/0000-7fff-1`; raises InvalidName, InvalidRange."""
+        """Parse `segment://tenant/namespace/name/0000-7fff-1`, or raise InvalidName or InvalidRange."""
         parts = _without_scheme(text, SEGMENT_SCHEME, "segment name")
         match = _DESCRIPTOR.fullmatch(parts[-1])
         if len(parts) != 4 or match is None:
-            raise InvalidName(field="segment name", value=text, problem="it has no topic and descriptor")
+            raise InvalidName(
+                field="segment name",
+                value=text,
+                problem="expected segment://tenant/namespace/name/start-end-id",
+            )
         return cls(TopicName(*parts[:3]), HashRange.parse_hex(match["hex"]), int(match["segment_id"]))

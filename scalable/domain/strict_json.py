@@ -1,6 +1,7 @@
-"""JSON that somebody else wrote: however deep it nests, what cannot be read is a ValueError.
+"""Parse untrusted JSON.
 
-JSON objects that have a name twice: readers take one value or the other, so that nobody may guess.
+Excessive nesting raises a ValueError instead of a RecursionError. Duplicate keys can be rejected, because
+parsers disagree on which value wins.
 """
 
 from __future__ import annotations
@@ -9,32 +10,33 @@ import json
 from typing import Any
 
 MAX_DEPTH = 100
+MAX_SHOWN_CHARACTERS = 100
 
 
 class NestedTooDeep(ValueError):
-    """Lists and objects are in one another more often than can be followed, or than makes sense."""
+    """The JSON document is nested too deeply."""
 
     def __init__(self) -> None:
-        super().__init__("lists and objects nest too deep")
+        super().__init__("arrays and objects are nested too deeply")
 
 
-def load_json(text: str | bytes | bytearray, **reading: Any) -> Any:
-    """Read JSON with these options of `json.loads`; raises ValueError, of which NestedTooDeep is one."""
+def load_json(text: str | bytes | bytearray, **options: Any) -> Any:
+    """Like `json.loads`, but raise NestedTooDeep instead of RecursionError."""
     try:
-        return json.loads(text, **reading)
+        return json.loads(text, **options)
     except RecursionError as error:
         raise NestedTooDeep from error
 
 
-def load_shallow_json(text: str | bytes | bytearray, **reading: Any) -> Any:
-    """Read JSON that is written, sent or shown again later on, which takes more room than reading it.
+def load_shallow_json(text: str | bytes | bytearray, **options: Any) -> Any:
+    """Like `load_json`, but limit nesting to MAX_DEPTH.
 
-    Raises as `load_json`.
+    Use this for values that are serialized again later, which needs more stack than parsing.
     """
-    value = load_json(text, **reading)
+    value = load_json(text, **options)
     level = [value]
     for _ in range(MAX_DEPTH):
-        level = [child for each in level for child in _children(each)]
+        level = [child for parent in level for child in _children(parent)]
     if level:
         raise NestedTooDeep
     return value
@@ -46,26 +48,23 @@ def _children(value: object) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
-MAX_SHOWN_CHARACTERS = 100
-
-
-class RepeatedName(ValueError):
-    """An object has a name twice."""
+class DuplicateKey(ValueError):
+    """A JSON object contains the same key twice."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(f"the name {name[:MAX_SHOWN_CHARACTERS]!r} is in one object twice")
+        super().__init__(f"the key {name[:MAX_SHOWN_CHARACTERS]!r} appears twice in one object")
 
 
-def refuse_repeated_names(pairs: list[tuple[str, Any]]) -> None:
-    """Refuse an object of these pairs that has a name twice; raises RepeatedName."""
+def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> None:
+    """Raise DuplicateKey if a key occurs more than once."""
     names: set[str] = set()
     for name, _ in pairs:
         if name in names:
-            raise RepeatedName(name)
+            raise DuplicateKey(name)
         names.add(name)
 
 
-def unique_names(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Give the object of these pairs, as `object_pairs_hook` of a JSON reader; raises RepeatedName."""
-    refuse_repeated_names(pairs)
+def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a dict or raise DuplicateKey. Intended as the `object_pairs_hook` of a JSON parser."""
+    reject_duplicate_keys(pairs)
     return dict(pairs)

@@ -1,1 +1,1 @@
-"""Replay of load against scaling rules, on a virtual clock; of the product it sees only the domain."""
+"""Simulate autoscaling policies against recorded or synthetic load on a virtual clock."""

@@ -1,7 +1,7 @@
-"""Published scaling rules of other systems, for comparison.
+"""The published scaling rules of Pravega and YDB, used as baselines.
 
-Pravega's auto-scaling by event rate: means over 2, 5, 10 and 20 minutes, and ages of 10 and 20 minutes. YDB's
-splitting of tables by load: above 90 % of what a partition can take for a while, below 30 % to merge.
+Pravega compares 2, 5, 10 and 20-minute mean rates with a target rate. YDB splits a partition that stays
+above 90% of its capacity and merges partitions that stay below 30%.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import numpy.typing as npt
 from scalable.domain.autoscale.decision import Action, Merge, Split
 from scalable.domain.autoscale.split_points import even_cuts
 from scalable.replay.history import History
-from scalable.replay.world import World
+from scalable.replay.topic import SimulatedTopic
 
 PRAVEGA_TARGET = 10_000.0
 PRAVEGA_SPLIT_AGE_SECONDS = 600
@@ -24,62 +24,64 @@ Mask = npt.NDArray[np.bool_]
 
 
 class PravegaRules:
-    """Splits into as many parts as the target rate asks for, and merges pairs, each step."""
+    """Split hot segments into enough children to meet the target rate, and merge cold pairs."""
 
     interval_seconds = 0.0
 
     def __init__(self, history: History) -> None:
         self.means = {minutes: history.mean(minutes * 60.0) for minutes in (2, 5, 10, 20)}
 
-    def actions(self, world: World, step: int, now_ms: int) -> list[Action]:
-        """Give what the rules do at a step; most need no look at each segment."""
-        if not (self._may_split(world, step) or self._may_merge(world, step)):
+    def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> list[Action]:
+        """Return the actions for a step. A cheap pre-check skips the per-segment work on most steps."""
+        if not (self._may_split(topic, step) or self._may_merge(topic, step)):
             return []
-        two, five, ten, twenty = (world.shares * self.means[minutes][step] for minutes in (2, 5, 10, 20))
-        age = now_ms / 1000 - world.created_seconds
+        two, five, ten, twenty = (topic.shares * self.means[minutes][step] for minutes in (2, 5, 10, 20))
+        age = now_ms / 1000 - topic.created_seconds
         target = PRAVEGA_TARGET
         hot = (age > PRAVEGA_SPLIT_AGE_SECONDS) & ((two > 5 * target) | (five > 2 * target) | (ten > target))
         largest = np.maximum(np.maximum(two, five), ten)
         cold = (age > PRAVEGA_MERGE_AGE_SECONDS) & (largest < target) & (twenty < target / 2)
-        return list(_scaled(world, hot, cold, lambda index: max(2, int(largest[index] / target))))
+        return list(_scaling_actions(topic, hot, cold, lambda index: max(2, int(largest[index] / target))))
 
-    def _may_split(self, world: World, step: int) -> bool:
-        two, five, ten = (world.largest_share * self.means[minutes][step] for minutes in (2, 5, 10))
+    def _may_split(self, topic: SimulatedTopic, step: int) -> bool:
+        two, five, ten = (topic.largest_share * self.means[minutes][step] for minutes in (2, 5, 10))
         return bool(two > 5 * PRAVEGA_TARGET or five > 2 * PRAVEGA_TARGET or ten > PRAVEGA_TARGET)
 
-    def _may_merge(self, world: World, step: int) -> bool:
-        *means, twenty = (world.smallest_share * self.means[minutes][step] for minutes in (2, 5, 10, 20))
+    def _may_merge(self, topic: SimulatedTopic, step: int) -> bool:
+        *means, twenty = (topic.smallest_share * self.means[minutes][step] for minutes in (2, 5, 10, 20))
         return bool(max(means) < PRAVEGA_TARGET and twenty < PRAVEGA_TARGET / 2)
 
 
 class YdbRules:
-    """Halves what stayed hot, and merges pairs that stayed cold."""
+    """Halve segments that stay hot, and merge pairs that stay cold."""
 
     interval_seconds = 0.0
 
     def __init__(self, history: History) -> None:
         self.lowest, self.highest = history.lowest(YDB_SECONDS), history.peak(YDB_SECONDS)
-        self.capacity = history.setup.capacity
+        self.capacity = history.config.capacity
 
-    def actions(self, world: World, step: int, now_ms: int) -> list[Action]:
-        """Give what the rules do at a step; a segment that is too young has not stayed anything."""
-        hottest, coldest = world.largest_share * self.lowest[step], world.smallest_share * self.highest[step]
+    def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> list[Action]:
+        """Return the actions for a step, ignoring segments younger than the observation window."""
+        hottest, coldest = topic.largest_share * self.lowest[step], topic.smallest_share * self.highest[step]
         if hottest <= YDB_SPLIT_SHARE * self.capacity and coldest >= YDB_MERGE_SHARE * self.capacity:
             return []
-        old = now_ms / 1000 - world.created_seconds >= YDB_SECONDS
-        hot = old & (world.shares * self.lowest[step] > YDB_SPLIT_SHARE * self.capacity)
-        cold = old & (world.shares * self.highest[step] < YDB_MERGE_SHARE * self.capacity)
-        return list(_scaled(world, hot, cold, lambda index: 2))
+        old = now_ms / 1000 - topic.created_seconds >= YDB_SECONDS
+        hot = old & (topic.shares * self.lowest[step] > YDB_SPLIT_SHARE * self.capacity)
+        cold = old & (topic.shares * self.highest[step] < YDB_MERGE_SHARE * self.capacity)
+        return list(_scaling_actions(topic, hot, cold, lambda index: 2))
 
 
-def _scaled(world: World, hot: Mask, cold: Mask, children: Callable[[int], int]) -> Iterator[Action]:
-    """Split every hot segment while there is room, and merge cold neighbours in pairs, lowest range first."""
-    active, room = world.layout.active, world.room
+def _scaling_actions(
+    topic: SimulatedTopic, hot: Mask, cold: Mask, children: Callable[[int], int]
+) -> Iterator[Action]:
+    """Split hot segments up to the segment limit and merge adjacent cold pairs, in range order."""
+    active, headroom = topic.layout.active, topic.headroom
     for index in np.flatnonzero(hot).tolist():
         segment = active[index]
-        count = min(children(index), room + 1, segment.hash_range.size)
+        count = min(children(index), headroom + 1, segment.hash_range.size)
         if count >= 2:
-            room -= count - 1
+            headroom -= count - 1
             yield Split(segment.segment_id, even_cuts(segment.hash_range, count))
     index = 0
     while index < len(active) - 1:

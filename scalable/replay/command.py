@@ -1,4 +1,4 @@
-"""`./run replay`: play a trace by one or more rules."""
+"""Replay load traces against one or more autoscaling policies."""
 
 from __future__ import annotations
 
@@ -14,106 +14,119 @@ from rich.console import Console
 
 from scalable.domain.autoscale.policy import PROFILES, parse_override, validate
 from scalable.domain.errors import ScalableError
-from scalable.domain.strict_json import RepeatedName, load_shallow_json, unique_names
+from scalable.domain.strict_json import DuplicateKey, load_shallow_json, unique_keys
 from scalable.replay import keys, plot, studies, synthetic, table, traces
-from scalable.replay.config import Setup
-from scalable.replay.profile import policy_of
+from scalable.replay.config import ReplayConfig
+from scalable.replay.profile import resolve_policy
 from scalable.replay.run import RULES, load_named, replay
-from scalable.replay.traces import TraceUnreadable
+from scalable.replay.traces import InvalidTrace
+
+NON_STUDY_OPTIONS = ("trace", "profile", "policy", "keys", "json", "picture")
 
 
 def parser() -> argparse.ArgumentParser:
-    """Describe the command's options; each number of the set-up is one."""
+    """Build the argument parser, with one option for each `ReplayConfig` field."""
     shapes = ", ".join(synthetic.SHAPES)
-    made = argparse.ArgumentParser(prog="./run replay", description=__doc__, allow_abbrev=False)
-    made.add_argument(
+    arguments = argparse.ArgumentParser(prog="./run replay", description=__doc__, allow_abbrev=False)
+    arguments.add_argument(
         "--trace",
         metavar="F",
         action="append",
-        help=f"CSV file (timestamp,value), a bundled trace ({', '.join(traces.bundled())}) or a made-up load "
-        f"({shapes}); may be repeated; default: all bundled ones",
+        help=f"CSV file (timestamp,value), bundled trace ({', '.join(traces.bundled())}) or synthetic load "
+        f"({shapes}); repeatable; default: all bundled traces",
     )
-    made.add_argument(
-        "--profile", action="append", choices=RULES, help="may be repeated; default: that of --policy, or all"
+    arguments.add_argument(
+        "--profile",
+        action="append",
+        choices=RULES,
+        help="profile or baseline to replay; repeatable; default: the profile in --policy, or all",
     )
-    made.add_argument(
+    arguments.add_argument(
         "--policy",
         type=Path,
         metavar="FILE",
-        help="JSON override of policy fields, for profiles; one that names a profile is played on that, "
-        "unless --profile is given",
+        help="JSON file of policy fields that override each profile; --profile takes precedence "
+        "over a profile named in the file",
     )
-    made.add_argument("--keys", default="uniform", metavar="K", help="uniform, zipf:A or dominant:SHARE")
-    made.add_argument("--json", action="store_true", help="one JSON object a line, no table")
-    made.add_argument("--picture", type=Path, metavar="FILE.png", help="draw load, capacity and segments")
-    made.add_argument("--study", choices=studies.STUDIES, help="a table of docs/how-to/autoscaling.md, as Markdown")
-    group = made.add_argument_group("set-up")
-    for number in fields(Setup):
-        kind = int if number.type == "int" else float
-        name, text = f"--{number.name.replace('_', '-')}", number.metadata["help"]
+    arguments.add_argument(
+        "--keys",
+        default="uniform",
+        metavar="K",
+        help="key distribution: uniform, zipf:EXPONENT or dominant:SHARE",
+    )
+    arguments.add_argument(
+        "--json", action="store_true", help="print one JSON object per line instead of a table"
+    )
+    arguments.add_argument(
+        "--picture", type=Path, metavar="FILE.png", help="save a plot of load, capacity and segment count"
+    )
+    arguments.add_argument(
+        "--study", choices=studies.STUDIES, help="run a predefined study and print a Markdown table"
+    )
+    group = arguments.add_argument_group("simulation parameters")
+    for field in fields(ReplayConfig):
+        kind = int if field.type == "int" else float
+        name, text = f"--{field.name.replace('_', '-')}", field.metadata["help"]
         group.add_argument(
-            name, type=kind, default=number.default, metavar="N", help=f"{text}; default: {number.default:g}"
+            name, type=kind, default=field.default, metavar="N", help=f"{text}; default: {field.default:g}"
         )
-    return made
+    return arguments
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command; exit status 2 for what cannot be read."""
+    """Run the command and return its exit status, which is 2 for invalid input."""
     options = parser().parse_args(argv)
     try:
-        setup = Setup(**{number.name: getattr(options, number.name) for number in fields(Setup)})
+        config = ReplayConfig(**{field.name: getattr(options, field.name) for field in fields(ReplayConfig)})
         if options.study:
-            for lines in _study(options)(setup):
+            for lines in _study(options)(config):
                 print(lines, end="", flush=True)
             return 0
-        return _play(options, setup, _override(options.policy))
-    except (TraceUnreadable, ScalableError, ValueError, OSError) as error:
+        return _run_replays(options, config, _read_override(options.policy))
+    except (InvalidTrace, ScalableError, ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
 
 
-def _study(options: argparse.Namespace) -> Callable[[Setup], Iterator[str]]:
-    """Give a study, which chooses traces, rules and keys itself; raises ValueError for others."""
-    usual = parser().parse_args([])
-    extra = [f"--{name}" for name in CHOICES if getattr(options, name) != getattr(usual, name)]
+def _study(options: argparse.Namespace) -> Callable[[ReplayConfig], Iterator[str]]:
+    """Return the selected study, or raise ValueError if options conflict with it."""
+    defaults = parser().parse_args([])
+    extra = [f"--{name}" for name in NON_STUDY_OPTIONS if getattr(options, name) != getattr(defaults, name)]
     if extra:
-        raise ValueError(f"--study takes no {', '.join(extra)}")
+        raise ValueError(f"--study cannot be combined with {', '.join(extra)}")
     return studies.STUDIES[options.study]
 
 
-CHOICES = ("trace", "profile", "policy", "keys", "json", "picture")
-
-
-def _override(path: Path | None) -> dict[str, Any]:
+def _read_override(path: Path | None) -> dict[str, Any]:
     if path is None:
         return {}
     try:
         text = path.read_text(encoding="utf-8-sig")
-        return parse_override(load_shallow_json(text, object_pairs_hook=unique_names))
-    except RepeatedName as error:
+        return parse_override(load_shallow_json(text, object_pairs_hook=unique_keys))
+    except DuplicateKey as error:
         raise ValueError(f"{path.name}: {error}") from None
     except ValueError as error:
-        raise ValueError(f"{path.name} is no JSON in UTF-8: {error}") from None
+        raise ValueError(f"{path.name} is not valid UTF-8 JSON: {error}") from None
 
 
-def _play(options: argparse.Namespace, setup: Setup, override: dict[str, Any]) -> int:
+def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: dict[str, Any]) -> int:
     spread = keys.parse(options.keys)
-    named = override.pop("profile", None)
-    rules = options.profile or ([named] if named else RULES)
+    policy_profile = override.pop("profile", None)
+    rules = options.profile or ([policy_profile] if policy_profile else RULES)
     for name in rules:
         if name in PROFILES:
-            validate(policy_of(name, override, setup.max_segments))
-    results, drawn = [], []
+            validate(resolve_policy(name, override, config.max_segments))
+    results, replays = [], []
     for name in options.trace or traces.bundled():
-        load = load_named(name, setup)
+        load = load_named(name, config)
         for rule in rules:
-            result = replay(Path(name).stem, load, rule, setup=setup, keys=spread, override=override)
+            result = replay(Path(name).stem, load, rule, config=config, keys=spread, override=override)
             results.append(result[0])
-            drawn.append(result)
+            replays.append(result)
             if options.json:
                 print(json.dumps(result[0].to_json()), flush=True)
     if not options.json:
         table.show(results, Console())
     if options.picture:
-        plot.draw(drawn, options.picture)
+        plot.draw(replays, options.picture)
     return 0

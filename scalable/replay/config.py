@@ -1,58 +1,61 @@
-"""The numbers of a replay."""
+"""Simulation parameters."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
-MOST = 1e12
-MOST_PARTS = 65_536
+MAX_VALUE = 1e12
+MAX_PARTS = 65_536
 
 
-def _number(default: float, what: str, *, least: float = 0, most: float = MOST) -> float:
-    value: float = field(default=default, metadata={"help": what, "least": least, "most": most})
+def _number(default: float, help_text: str, *, minimum: float = 0, maximum: float = MAX_VALUE) -> float:
+    value: float = field(
+        default=default, metadata={"help": help_text, "minimum": minimum, "maximum": maximum}
+    )
     return value
 
 
-def _positive(default: float, what: str) -> float:
-    return _number(default, what, least=1e-6)
+def _positive(default: float, help_text: str) -> float:
+    return _number(default, help_text, minimum=1e-6)
 
 
-def _count(default: int, what: str, *, most: float = MOST) -> int:
-    value: int = field(default=default, metadata={"help": what, "least": 1, "most": most})
+def _count(default: int, help_text: str, *, maximum: float = MAX_VALUE) -> int:
+    value: int = field(default=default, metadata={"help": help_text, "minimum": 1, "maximum": maximum})
     return value
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Setup:
-    """All numbers of a replay, options of the command; ValueError for one out of its bounds."""
+class ReplayConfig:
+    """Simulation parameters, each also a command-line option. Raises ValueError if one is out of range."""
 
     scale_percentile: float = _number(
-        99.5, "the percentile of a trace's values that is scaled to the rate", most=100
+        99.5, "percentile of the trace that is scaled to --scale-rate", maximum=100
     )
-    scale_rate: float = _positive(400_000, "messages a second at that percentile")
-    cap_rate: float = _positive(620_000, "messages a second at most")
-    step_seconds: float = _positive(10, "length of a step")
-    points: int = _count(2_016, "points of a trace that are played at most")
-    coarse_points: int = _count(672, "the same for traces with half an hour or more between points")
+    scale_rate: float = _positive(400_000, "messages per second at --scale-percentile")
+    cap_rate: float = _positive(620_000, "maximum messages per second after scaling")
+    step_seconds: float = _positive(10, "duration of a simulation step")
+    points: int = _count(2_016, "maximum number of trace points to replay")
+    coarse_points: int = _count(672, "replaces --points for traces sampled every 30 minutes or less often")
     warm_up_seconds: float = _number(
-        1_800, "so long at the start nothing is counted, where the load is longer"
+        1_800, "initial period excluded from the results, unless it covers the whole trace"
     )
-    capacity: float = _positive(12_500, "messages a second that a segment can take")
-    initial_segments: int = _count(8, "equally wide segments at the start", most=MOST_PARTS)
-    max_segments: int = _count(64, "segments at most, whatever the rule")
-    rate_window_seconds: float = _positive(60, "time constant of the mean that rules see")
-    trend_seconds: float = _positive(30, "the slope is that over so many seconds")
-    report_delay_seconds: float = _number(0, "rules see loads that are so old")
-    material_change: float = _number(0, "a load is reported when it moved by more than this share; 0: always")
-    heat_parts: int = _count(32, "equal parts of a segment in which its load is known", most=MOST_PARTS)
+    capacity: float = _positive(12_500, "capacity of one segment in messages per second")
+    initial_segments: int = _count(8, "initial number of segments", maximum=MAX_PARTS)
+    max_segments: int = _count(64, "maximum number of segments")
+    rate_window_seconds: float = _positive(60, "time constant of the moving average that the rules use")
+    trend_seconds: float = _positive(30, "window over which the load trend is measured")
+    report_delay_seconds: float = _number(0, "delay before the rules see the load")
+    material_change: float = _number(0, "relative change required to report a new load; 0 reports every step")
+    heat_parts: int = _count(32, "number of bins in each segment's load histogram", maximum=MAX_PARTS)
 
     def __post_init__(self) -> None:
-        """Raise ValueError for what is out of its bounds, NaN too."""
-        for number in fields(self):
-            least, most = number.metadata["least"], number.metadata["most"]
-            value = getattr(self, number.name)
-            if not least <= value <= most:
-                raise ValueError(f"{number.name} is {value:g}: it must be from {least:g} to {most:g}")
+        for option in fields(self):
+            minimum, maximum = option.metadata["minimum"], option.metadata["maximum"]
+            value = getattr(self, option.name)
+            if not minimum <= value <= maximum:
+                raise ValueError(
+                    f"{option.name} is {value:g}: it must be between {minimum:g} and {maximum:g}"
+                )
         if self.initial_segments > self.max_segments:
-            most = f"max_segments ({self.max_segments})"
-            raise ValueError(f"initial_segments is {self.initial_segments}: it must not be above {most}")
+            maximum = f"max_segments ({self.max_segments})"
+            raise ValueError(f"initial_segments is {self.initial_segments}: it must not be above {maximum}")

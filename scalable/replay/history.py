@@ -1,6 +1,6 @@
-"""What rules see of a load at each step: means, peaks and slopes, worked out for the whole series at once.
+"""Moving averages, peaks and slopes, precomputed for a whole load series.
 
-The spread of keys does not change during a replay, so that a segment's mean is its share of the topic's.
+The key distribution is constant during a replay, so a segment's values are a fixed share of the topic's.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from functools import cache
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from scalable.replay.config import Setup
+from scalable.replay.config import ReplayConfig
 from scalable.replay.traces import Series
 
 
 class History:
-    """The load of a replay and its derivatives, each by step."""
+    """A load series and its derived series, indexed by step."""
 
-    def __init__(self, load: Series, setup: Setup) -> None:
-        self.setup = setup
+    def __init__(self, load: Series, config: ReplayConfig) -> None:
+        self.config = config
         self.load = load
-        delay = min(len(load), round(setup.report_delay_seconds / setup.step_seconds))
+        delay = min(len(load), round(config.report_delay_seconds / config.step_seconds))
         self.seen = np.concatenate([np.full(delay, load[0]), load])[: len(load)]
         self.mean = cache(self._mean)
         self.peak = cache(self._peak)
         self.lowest = cache(self._lowest)
 
     def _mean(self, seconds: float) -> Series:
-        """Give the exponential mean with this time constant, which begins at the first value."""
-        weight = 1 - math.exp(-self.setup.step_seconds / seconds)
+        """Return the exponential moving average with a time constant of `seconds`."""
+        weight = 1 - math.exp(-self.config.step_seconds / seconds)
         means = np.empty_like(self.seen)
         current = self.seen[0]
         for step, rate in enumerate(self.seen):
@@ -39,19 +39,19 @@ class History:
 
     @property
     def rate(self) -> Series:
-        """Give the mean by which rules judge."""
-        return self.mean(self.setup.rate_window_seconds)
+        """The smoothed rate that the rules evaluate."""
+        return self.mean(self.config.rate_window_seconds)
 
     def _steps(self, seconds: float) -> int:
-        """Give a span in steps; before the load's first all is as there, and more of that tells nothing."""
-        return min(len(self.load), max(1, round(seconds / self.setup.step_seconds)))
+        """Convert a duration to steps, capped at the length of the series."""
+        return min(len(self.load), max(1, round(seconds / self.config.step_seconds)))
 
     def _peak(self, seconds: float) -> Series:
-        """Give the highest mean of the last so many seconds."""
+        """Return the rolling maximum of the smoothed rate."""
         return self._extreme(self._steps(seconds), highest=True)
 
     def _lowest(self, seconds: float) -> Series:
-        """Give the lowest mean of the last so many seconds."""
+        """Return the rolling minimum of the smoothed rate."""
         return self._extreme(self._steps(seconds), highest=False)
 
     def _extreme(self, steps: int, *, highest: bool) -> Series:
@@ -62,8 +62,8 @@ class History:
 
     @property
     def slope(self) -> Series:
-        """Give the change a second over the last `trend_seconds`."""
-        steps = self._steps(self.setup.trend_seconds)
+        """The change per second over the last `trend_seconds`."""
+        steps = self._steps(self.config.trend_seconds)
         before = np.concatenate([np.full(steps, self.seen[0]), self.seen[:-steps]])
-        slopes: Series = (self.seen - before) / (steps * self.setup.step_seconds)
+        slopes: Series = (self.seen - before) / (steps * self.config.step_seconds)
         return slopes

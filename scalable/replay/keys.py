@@ -1,4 +1,4 @@
-"""How load lies in the hash space."""
+"""Distributions of load over the hash space."""
 
 from __future__ import annotations
 
@@ -15,51 +15,51 @@ DOMINANT_KEY = "the-one"
 
 
 @dataclass(frozen=True)
-class KeySpread:
-    """The share of the load below each hash: `below[65536]` is 1."""
+class KeyDistribution:
+    """A cumulative distribution: `below[h]` is the fraction of the load on hashes less than `h`."""
 
     name: str
     below: Series
 
     def share(self, hash_range: HashRange) -> float:
-        """Give the share of the load in a range."""
+        """Return the fraction of the load in a range."""
         return float(self.below[hash_range.end + 1] - self.below[hash_range.start])
 
     def heat(self, hash_range: HashRange, parts: int) -> Series:
-        """Give the shares of equally wide parts of a range; a hash counts where its load is counted."""
+        """Return the fraction of the load in each of `parts` equal bins of a range."""
         hashes = np.arange(hash_range.size)
-        found = np.zeros(parts)
+        histogram = np.zeros(parts)
         shares = np.diff(self.below[hash_range.start : hash_range.end + 2])
-        np.add.at(found, hashes * parts // hash_range.size, shares)
-        return found
+        np.add.at(histogram, hashes * parts // hash_range.size, shares)
+        return histogram
 
 
-def uniform() -> KeySpread:
+def uniform() -> KeyDistribution:
     """Spread load evenly over all hashes."""
-    return KeySpread("uniform", np.linspace(0.0, 1.0, KEYSPACE_SIZE + 1))
+    return KeyDistribution("uniform", np.linspace(0.0, 1.0, KEYSPACE_SIZE + 1))
 
 
-def zipf(exponent: float, keys: int = ZIPF_KEYS) -> KeySpread:
-    """Spread load over keys of which the n-th most frequent comes with 1 / n ** exponent."""
+def zipf(exponent: float, keys: int = ZIPF_KEYS) -> KeyDistribution:
+    """Spread load over keys so that the n-th most frequent has the weight 1 / n ** exponent."""
     weights = np.arange(1, keys + 1, dtype=np.float64) ** -exponent
-    return _of_keys(f"zipf:{exponent:g}", [f"key-{number}" for number in range(keys)], weights)
+    return _from_weights(f"zipf:{exponent:g}", [f"key-{number}" for number in range(keys)], weights)
 
 
-def dominant(share: float) -> KeySpread:
-    """Give one key a share of the load, and spread the rest evenly."""
+def dominant(share: float) -> KeyDistribution:
+    """Put `share` of the load on one key and spread the rest evenly."""
     below = np.linspace(0.0, 1.0 - share, KEYSPACE_SIZE + 1)
     below[segment_hash(key_hash(DOMINANT_KEY)) + 1 :] += share
-    return KeySpread(f"dominant:{share:g}", below)
+    return KeyDistribution(f"dominant:{share:g}", below)
 
 
-def _of_keys(name: str, keys: list[str], weights: Series) -> KeySpread:
+def _from_weights(name: str, keys: list[str], weights: Series) -> KeyDistribution:
     loads = np.zeros(KEYSPACE_SIZE)
     np.add.at(loads, [segment_hash(key_hash(key)) for key in keys], weights / weights.sum())
-    return KeySpread(name, np.concatenate([[0.0], np.cumsum(loads)]))
+    return KeyDistribution(name, np.concatenate([[0.0], np.cumsum(loads)]))
 
 
-def parse(text: str) -> KeySpread:
-    """Read `uniform`, `zipf:A` (0 < A <= 10) or `dominant:S` (0 < S < 1); raises ValueError."""
+def parse(text: str) -> KeyDistribution:
+    """Parse `uniform`, `zipf:A` or `dominant:S`, or raise ValueError."""
     if text == "uniform":
         return uniform()
     kind, _, rest = text.partition(":")
@@ -71,6 +71,4 @@ def parse(text: str) -> KeySpread:
         return zipf(number)
     if kind == "dominant" and 0 < number < 1:
         return dominant(number)
-    raise ValueError(
-        f"{text!r} is not uniform, zipf:A (A above 0, at most 10) or dominant:S (S between 0 and 1)"
-    )
+    raise ValueError(f"{text!r} is not uniform, zipf:A (0 < A <= 10) or dominant:S (0 < S < 1)")

@@ -1,4 +1,4 @@
-"""One replay from names: a trace, a rule, a policy and a spread of keys."""
+"""Look up traces and rules by name and run a single replay."""
 
 from __future__ import annotations
 
@@ -8,30 +8,30 @@ from typing import Any
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.replay import synthetic, traces
 from scalable.replay.baselines import PravegaRules, YdbRules
-from scalable.replay.config import Setup
+from scalable.replay.config import ReplayConfig
 from scalable.replay.history import History
-from scalable.replay.keys import KeySpread
-from scalable.replay.measures import Measures, measure
-from scalable.replay.profile import ProfileRules, policy_of
-from scalable.replay.simulation import Outcome, Rules, play
+from scalable.replay.keys import KeyDistribution
+from scalable.replay.metrics import ReplayMetrics, measure
+from scalable.replay.profile import ProfileRules, resolve_policy
+from scalable.replay.simulation import Outcome, Rules, simulate
 from scalable.replay.traces import Series
 
 PUBLISHED: dict[str, type[PravegaRules | YdbRules]] = {"pravega": PravegaRules, "ydb": YdbRules}
 RULES = (*PROFILES, *PUBLISHED)
 
 
-def load_named(name: str, setup: Setup) -> Series:
-    """Give the load of a shape, a bundled trace or a CSV file; raises TraceUnreadable."""
+def load_named(name: str, config: ReplayConfig) -> Series:
+    """Return the load of a synthetic shape, bundled trace or CSV file, or raise InvalidTrace."""
     if name in synthetic.SHAPES:
-        return synthetic.SHAPES[name](setup)
-    return traces.load_of(traces.read(traces.find(name)), setup)
+        return synthetic.SHAPES[name](config)
+    return traces.resample(traces.read(traces.find(name)), config)
 
 
 def rules_named(name: str, history: History, override: Mapping[str, Any]) -> Rules:
-    """Give a published rule, or a profile with an override's fields."""
+    """Return a baseline's rules, or a profile's rules with `override` applied."""
     if name in PUBLISHED:
         return PUBLISHED[name](history)
-    return ProfileRules(history, policy_of(name, override, history.setup.max_segments))
+    return ProfileRules(history, resolve_policy(name, override, history.config.max_segments))
 
 
 def replay(
@@ -39,12 +39,12 @@ def replay(
     load: Series,
     rule: str,
     *,
-    setup: Setup,
-    keys: KeySpread,
+    config: ReplayConfig,
+    keys: KeyDistribution,
     override: Mapping[str, Any] | None = None,
     label: str | None = None,
-) -> tuple[Measures, Outcome]:
-    """Play a load by a rule, and judge what happened."""
-    history = History(load, setup)
-    outcome = play(load, rules_named(rule, history, override or {}), history, keys)
+) -> tuple[ReplayMetrics, Outcome]:
+    """Simulate a rule on a load series and return the summary metrics and the per-step outcome."""
+    history = History(load, config)
+    outcome = simulate(load, rules_named(rule, history, override or {}), history, keys)
     return measure(outcome, profile=label or rule, trace=trace, keys=keys.name), outcome

@@ -1,6 +1,6 @@
-"""The tables of docs/how-to/autoscaling.md and the numbers of its goals, each made by one command.
+"""Predefined comparisons of autoscaling policies (see docs/concepts/autoscaling.md).
 
-A study gives its table line by line, as its replays end; they are shared by all cores.
+A study runs its replays on all cores and yields a Markdown table as the results arrive.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from itertools import islice
 from multiprocessing import get_context
 from typing import Any
 
-from scalable.domain.autoscale.policy import COUNTS, DEFAULTS, RECOMMENDED
+from scalable.domain.autoscale.policy import COUNT_LIMITS, DEFAULTS, RECOMMENDED
 from scalable.replay import keys, table, traces
-from scalable.replay.config import Setup
-from scalable.replay.keys import KeySpread
-from scalable.replay.measures import Measures
+from scalable.replay.config import ReplayConfig
+from scalable.replay.keys import KeyDistribution
+from scalable.replay.metrics import ReplayMetrics
 from scalable.replay.run import RULES, load_named, replay
 from scalable.replay.traces import Series
 from scalable.replay.windows import WINDOWS
@@ -39,122 +39,126 @@ VARIED = (
     "maxMergeSegments",
     "maxActionsPerTick",
 )
+COMPARED = ("pip-483", "pravega", "ydb", "recommended")
 CHANGE = 0.25
 OPTIONS: Mapping[str, Mapping[str, Any]] = {
     "n-way split": {"maxSplitChildren": 2},
-    "several operations a tick": {"maxActionsPerTick": 1},
-    "load-balanced cuts": {"loadBalancedSplit": False},
-    "isolation of a dominant key": {"isolateDominantKey": False},
+    "multiple actions per tick": {"maxActionsPerTick": 1},
+    "load-balanced splits": {"loadBalancedSplit": False},
+    "dominant key isolation": {"isolateDominantKey": False},
     "short interval": {"autoScaleIntervalSeconds": 60},
     "look-ahead": {"lookAheadSeconds": 0},
-    "merges of runs": {"maxMergeSegments": 2, "minMergeSegments": 2},
-    "least length of runs": {"minMergeSegments": 2},
-    "target of merges": {"mergeTargetShare": 0},
-    "peaks in merges": {"mergePeakSeconds": 0},
-    "least age of merges": {"mergeMinAgeSeconds": 0},
-    "waits after merges in vain": {"mergeRepeatSeconds": 0},
-    "room at the cap": {"mergeAtMaxSegments": False},
+    "n-way merge": {"maxMergeSegments": 2, "minMergeSegments": 2},
+    "minimum merge length": {"minMergeSegments": 2},
+    "merge target share": {"mergeTargetShare": 0},
+    "merge peak window": {"mergePeakSeconds": 0},
+    "minimum merge age": {"mergeMinAgeSeconds": 0},
+    "delay after a reverted merge": {"mergeRepeatSeconds": 0},
+    "merge at maxSegments": {"mergeAtMaxSegments": False},
 }
-"""What `recommended` has beyond PIP-483, and how each is taken away."""
+"""Each feature that `recommended` adds to PIP-483, with the override that disables it."""
 
 
 @dataclass(frozen=True)
-class Game:
+class Trial:
     """One replay of a study."""
 
     name: str
     load: Series
     rule: str
-    keys: KeySpread = field(default_factory=keys.uniform)
+    keys: KeyDistribution = field(default_factory=keys.uniform)
     override: Mapping[str, Any] = field(default_factory=dict)
 
 
-def _judge(game: Game, setup: Setup) -> Measures:
-    return replay(game.name, game.load, game.rule, setup=setup, keys=game.keys, override=game.override)[0]
+def _run_trial(trial: Trial, config: ReplayConfig) -> ReplayMetrics:
+    return replay(
+        trial.name, trial.load, trial.rule, config=config, keys=trial.keys, override=trial.override
+    )[0]
 
 
-def _played(games: Iterable[Game], setup: Setup) -> Iterator[Measures]:
-    """Give what became of each, in their order, as they end."""
+def _run_trials(trials: Iterable[Trial], config: ReplayConfig) -> Iterator[ReplayMetrics]:
+    """Run the trials in parallel and yield their results in order."""
     with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:
-        yield from pool.map(partial(_judge, setup=setup), games)
+        yield from pool.map(partial(_run_trial, config=config), trials)
 
 
-def comparison(setup: Setup) -> Iterator[str]:
+def comparison(config: ReplayConfig) -> Iterator[str]:
     """Compare all rules on the bundled traces."""
-    games = [Game(name, load_named(name, setup), rule) for name in traces.bundled() for rule in RULES]
-    yield table.markdown(_played(games, setup))
+    trials = [Trial(name, load_named(name, config), rule) for name in traces.bundled() for rule in RULES]
+    yield table.markdown(_run_trials(trials, config))
 
 
-def held_out(setup: Setup) -> Iterator[str]:
-    """Compare all rules on other windows; the last column names what is not kept."""
-    yield "| window | " + " | ".join(COMPARED) + " | above |\n" + "|---" * (len(COMPARED) + 2) + "|\n"
-    games = [Game(name, window(setup), rule) for name, window in WINDOWS.items() for rule in COMPARED]
-    played = _played(games, setup)
+def held_out(config: ReplayConfig) -> Iterator[str]:
+    """Compare the rules on held-out loads. The last column lists the targets that `recommended` misses."""
+    yield (
+        "| window | " + " | ".join(COMPARED) + " | missed targets |\n" + "|---" * (len(COMPARED) + 2) + "|\n"
+    )
+    trials = [Trial(name, window(config), rule) for name, window in WINDOWS.items() for rule in COMPARED]
+    results = _run_trials(trials, config)
     for name in WINDOWS:
-        found = dict(zip(COMPARED, islice(played, len(COMPARED)), strict=True))
-        cells = [_cell(found[rule]) for rule in COMPARED]
-        yield f"| {name} | " + " | ".join(cells) + f" | {', '.join(_above(found))} |\n"
+        by_rule = dict(zip(COMPARED, islice(results, len(COMPARED)), strict=True))
+        cells = [_cell(by_rule[rule]) for rule in COMPARED]
+        yield f"| {name} | " + " | ".join(cells) + f" | {', '.join(_missed_targets(by_rule))} |\n"
 
 
-COMPARED = ("pip-483", "pravega", "ydb", "recommended")
-
-
-def _above(found: Mapping[str, Measures]) -> Iterator[str]:
-    """Name each figure in which `recommended` is above a rule that it should not be above."""
-    ours = found["recommended"]
+def _missed_targets(by_rule: Mapping[str, ReplayMetrics]) -> Iterator[str]:
+    """Yield each target metric on which `recommended` is worse than its baseline."""
+    recommended = by_rule["recommended"]
     for rule, other in (("pip-483", "segments_over_clairvoyant"), ("pravega", "actions")):
-        for figure in ("violation_percent", other):
-            if getattr(ours, figure) > getattr(found[rule], figure):
-                yield f"{figure.replace('_', ' ')} of {rule}"
+        for metric in ("violation_percent", other):
+            if getattr(recommended, metric) > getattr(by_rule[rule], metric):
+                yield f"{metric.replace('_', ' ')} of {rule}"
 
 
-def sensitivity(setup: Setup) -> Iterator[str]:
-    """Vary each constant of the profile `recommended` by a quarter."""
-    variants: dict[str, Mapping[str, Any]] = {"as it is": {}}
+def sensitivity(config: ReplayConfig) -> Iterator[str]:
+    """Vary each constant of the `recommended` profile by 25% in both directions."""
+    variants: dict[str, Mapping[str, Any]] = {"unchanged": {}}
     for name in VARIED:
         for factor in (1 - CHANGE, 1 + CHANGE):
             value = _varied(name, factor)
             variants[f"{name} {value:g}"] = {name: value}
-    return _by_variant(setup, variants, [(name, keys.uniform()) for name in traces.bundled()])
+    return _by_variant(config, variants, [(name, keys.uniform()) for name in traces.bundled()])
 
 
 def _varied(name: str, factor: float) -> float:
     value: float = RECOMMENDED.get(name, DEFAULTS[name]) * factor
-    if name in COUNTS:
+    if name in COUNT_LIMITS:
         return round(value)
     return min(value, 1.0) if name.endswith("Share") else float(round(value, 3))
 
 
-def ablation(setup: Setup) -> Iterator[str]:
-    """Take each option of the profile `recommended` away, one at a time; then give it to PIP-483 alone."""
+def ablation(config: ReplayConfig) -> Iterator[str]:
+    """Disable the features of the `recommended` profile one at a time."""
     without = {f"without {name}": change for name, change in OPTIONS.items()}
-    plays = [(name, keys.uniform()) for name in traces.bundled()]
-    plays += [("nyc_taxi", keys.dominant(0.6)), ("nyc_taxi", keys.zipf(1.0))]
-    return _by_variant(setup, {"recommended": {}, **without}, plays)
+    workloads = [(name, keys.uniform()) for name in traces.bundled()]
+    workloads += [("nyc_taxi", keys.dominant(0.6)), ("nyc_taxi", keys.zipf(1.0))]
+    return _by_variant(config, {"recommended": {}, **without}, workloads)
 
 
 def _by_variant(
-    setup: Setup, variants: Mapping[str, Mapping[str, Any]], plays: Sequence[tuple[str, KeySpread]]
+    config: ReplayConfig,
+    variants: Mapping[str, Mapping[str, Any]],
+    workloads: Sequence[tuple[str, KeyDistribution]],
 ) -> Iterator[str]:
-    """Give a table of a row for each variant and a column for each play: violation %, segments, actions."""
-    titles = [name if spread.name == "uniform" else f"{name}, {spread.name}" for name, spread in plays]
-    yield "| | " + " | ".join(titles) + " |\n" + "|---" * (len(plays) + 1) + "|\n"
-    loads = {name: load_named(name, setup) for name, _ in plays}
-    games = [
-        Game(name, loads[name], "recommended", spread, override)
+    """Yield a table with one row per variant and one column per workload."""
+    titles = [name if spread.name == "uniform" else f"{name}, {spread.name}" for name, spread in workloads]
+    yield "| | " + " | ".join(titles) + " |\n" + "|---" * (len(workloads) + 1) + "|\n"
+    loads = {name: load_named(name, config) for name, _ in workloads}
+    trials = [
+        Trial(name, loads[name], "recommended", spread, override)
         for override in variants.values()
-        for name, spread in plays
+        for name, spread in workloads
     ]
-    played = _played(games, setup)
+    results = _run_trials(trials, config)
     for label in variants:
-        yield f"| {label} | " + " | ".join(map(_cell, islice(played, len(plays)))) + " |\n"
+        yield f"| {label} | " + " | ".join(map(_cell, islice(results, len(workloads)))) + " |\n"
 
 
-def _cell(each: Measures) -> str:
-    return f"{each.violation_percent:.2f} / {each.segments_over_clairvoyant:.2f}x / {each.actions}"
+def _cell(result: ReplayMetrics) -> str:
+    return f"{result.violation_percent:.2f} / {result.segments_over_clairvoyant:.2f}x / {result.actions}"
 
 
-STUDIES: dict[str, Callable[[Setup], Iterator[str]]] = {
+STUDIES: dict[str, Callable[[ReplayConfig], Iterator[str]]] = {
     "comparison": comparison,
     "held-out": held_out,
     "sensitivity": sensitivity,

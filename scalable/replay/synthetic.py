@@ -1,4 +1,4 @@
-"""Made-up loads, each of a shape that strains a rule in its own way; in messages a second by step."""
+"""Synthetic load shapes that stress scaling rules. Each returns messages per second for every step."""
 
 from __future__ import annotations
 
@@ -6,63 +6,63 @@ from collections.abc import Callable
 
 import numpy as np
 
-from scalable.replay.config import Setup
+from scalable.replay.config import ReplayConfig
 from scalable.replay.traces import Series, steps
 
 HOUR = 3_600.0
 THRESHOLD = 10_000.0
-"""What a segment splits at by PIP-483."""
+"""PIP-483's default split threshold in messages per second."""
 
 
-def clock(hours: float, setup: Setup) -> Series:
-    """Give the instants of so many hours, in seconds."""
-    return steps("made-up load", hours * HOUR, setup)
+def clock(hours: float, config: ReplayConfig) -> Series:
+    """Return the time of each step, in seconds, for a duration of `hours`."""
+    return steps("synthetic load", hours * HOUR, config)
 
 
-def step(setup: Setup) -> Series:
-    """Rise at once, after an hour, from what one segment carries to what sixteen do."""
-    return np.where(clock(3, setup) < HOUR, 0.75 * THRESHOLD, 16 * 0.75 * THRESHOLD)
+def step(config: ReplayConfig) -> Series:
+    """Jump from one segment's worth of load to sixteen after an hour."""
+    return np.where(clock(3, config) < HOUR, 0.75 * THRESHOLD, 16 * 0.75 * THRESHOLD)
 
 
-def sine(setup: Setup) -> Series:
-    """Swing between 40,000 and 400,000 once in four hours, for two days."""
-    return 220_000 + 180_000 * np.sin(2 * np.pi * clock(48, setup) / (4 * HOUR))
+def sine(config: ReplayConfig) -> Series:
+    """Oscillate between 40,000 and 400,000 with a four-hour period, for two days."""
+    return 220_000 + 180_000 * np.sin(2 * np.pi * clock(48, config) / (4 * HOUR))
 
 
-def flash_crowd(setup: Setup) -> Series:
-    """Rise twelvefold within two minutes, every six hours, and fall off over an hour."""
-    since = clock(24, setup) % (6 * HOUR) - HOUR
+def flash_crowd(config: ReplayConfig) -> Series:
+    """Rise twelvefold within two minutes and then decay, every six hours."""
+    since = clock(24, config) % (6 * HOUR) - HOUR
     rise = np.clip(since / 120, 0, 1)
     fall = np.exp(-np.maximum(0, since - 120) / HOUR * 2)
     return 40_000 + 440_000 * rise * fall
 
 
-def oscillation(setup: Setup) -> Series:
-    """Swing 20 % about the split threshold of each of eight segments, once in four minutes, for two hours."""
-    return 8 * THRESHOLD * (1 + 0.2 * np.sin(2 * np.pi * clock(2, setup) / 240))
+def oscillation(config: ReplayConfig) -> Series:
+    """Oscillate 20% around the split threshold of eight segments with a four-minute period."""
+    return 8 * THRESHOLD * (1 + 0.2 * np.sin(2 * np.pi * clock(2, config) / 240))
 
 
-def sawtooth(setup: Setup) -> Series:
-    """Climb for three hours from 20,000 to 500,000 and drop at once."""
-    return 20_000 + 480_000 * (clock(24, setup) % (3 * HOUR)) / (3 * HOUR)
+def sawtooth(config: ReplayConfig) -> Series:
+    """Climb from 20,000 to 500,000 over three hours, then drop and repeat."""
+    return 20_000 + 480_000 * (clock(24, config) % (3 * HOUR)) / (3 * HOUR)
 
 
-def bursts(setup: Setup) -> Series:
-    """Jump between levels at random instants, on average every twenty minutes; always the same jumps."""
-    chance = np.random.default_rng(483)
-    count = len(clock(24, setup))
-    jumps = chance.random(count) < setup.step_seconds / 1_200
-    levels = np.exp(chance.uniform(np.log(10_000), np.log(450_000), count))
+def bursts(config: ReplayConfig) -> Series:
+    """Jump to a random level every twenty minutes on average, with a fixed seed."""
+    rng = np.random.default_rng(483)
+    count = len(clock(24, config))
+    jumps = rng.random(count) < config.step_seconds / 1_200
+    levels = np.exp(rng.uniform(np.log(10_000), np.log(450_000), count))
     last = np.maximum.accumulate(np.where(jumps, np.arange(count), 0))
     return levels[last]
 
 
-def idle(setup: Setup) -> Series:
-    """Carry almost nothing, for a day."""
-    return np.full(len(clock(24, setup)), 100.0)
+def idle(config: ReplayConfig) -> Series:
+    """Stay at 100 messages per second for a day."""
+    return np.full(len(clock(24, config)), 100.0)
 
 
-SHAPES: dict[str, Callable[[Setup], Series]] = {
+SHAPES: dict[str, Callable[[ReplayConfig], Series]] = {
     "step": step,
     "sine": sine,
     "flash-crowd": flash_crowd,

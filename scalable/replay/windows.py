@@ -1,4 +1,4 @@
-"""Loads to try rules on beside the bundled ones: other parts of those traces, some bent, and shapes."""
+"""Held-out loads: other periods of the bundled traces, transformed traces and synthetic shapes."""
 
 from __future__ import annotations
 
@@ -9,99 +9,100 @@ from functools import partial
 import numpy as np
 
 from scalable.replay import synthetic, traces
-from scalable.replay.config import Setup
+from scalable.replay.config import ReplayConfig
 from scalable.replay.traces import Series, Trace
 
 AMZN, ELB, TAXI = "Twitter_volume_AMZN", "elb_request_count_8c0756", "nyc_taxi"
 DAY_SECONDS = 86_400.0
 WEEK_SECONDS = 7 * DAY_SECONDS
 CAPACITY_OF_EIGHT = 8 * 11_500.0
-"""About what eight segments are split at by the profile `recommended`."""
+"""The total rate at which the `recommended` profile splits eight evenly loaded segments."""
 
 
 def part(
-    setup: Setup, name: str, days: tuple[float, float], *, backwards: bool = False, pace: float = 1.0
+    config: ReplayConfig, name: str, days: tuple[float, float], *, backwards: bool = False, pace: float = 1.0
 ) -> Series:
-    """Give the load of some days of a bundled trace, backwards, or with the clock going faster or slower."""
-    whole = traces.read(traces.find(name))
-    first, end = np.searchsorted(whole.seconds, np.array(days) * DAY_SECONDS)
-    seconds, values = whole.seconds[first:end] - whole.seconds[first], whole.values[first:end]
+    """Return a range of days from a bundled trace, optionally reversed or sped up by `pace`."""
+    trace = traces.read(traces.find(name))
+    first, end = np.searchsorted(trace.seconds, np.array(days) * DAY_SECONDS)
+    seconds, values = trace.seconds[first:end] - trace.seconds[first], trace.values[first:end]
     if backwards:
         seconds, values = seconds[-1] - seconds[::-1], values[::-1]
     count = len(values)
-    setup = replace(setup, points=count, coarse_points=count)
-    return traces.load_of(Trace(name, seconds / pace, values), setup)
+    config = replace(config, points=count, coarse_points=count)
+    return traces.resample(Trace(name, seconds / pace, values), config)
 
 
-def scaled(setup: Setup, name: str, factor: float) -> Series:
-    """Give a bundled trace with more or less load; the cap stays."""
-    setup = replace(setup, scale_rate=setup.scale_rate * factor)
-    return traces.load_of(traces.read(traces.find(name)), setup)
+def scaled(config: ReplayConfig, name: str, factor: float) -> Series:
+    """Return a bundled trace multiplied by `factor`, with the same rate cap."""
+    config = replace(config, scale_rate=config.scale_rate * factor)
+    return traces.resample(traces.read(traces.find(name)), config)
 
 
-def with_bursts(setup: Setup, name: str, days: tuple[float, float]) -> Series:
-    """Add, every two hours on average, ten minutes of 150,000 more that come within half a minute."""
-    load, chance = part(setup, name, days), np.random.default_rng(7_483)
-    starts = np.flatnonzero(chance.random(len(load)) < setup.step_seconds / 7_200) * setup.step_seconds
-    clock, extra = np.arange(len(load)) * setup.step_seconds, np.zeros(len(load))
+def with_bursts(config: ReplayConfig, name: str, days: tuple[float, float]) -> Series:
+    """Add a ten-minute burst of 150,000 messages per second every two hours on average."""
+    load, rng = part(config, name, days), np.random.default_rng(7_483)
+    starts = np.flatnonzero(rng.random(len(load)) < config.step_seconds / 7_200) * config.step_seconds
+    clock, extra = np.arange(len(load)) * config.step_seconds, np.zeros(len(load))
     for start in starts:
         since = clock - start
         extra += 150_000 * np.clip(since / 30, 0, 1) * np.clip((630 - since) / 30, 0, 1)
-    bursty: Series = np.minimum(load + extra, setup.cap_rate)
+    bursty: Series = np.minimum(load + extra, config.cap_rate)
     return bursty
 
 
-def with_noise(setup: Setup, load: Callable[[Setup], Series], share: float) -> Series:
-    """Multiply a load by noise that differs from step to step."""
-    base, chance = load(setup), np.random.default_rng(11)
-    noisy: Series = base * (1 + share * chance.uniform(-1, 1, len(base)))
+def with_noise(config: ReplayConfig, load: Callable[[ReplayConfig], Series], share: float) -> Series:
+    """Apply independent uniform noise of up to `share` to each step."""
+    base, rng = load(config), np.random.default_rng(11)
+    noisy: Series = base * (1 + share * rng.uniform(-1, 1, len(base)))
     return noisy
 
 
-def ramps(setup: Setup) -> Series:
-    """Rise tenfold within five minutes, stay an hour, and fall as fast, every four hours."""
-    clock = synthetic.clock(24, setup) % (4 * synthetic.HOUR) - synthetic.HOUR
+def ramps(config: ReplayConfig) -> Series:
+    """Every four hours, rise tenfold for an hour, with five-minute ramps up and down."""
+    clock = synthetic.clock(24, config) % (4 * synthetic.HOUR) - synthetic.HOUR
     up = np.clip(clock / 300, 0, 1) * np.clip((synthetic.HOUR - clock) / 300, 0, 1)
     return 40_000 + 360_000 * up
 
 
-def steps(setup: Setup) -> Series:
-    """Jump every three hours to one of 30,000 to 600,000."""
+def steps(config: ReplayConfig) -> Series:
+    """Jump to a new level between 30,000 and 600,000 every three hours."""
     levels = np.array([60_000, 240_000, 120_000, 480_000, 30_000, 600_000, 90_000, 300_000.0])
-    load: Series = levels[(synthetic.clock(24, setup) // (3 * synthetic.HOUR)).astype(int)]
+    load: Series = levels[(synthetic.clock(24, config) // (3 * synthetic.HOUR)).astype(int)]
     return load
 
 
-def wave(setup: Setup, hours: float, lowest: float, highest: float) -> Series:
-    """Swing between two rates, once in so many hours, for two days."""
+def wave(config: ReplayConfig, hours: float, lowest: float, highest: float) -> Series:
+    """Oscillate between two rates with a period of `hours`, for two days."""
     middle, swing = (highest + lowest) / 2, (highest - lowest) / 2
-    return middle - swing * np.cos(2 * np.pi * synthetic.clock(48, setup) / (hours * synthetic.HOUR))
+    return middle - swing * np.cos(2 * np.pi * synthetic.clock(48, config) / (hours * synthetic.HOUR))
 
 
-def level(setup: Setup, rate: float) -> Series:
-    """Stay at a rate for a day."""
-    return np.full(len(synthetic.clock(24, setup)), rate)
+def level(config: ReplayConfig, rate: float) -> Series:
+    """Stay at a constant rate for a day."""
+    return np.full(len(synthetic.clock(24, config)), rate)
 
 
-def points(setup: Setup, kind: str) -> Series:
-    """Bridge points that are five minutes apart, as most recorded traces are, for two days.
+def points(config: ReplayConfig, kind: str) -> Series:
+    """Interpolate two days of random points spaced five minutes apart, like most recorded traces.
 
-    Of the kind `log-normal` each is drawn by itself about 80,000; of `spikes` they lie about 60,000, but each
-    hour or so one is four to eight times as high; of `on-off` they stay high or low for an hour or so.
+    * `log-normal`: independent values with a median of 80,000.
+    * `spikes`: about 60,000, with a spike of four to eight times that roughly every hour.
+    * `on-off`: high and low periods of roughly an hour.
     """
-    chance, count = np.random.default_rng(300), round(48 * synthetic.HOUR / 300)
-    level = 60_000 * (1 + 0.1 * chance.uniform(-1, 1, count))
-    turns = chance.random(count) < 1 / 12
+    rng, count = np.random.default_rng(300), round(48 * synthetic.HOUR / 300)
+    level = 60_000 * (1 + 0.1 * rng.uniform(-1, 1, count))
+    turns = rng.random(count) < 1 / 12
     values = {
-        "log-normal": 80_000 * np.exp(0.8 * chance.standard_normal(count)),
-        "spikes": level * np.where(turns, chance.uniform(4, 8, count), 1.0),
+        "log-normal": 80_000 * np.exp(0.8 * rng.standard_normal(count)),
+        "spikes": level * np.where(turns, rng.uniform(4, 8, count), 1.0),
         "on-off": level * np.where(np.cumsum(turns) % 2, 5.0, 0.5),
     }[kind]
-    load: Series = np.interp(synthetic.clock(48, setup), np.arange(count) * 300.0, values)
-    return np.minimum(load, setup.cap_rate)
+    load: Series = np.interp(synthetic.clock(48, config), np.arange(count) * 300.0, values)
+    return np.minimum(load, config.cap_rate)
 
 
-WINDOWS: dict[str, Callable[[Setup], Series]] = {
+WINDOWS: dict[str, Callable[[ReplayConfig], Series]] = {
     **{
         f"AMZN, week {number}": partial(part, name=AMZN, days=(7.0 * number - 7, 7.0 * number))
         for number in (2, 4, 5, 7)
@@ -124,17 +125,17 @@ WINDOWS: dict[str, Callable[[Setup], Series]] = {
     },
     "steps": steps,
     "tenfold in five minutes": ramps,
-    "wave of a day": partial(wave, hours=24, lowest=40_000, highest=400_000),
-    "wave of two hours": partial(wave, hours=2, lowest=60_000, highest=360_000),
-    "wave of half an hour": partial(wave, hours=0.5, lowest=100_000, highest=300_000),
-    "wave of a day and noise of 10 %": partial(
+    "24-hour wave": partial(wave, hours=24, lowest=40_000, highest=400_000),
+    "2-hour wave": partial(wave, hours=2, lowest=60_000, highest=360_000),
+    "30-minute wave": partial(wave, hours=0.5, lowest=100_000, highest=300_000),
+    "24-hour wave with 10% noise": partial(
         with_noise, load=partial(wave, hours=24, lowest=40_000, highest=400_000), share=0.1
     ),
-    "noise of 20 % about a threshold": partial(
+    "20% noise around a threshold": partial(
         with_noise, load=partial(level, rate=CAPACITY_OF_EIGHT), share=0.2
     ),
-    "level of 200,000": partial(level, rate=200_000),
+    "constant 200,000": partial(level, rate=200_000),
     **{f"points, {kind}": partial(points, kind=kind) for kind in ("log-normal", "spikes", "on-off")},
     **synthetic.SHAPES,
 }
-"""By name; what a policy is checked by once its constants are chosen."""
+"""The loads used to validate a policy after its constants have been tuned."""

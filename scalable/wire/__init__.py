@@ -1,0 +1,1 @@
+"""Wire formats shared by the server, the SDK and the Spark jobs."""

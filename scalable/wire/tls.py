@@ -1,4 +1,4 @@
-"""How clients of a node, and nodes among themselves, check who answers and show who they are."""
+"""TLS contexts for connections to a node, from clients or from other nodes."""
 
 import ssl
 from collections.abc import Mapping
@@ -8,10 +8,10 @@ SETTINGS = {"ca_file": "SCALABLE_TLS_CA", "cert_file": "SCALABLE_TLS_CERT", "key
 
 
 def client_context(*, ca_file: str = "", cert_file: str = "", key_file: str = "") -> ssl.SSLContext:
-    """Trust what is in `ca_file`, else what the system trusts; show a certificate where one is given.
+    """Create a TLS context that trusts `ca_file`, or the system trust store by default.
 
-    A certificate in `ca_file` is trusted whether it is an authority's or the node's own. Raises OSError when
-    a file cannot be read.
+    `ca_file` can contain CA certificates or the node's own certificate. `cert_file` enables mutual TLS.
+    Raises OSError if a file cannot be read.
     """
     context = ssl.create_default_context(cafile=ca_file or None)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -21,9 +21,9 @@ def client_context(*, ca_file: str = "", cert_file: str = "", key_file: str = ""
 
 
 def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
-    """Meet nodes as the environment says it.
+    """Create a TLS context from the SCALABLE_TLS_* variables.
 
-    Raises OSError, which names the setting whose file is of no use.
+    Raises OSError, naming the variable, if a file is unreadable or invalid.
     """
     files = {part: environment.get(name, "") for part, name in SETTINGS.items()}
     for part, path in files.items():
@@ -32,8 +32,8 @@ def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
     try:
         return client_context(**files)
     except ssl.SSLError as error:
-        given = ", ".join(f"{SETTINGS[part]}={path}" for part, path in files.items() if path)
-        raise OSError(f"{given} cannot be used: {error}") from error
+        configured = ", ".join(f"{SETTINGS[part]}={path}" for part, path in files.items() if path)
+        raise OSError(f"{configured} cannot be used: {error}") from error
 
 
 def _check_readable(name: str, path: str) -> None:

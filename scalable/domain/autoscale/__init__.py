@@ -1,0 +1,1 @@
+"""Autoscaling policies and the rules that decide on splits, merges and rebuckets."""

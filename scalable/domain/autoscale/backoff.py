@@ -1,6 +1,6 @@
-"""Operations that the autoscaler asked for in vain: they are not asked for again at once, and ever later.
+"""Exponential backoff after failed or aborted autoscale operations.
 
-An abort is somebody's word: it holds longer than a failure, which may pass.
+An abort is an operator's decision, so it backs off for longer than a failure, which may be transient.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from scalable.domain.autoscale.decision import Guard, GuardCode
 from scalable.domain.topics.operations import Outcome
 
-FIRST_WAIT_SECONDS: Mapping[Outcome, float] = {Outcome.FAILED: 60.0, Outcome.ABORTED: 600.0}
-LONGEST_WAIT_SECONDS = 3_600.0
-REMEMBERED_SECONDS = 86_400
-"""So long ended operations count: the longest wait fits into it many times."""
+INITIAL_WAIT_SECONDS: Mapping[Outcome, float] = {Outcome.FAILED: 60.0, Outcome.ABORTED: 600.0}
+MAX_WAIT_SECONDS = 3_600.0
+FAILURE_WINDOW_SECONDS = 86_400
+"""How long an unsuccessful operation counts towards the backoff. Much longer than the maximum wait."""
 
 _CODES: Mapping[Outcome, GuardCode] = {
     Outcome.FAILED: GuardCode.OPERATION_FAILED,
@@ -24,7 +24,7 @@ _CODES: Mapping[Outcome, GuardCode] = {
 
 @dataclass(frozen=True, slots=True)
 class FailureBackoff:
-    """How the last operation of a kind on a segment ended and when, and how many came to nothing so far."""
+    """The number of unsuccessful operations of one kind on a segment, and the latest outcome and time."""
 
     outcome: Outcome
     count: int
@@ -32,20 +32,20 @@ class FailureBackoff:
 
     @property
     def wait_seconds(self) -> float:
-        """Give how long the same is not asked for again: twice as long each time, an hour at most."""
+        """The delay before the next attempt. It doubles with each failure, up to one hour."""
         doublings = min(self.count - 1, 10)
-        return min(FIRST_WAIT_SECONDS[self.outcome] * (1 << doublings), LONGEST_WAIT_SECONDS)
+        return min(INITIAL_WAIT_SECONDS[self.outcome] * (1 << doublings), MAX_WAIT_SECONDS)
 
     def guard(self, rule: str, segment_id: int, now_ms: int) -> Guard | None:
-        """Give the guard that holds the same back on this segment, or None once the wait is over."""
+        """Return the guard that blocks another attempt, or None if the backoff has expired."""
         until_ms = self.at_ms + round(self.wait_seconds * 1000)
         if now_ms >= until_ms:
             return None
         waited = (now_ms - self.at_ms) / 1000
-        times = f"{self.count} of the last day came to nothing"
+        detail = f"{self.count} failed or aborted in the last 24 hours"
         code = _CODES[self.outcome]
-        return Guard(code, rule, (segment_id,), waited, self.wait_seconds, until_ms, times)
+        return Guard(code, rule, (segment_id,), waited, self.wait_seconds, until_ms, detail)
 
 
 FailureBackoffs = Mapping[tuple[str, int], FailureBackoff]
-"""By kind of operation and segment."""
+"""Keyed by (operation kind, segment ID)."""

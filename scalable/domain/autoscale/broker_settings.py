@@ -1,7 +1,6 @@
-"""Settings of the installation by the names of PIP-483 (Configuration): the defaults of all policies.
+"""Read server-wide policy defaults from Pulsar-style broker settings (PIP-483, Configuration).
 
-Values are written as there: `60s` or `5m` for times, `50MB` for sizes (decimal), `25%` for shares, or plain
-numbers.
+A value is a plain number or has a unit: `60s` or `5m` for durations, `50MB` (decimal) for sizes, or `25%`.
 """
 
 from __future__ import annotations
@@ -31,34 +30,38 @@ UNITS: Mapping[str, float] = {
 _QUANTITY = re.compile(r"(?P<number>[+-]?[0-9][0-9_]*(?:\.[0-9]+)?)\s*(?P<unit>[a-z%]*)", re.IGNORECASE)
 
 
-def setting_of(field: str) -> str:
-    """Give the setting that a policy field takes its default from."""
+def setting_name(field: str) -> str:
+    """Return the name of the broker setting that provides a policy field's default."""
     if field == "enabled":
         return f"{PREFIX}AutoScaleEnabled"
     return PREFIX + field[0].upper() + field[1:].removesuffix("Seconds")
 
 
-SETTINGS: dict[str, str] = {setting_of(field): field for field in ATTRIBUTES}
+SETTINGS: dict[str, str] = {setting_name(field): field for field in ATTRIBUTES}
 
 
 def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Read the settings that are there, as a policy; raises MalformedPolicy, PolicyInvalid."""
-    given = {field: _value(environment[name]) for name, field in SETTINGS.items() if environment.get(name)}
-    defaults = parse_override({field: _fitting(field, value) for field, value in given.items()})
+    """Return the configured policy defaults, or raise MalformedPolicy or PolicyInvalid."""
+    configured = {
+        field: _parse_value(environment[name]) for name, field in SETTINGS.items() if environment.get(name)
+    }
+    defaults = parse_override({field: _normalize_number(value) for field, value in configured.items()})
     validate(resolve(defaults=defaults).policy)
     return defaults
 
 
 def change_threshold(environment: Mapping[str, str]) -> float:
-    """Read which change of a rate is worth writing, as a share of it; raises MalformedPolicy."""
+    """Return the relative rate change above which a load report is stored, or raise MalformedPolicy."""
     text = environment.get(CHANGE_THRESHOLD)
-    value = _value(text) if text else DEFAULT_CHANGE_THRESHOLD
+    value = _parse_value(text) if text else DEFAULT_CHANGE_THRESHOLD
     if isinstance(value, bool) or not isinstance(value, int | float) or value < 0:
-        raise MalformedPolicy(field=CHANGE_THRESHOLD, value=str(text), problem="it is no share, as in 25%")
+        raise MalformedPolicy(
+            field=CHANGE_THRESHOLD, value=str(text), problem="it must be a non-negative fraction, such as 25%"
+        )
     return float(value)
 
 
-def _value(text: str) -> Any:
+def _parse_value(text: str) -> Any:
     if text.lower() in {"true", "false"}:
         return text.lower() == "true"
     match = _QUANTITY.fullmatch(text.strip())
@@ -68,7 +71,7 @@ def _value(text: str) -> Any:
     return number * UNITS[match["unit"].lower()] if match["unit"] else number
 
 
-def _fitting(field: str, value: Any) -> Any:
-    """Make whole what a field wants whole; anything else is left for the policy's own reader to refuse."""
-    whole = isinstance(value, float) and value.is_integer()
-    return int(value) if whole else value
+def _normalize_number(value: Any) -> Any:
+    """Convert a float such as 64.0 to an int, so that integer fields accept it."""
+    is_integral = isinstance(value, float) and value.is_integer()
+    return int(value) if is_integral else value

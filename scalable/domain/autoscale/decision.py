@@ -1,4 +1,4 @@
-"""What the autoscaler decides, and why: the rule that fired, or every guard that held a rule back."""
+"""The autoscaler's output: actions, the rules that triggered them and the guards that blocked others."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class GuardCode(StrEnum):
-    """Why a rule may not act now."""
+    """The reason why a rule is blocked."""
 
     POLICY_INVALID = "POLICY_INVALID"
     DISABLED = "DISABLED"
@@ -46,9 +46,9 @@ STEADY = "steady"
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """Split one segment before each of `cuts`, the first hashes of later children; at its midpoint without.
+    """Split a segment.
 
-    `cuts` ascend.
+    `cuts` are the ascending start hashes of all children except the first. No cuts means a midpoint split.
     """
 
     segment_id: int
@@ -56,20 +56,20 @@ class Split:
 
     @property
     def segment_ids(self) -> tuple[int, ...]:
-        """Name the segments that the action seals."""
+        """The segments that this action seals."""
         return (self.segment_id,)
 
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Merge two or more neighbours, named in range order."""
+    """Merge two or more adjacent segments, listed in range order."""
 
     segment_ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Rebucket:
-    """Replace each segment by one of the same range with so many entry buckets (PIP-486)."""
+    """Replace each segment with one that has the same range and `bucket_count` entry buckets (PIP-486)."""
 
     segment_ids: tuple[int, ...]
     bucket_count: int
@@ -81,7 +81,7 @@ KINDS: dict[type[Action], str] = {Split: "SPLIT", Merge: "MERGE", Rebucket: "REB
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """A guard that holds a rule back: what is now against what it needs, and when time alone lifts it."""
+    """A condition that blocks a rule. `next_eligible_at_ms` is set if it expires on its own."""
 
     code: GuardCode
     rule: str
@@ -92,7 +92,6 @@ class Guard:
     detail: str = ""
 
     def to_json(self) -> dict[str, Any]:
-        """Give the guard as shown in a decision's explanation."""
         return {
             "guard": self.code.value,
             "rule": self.rule,
@@ -106,7 +105,7 @@ class Guard:
 
 @dataclass(frozen=True, slots=True)
 class Margin:
-    """How near a rule is to firing: the value that decides it against its threshold."""
+    """A measured value and its threshold, which show how close a rule is to firing."""
 
     rule: str
     metric: str
@@ -116,7 +115,6 @@ class Margin:
     detail: str = ""
 
     def to_json(self) -> dict[str, Any]:
-        """Give the margin as shown in a decision's explanation."""
         return {
             "rule": self.rule,
             "metric": self.metric,
@@ -128,8 +126,8 @@ class Margin:
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
-    """What a rule would do, with the margin by which it fired and the guards that hold it back."""
+class Proposal:
+    """An action that a rule proposes, with the measurement behind it and any guards that block it."""
 
     rule: str
     action: Action | None
@@ -138,18 +136,21 @@ class Wish:
 
     @property
     def next_eligible_at_ms(self) -> int | None:
-        """Give the instant at which time alone has lifted all guards, or None when it will not."""
-        instants = [guard.next_eligible_at_ms for guard in self.guards]
-        known = [instant for instant in instants if instant is not None]
-        return max(known) if known and len(known) == len(instants) else None
+        """The time when the last guard expires, or None if some guard has no expiry."""
+        expiries = [guard.next_eligible_at_ms for guard in self.guards]
+        known = [expiry for expiry in expiries if expiry is not None]
+        return max(known) if known and len(known) == len(expiries) else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decision:
-    """What to do now, the rule behind it or the first guard that held one back, and the reasoning.
+    """The result of evaluating a topic.
 
-    `actions` are on disjoint segments, `fired_by` has the margin of each. `rule` is that of the first, and
-    `held_by` what holds back the rules that come before it.
+    Attributes:
+        rule: The rule behind the first action. Without actions, the first guard's code or `steady`.
+        actions: The actions to execute. They affect disjoint segments.
+        fired_by: The margin that triggered each action.
+        held_by: The guards that blocked rules. With actions, only those of higher-priority rules.
     """
 
     rule: str
@@ -163,33 +164,33 @@ class Decision:
 
     @property
     def action(self) -> Action | None:
-        """Give the first action, or None."""
+        """The first action, if any."""
         return self.actions[0] if self.actions else None
 
     @property
     def fired(self) -> Margin | None:
-        """Give the margin by which the first action's rule fired."""
+        """The margin that triggered the first action, if any."""
         return self.fired_by[0] if self.fired_by else None
 
     @property
     def kind(self) -> str | None:
-        """Give SPLIT, MERGE or REBUCKET, the kind of the first action, or None."""
+        """The kind of the first action (SPLIT, MERGE or REBUCKET), if any."""
         return KINDS[type(self.action)] if self.action else None
 
     @property
     def segment_ids(self) -> tuple[int, ...]:
-        """Name the segments that the actions would seal."""
+        """The segments that the actions seal."""
         return tuple(segment_id for action in self.actions for segment_id in action.segment_ids)
 
     @property
     def key(self) -> str:
-        """Give a text that changes with anything but times and measured values, for the journal."""
-        guards = (f"{guard.code}:{guard.rule}:{_joined(guard.segment_ids)}" for guard in self.held_by)
-        return "|".join([self.rule, self.kind or "", _joined(self.segment_ids), *guards])
+        """A fingerprint that ignores times and measurements, used to detect repeated decisions."""
+        guards = (f"{guard.code}:{guard.rule}:{_format_ids(guard.segment_ids)}" for guard in self.held_by)
+        return "|".join([self.rule, self.kind or "", _format_ids(self.segment_ids), *guards])
 
     @property
     def explanation(self) -> dict[str, Any]:
-        """Give the reasoning as JSON: what fired, what held which rule back, and how near each rule is."""
+        """The JSON form of the decision, as stored in the journal and returned by the API."""
         return {
             "key": self.key,
             "rule": self.rule,
@@ -209,7 +210,7 @@ class Decision:
 
 
 def action_json(action: Action, fired: Margin) -> dict[str, Any]:
-    """Give one of a decision's actions as JSON, with what made its rule fire."""
+    """Serialize an action together with the margin that triggered it."""
     body: dict[str, Any] = {"action": KINDS[type(action)], "segmentIds": list(action.segment_ids)}
     if isinstance(action, Split):
         body["cuts"] = list(action.cuts)
@@ -218,5 +219,5 @@ def action_json(action: Action, fired: Margin) -> dict[str, Any]:
     return {**body, "rule": fired.rule, "fired": fired.to_json()}
 
 
-def _joined(segment_ids: Iterable[int]) -> str:
+def _format_ids(segment_ids: Iterable[int]) -> str:
     return ",".join(str(segment_id) for segment_id in segment_ids)

@@ -1,9 +1,10 @@
-"""The autoscaler's decision: a pure, total function of a topic's snapshot and the time (PIP-483).
+"""Compute an autoscaling decision from a topic snapshot and the current time (PIP-483).
 
-Two passes. Splits come first: more stream consumers than segments, else segments above a split threshold.
-Merges follow when no split fired, also when one was only held back: neighbours that stayed below every merge
-threshold for the merge window. Ties go to the lowest segment id, among pairs to the lowest range start. A
-policy's options let a pass take several actions at once, on disjoint segments; PIP-483 has one.
+The split pass runs first. It fires if there are more stream consumers than segments, or otherwise if a
+segment exceeds a split threshold. The merge pass runs if no split fires, even if one was only blocked.
+Ties go to the lowest segment ID, or for merges to the lowest range start.
+
+PIP-483 takes one action per evaluation. `maxActionsPerTick` allows several, on disjoint segments.
 """
 
 from __future__ import annotations
@@ -24,40 +25,49 @@ from scalable.domain.autoscale.decision import (
     GuardCode,
     Margin,
     Merge,
+    Proposal,
     Rebucket,
     Split,
-    Wish,
 )
-from scalable.domain.autoscale.merge import cold_margin, coldest_pair, merge_wishes, room_wishes
+from scalable.domain.autoscale.merge import (
+    cold_margin,
+    coldest_pair,
+    propose_capacity_merges,
+    propose_cold_merges,
+)
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
-from scalable.domain.autoscale.snapshot import Snapshot, View, ids_of
+from scalable.domain.autoscale.snapshot import EvaluationContext, Snapshot, get_ids
 from scalable.domain.autoscale.split import (
-    bucket_wishes,
     consumer_margin,
-    consumer_wishes,
-    is_for_splits,
     load_margin,
-    load_wishes,
+    propose_consumer_splits,
+    propose_load_splits,
+    propose_rebucket,
+    should_split_for_consumers,
 )
 
 __all__ = ["Decision", "Merge", "Rebucket", "Snapshot", "Split", "decide"]
 
 
 def decide(snapshot: Snapshot, now_ms: int) -> Decision:
-    """Decide what to split, merge or rebucket, and say why, or what held it back and until when."""
-    broken = _violations(snapshot.policy)
-    view = View(snapshot, now_ms)
-    if broken:
-        return _held(view, Guard(GuardCode.POLICY_INVALID, ALL_RULES, detail="; ".join(broken)))
-    topic_guards = tuple(_topic_guards(view))
-    held: list[Wish] = []
-    for wanted in _passes(view):
-        wishes = [_held_back(view, wish) for wish in wanted]
-        firing = [wish for wish in wishes if wish.action and not topic_guards and not wish.guards]
+    """Decide which segments to split, merge or rebucket. An invalid policy yields a guard, not an error."""
+    problems = _violations(snapshot.policy)
+    context = EvaluationContext(snapshot, now_ms)
+    if problems:
+        return _blocked_decision(
+            context, Guard(GuardCode.POLICY_INVALID, ALL_RULES, detail="; ".join(problems))
+        )
+    topic_guards = tuple(_topic_guards(context))
+    blocked: list[Proposal] = []
+    for candidates in _passes(context):
+        proposals = [_apply_backoff(context, proposal) for proposal in candidates]
+        firing = [
+            proposal for proposal in proposals if proposal.action and not topic_guards and not proposal.guards
+        ]
         if firing:
-            return _fired(view, _within_bounds(view, firing), held)
-        held += wishes[:1]
-    return _unfired(view, topic_guards, held)
+            return _action_decision(context, _apply_limits(context, firing), blocked)
+        blocked += proposals[:1]
+    return _no_action_decision(context, topic_guards, blocked)
 
 
 @lru_cache(maxsize=256)
@@ -65,132 +75,143 @@ def _violations(policy: AutoScalePolicy) -> tuple[str, ...]:
     return tuple(violations(policy))
 
 
-def _passes(view: View) -> Iterator[list[Wish]]:
-    """Give the wishes of one pass after the other, each only when the one before it came to nothing."""
-    for_consumers = consumer_wishes(view) if is_for_splits(view) else []
+def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
+    """Lazily yield the proposals of each rule in priority order."""
+    for_consumers = propose_consumer_splits(context) if should_split_for_consumers(context) else []
     yield for_consumers
-    yield bucket_wishes(view)
+    yield propose_rebucket(context)
     if not for_consumers:
-        for_load = load_wishes(view)
+        for_load = propose_load_splits(context)
         yield for_load
-        if view.policy.merge_at_max_segments and _want_room_alone(for_load):
-            yield room_wishes(view, for_load)
-    yield merge_wishes(view)
+        if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(for_load):
+            yield propose_capacity_merges(context, for_load)
+    yield propose_cold_merges(context)
 
 
-def _want_room_alone(wishes: list[Wish]) -> bool:
-    """Tell whether splits are wanted that nothing but the cap of segments holds back."""
-    codes = {guard.code for guard in _guards(wishes)}
-    return codes == {GuardCode.MAX_SEGMENTS} and all(wish.action for wish in wishes)
+def _blocked_only_by_max_segments(proposals: list[Proposal]) -> bool:
+    """Return whether `maxSegments` is the only guard that blocks the proposed splits."""
+    codes = {guard.code for guard in _guards(proposals)}
+    return codes == {GuardCode.MAX_SEGMENTS} and all(proposal.action for proposal in proposals)
 
 
-def _held_back(view: View, wish: Wish) -> Wish:
-    """Hold a wish back that came to nothing lately, so that the next one has its turn."""
-    if wish.action is None:
-        return wish
-    told = {guard.code for guard in wish.guards}
-    kind, ids = KINDS[type(wish.action)], wish.action.segment_ids
-    more = [guard for guard in view.backoff_guards(wish.rule, kind, ids) if guard.code not in told]
-    return replace(wish, guards=(*wish.guards, *more)) if more else wish
+def _apply_backoff(context: EvaluationContext, proposal: Proposal) -> Proposal:
+    """Block a proposal whose operation recently failed, so that the next proposal can run instead."""
+    if proposal.action is None:
+        return proposal
+    existing = {guard.code for guard in proposal.guards}
+    kind, ids = KINDS[type(proposal.action)], proposal.action.segment_ids
+    extra = [
+        guard for guard in context.backoff_guards(proposal.rule, kind, ids) if guard.code not in existing
+    ]
+    return replace(proposal, guards=(*proposal.guards, *extra)) if extra else proposal
 
 
-def _guards(wishes: list[Wish]) -> Iterator[Guard]:
-    return (guard for wish in wishes for guard in wish.guards)
+def _guards(proposals: list[Proposal]) -> Iterator[Guard]:
+    return (guard for proposal in proposals for guard in proposal.guards)
 
 
-def _within_bounds(view: View, wishes: list[Wish]) -> list[Wish]:
-    """Keep what the policy allows in one tick, and no more splits than the topic has room for."""
-    room = view.policy.max_segments - len(view.active)
-    kept: list[Wish] = []
-    for wish in wishes[: view.policy.max_actions_per_tick]:
-        more = _growth(wish.action)
-        if more > max(room, 0):
+def _apply_limits(context: EvaluationContext, proposals: list[Proposal]) -> list[Proposal]:
+    """Keep the proposals that fit within `maxActionsPerTick` and `maxSegments`."""
+    headroom = context.policy.max_segments - len(context.active)
+    kept: list[Proposal] = []
+    for proposal in proposals[: context.policy.max_actions_per_tick]:
+        extra = _growth(proposal.action)
+        if extra > max(headroom, 0):
             continue
-        room -= more
-        kept.append(wish)
-    return kept or [_narrowed(wishes[0])]
+        headroom -= extra
+        kept.append(proposal)
+    return kept or [_as_two_way_split(proposals[0])]
 
 
 def _growth(action: Action | None) -> int:
     return max(1, len(action.cuts)) if isinstance(action, Split) else 0
 
 
-def _narrowed(wish: Wish) -> Wish:
-    """Cut in two where there is no room for more."""
-    if not isinstance(wish.action, Split):
-        return wish
-    middle = wish.action.cuts[len(wish.action.cuts) // 2]
-    return Wish(wish.rule, Split(wish.action.segment_id, (middle,)), wish.margin)
+def _as_two_way_split(proposal: Proposal) -> Proposal:
+    """Reduce a multi-way split to its middle cut."""
+    if not isinstance(proposal.action, Split):
+        return proposal
+    middle = proposal.action.cuts[len(proposal.action.cuts) // 2]
+    return Proposal(proposal.rule, Split(proposal.action.segment_id, (middle,)), proposal.margin)
 
 
-def _held(view: View, guard: Guard) -> Decision:
+def _blocked_decision(context: EvaluationContext, guard: Guard) -> Decision:
     return Decision(
-        rule=guard.code.value, at_ms=view.now_ms, epoch=view.snapshot.layout.epoch, held_by=(guard,)
+        rule=guard.code.value, at_ms=context.now_ms, epoch=context.snapshot.layout.epoch, held_by=(guard,)
     )
 
 
-def _fired(view: View, wishes: list[Wish], held: list[Wish]) -> Decision:
-    """Give what is done, with what holds back the rules that come before it."""
+def _action_decision(
+    context: EvaluationContext, proposals: list[Proposal], blocked: list[Proposal]
+) -> Decision:
     return Decision(
-        actions=tuple(wish.action for wish in wishes if wish.action),
-        rule=wishes[0].rule,
-        at_ms=view.now_ms,
-        epoch=view.snapshot.layout.epoch,
-        fired_by=tuple(wish.margin for wish in wishes),
-        held_by=tuple(_guards(held)),
-        margins=tuple(_margins(view)),
+        actions=tuple(proposal.action for proposal in proposals if proposal.action),
+        rule=proposals[0].rule,
+        at_ms=context.now_ms,
+        epoch=context.snapshot.layout.epoch,
+        fired_by=tuple(proposal.margin for proposal in proposals),
+        held_by=tuple(_guards(blocked)),
+        margins=tuple(_margins(context)),
     )
 
 
-def _unfired(view: View, topic_guards: tuple[Guard, ...], wishes: list[Wish]) -> Decision:
-    held_by = (*topic_guards, *_guards(wishes), *_load_guards(view))
-    instants = () if topic_guards else (wish.next_eligible_at_ms for wish in wishes)
+def _no_action_decision(
+    context: EvaluationContext, topic_guards: tuple[Guard, ...], proposals: list[Proposal]
+) -> Decision:
+    held_by = (*topic_guards, *_guards(proposals), *_load_guards(context))
+    expiries = () if topic_guards else (proposal.next_eligible_at_ms for proposal in proposals)
     return Decision(
         rule=held_by[0].code.value if held_by else STEADY,
-        at_ms=view.now_ms,
-        epoch=view.snapshot.layout.epoch,
+        at_ms=context.now_ms,
+        epoch=context.snapshot.layout.epoch,
         held_by=held_by,
-        margins=tuple(_margins(view)),
-        next_eligible_at_ms=min((instant for instant in instants if instant is not None), default=None),
+        margins=tuple(_margins(context)),
+        next_eligible_at_ms=min((timestamp for timestamp in expiries if timestamp is not None), default=None),
     )
 
 
-def _topic_guards(view: View) -> Iterator[Guard]:
-    if not view.policy.enabled:
+def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:
+    if not context.policy.enabled:
         yield Guard(GuardCode.DISABLED, ALL_RULES)
-    running = view.snapshot.operations_in_flight
+    running = context.snapshot.operations_in_flight
     if running:
         yield Guard(GuardCode.OPERATION_IN_FLIGHT, ALL_RULES, current=running, threshold=0)
 
 
-def _load_guards(view: View) -> Iterator[Guard]:
-    if not view.snapshot.load_known:
-        yield Guard(GuardCode.LOAD_UNKNOWN, LOAD_RULES, detail=_since(view.snapshot.load_unknown_since_ms))
+def _load_guards(context: EvaluationContext) -> Iterator[Guard]:
+    if not context.snapshot.load_known:
+        yield Guard(
+            GuardCode.LOAD_UNKNOWN,
+            LOAD_RULES,
+            detail=_describe_outage(context.snapshot.load_unknown_since_ms),
+        )
         return
-    unknown = tuple(sorted(set(ids_of(view.active)) - set(ids_of(view.known))))
+    unknown = tuple(sorted(set(get_ids(context.active)) - set(get_ids(context.known))))
     if unknown:
         yield Guard(GuardCode.SEGMENT_LOAD_UNKNOWN, LOAD_RULES, unknown)
-    if view.policy.look_ahead_seconds:
-        trendless = tuple(sorted(set(ids_of(view.known)) - set(view.snapshot.trends)))
+    if context.policy.look_ahead_seconds:
+        trendless = tuple(sorted(set(get_ids(context.known)) - set(context.snapshot.trends)))
         if trendless:
             yield Guard(GuardCode.TREND_UNKNOWN, LOAD_RULES, trendless)
 
 
-def _since(instant_ms: int | None) -> str:
-    if instant_ms is None:
+def _describe_outage(since_ms: int | None) -> str:
+    if since_ms is None:
         return "no load pipeline has reported yet"
-    instant = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=instant_ms)
-    return f"since {instant.isoformat(timespec='seconds')}"
+    timestamp = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=since_ms)
+    return f"since {timestamp.isoformat(timespec='seconds')}"
 
 
-def _margins(view: View) -> Iterator[Margin]:
-    """Tell how near each rule is: the most consumers, the hottest segment, the coldest pair."""
-    consumers = consumer_margin(view)
+def _margins(context: EvaluationContext) -> Iterator[Margin]:
+    """Yield the margins of the largest subscription, the hottest segment and the coldest pair."""
+    consumers = consumer_margin(context)
     if consumers:
         yield consumers
-    if view.known:
-        hottest = min(view.known, key=lambda each: (-view.scores[each.segment_id], each.segment_id))
-        yield load_margin(view, hottest)
-    coldest = coldest_pair(view)
+    if context.known:
+        hottest = min(
+            context.known, key=lambda segment: (-context.scores[segment.segment_id], segment.segment_id)
+        )
+        yield load_margin(context, hottest)
+    coldest = coldest_pair(context)
     if coldest:
-        yield cold_margin(view, coldest)
+        yield cold_margin(context, coldest)

@@ -1,8 +1,11 @@
-"""What merges: neighbours that stay below every merge threshold, or fit into one (PIP-483, Pass 2).
+"""The autoscaler's merge rules.
 
-What merges at the cap of segments, so that hot ones can be split: pairs well below what is split.
+The cold rule merges adjacent segments that stay below every merge threshold, or whose combined load fits
+into one segment (PIP-483, Pass 2). The capacity rule merges lightly loaded pairs when the topic is at
+`maxSegments`, so that hot segments can split. Both respect the minimum segment count, the maximum DAG
+depth and the isolation of a dominant key.
 
-What no merge may do, whichever rule wants it: leave too few, make a lineage too deep, or undo a split.
+A *run* is a sequence of adjacent segments in range order.
 """
 
 from __future__ import annotations
@@ -14,217 +17,246 @@ from dataclasses import replace
 from functools import partial
 from itertools import groupby, pairwise
 
-from scalable.domain.autoscale.decision import COLD_RULE, KINDS, Guard, GuardCode, Margin, Merge, Wish
-from scalable.domain.autoscale.snapshot import Rates, View, added, ids_of, metric_name, milliseconds, ratio
+from scalable.domain.autoscale.decision import COLD_RULE, KINDS, Guard, GuardCode, Margin, Merge, Proposal
+from scalable.domain.autoscale.snapshot import (
+    EvaluationContext,
+    Rates,
+    get_ids,
+    metric_name,
+    milliseconds,
+    ratio,
+    sum_rates,
+)
 from scalable.domain.autoscale.split_points import would_be_isolated
 from scalable.domain.topics.layout import Segment
 
 Run = tuple[Segment, ...]
+SMALL_TOPIC_SEGMENTS = 4
+SMALL_TOPIC_DIVISOR = 4
+"""A topic is small if it has at most max(SMALL_TOPIC_SEGMENTS, maxSegments // this) segments."""
+KIND_ORDER = {code: number for number, code in enumerate(GuardCode)}
+CAPACITY_RULE = "free-capacity"
+CAPACITY_MERGE_SHARE = 0.75
 
 
 def adjacent(pair: Sequence[Segment]) -> bool:
-    """Tell whether the second segment begins where the first one ends."""
     return pair[0].hash_range.end + 1 == pair[1].hash_range.start
 
 
-def fewest(view: View) -> int:
-    """Give below how many segments a topic is not merged."""
-    consumers = view.largest_subscription[1] if view.policy.merge_keeps_consumers else 0
-    return max(view.policy.min_segments, consumers)
+def min_segment_count(context: EvaluationContext) -> int:
+    """Return the number of active segments that merges must leave."""
+    consumers = context.largest_subscription[1] if context.policy.merge_keeps_consumers else 0
+    return max(context.policy.min_segments, consumers)
 
 
-def lost_buckets(view: View, run: Run) -> int:
-    """Give how many entry buckets fewer there are once a run is one segment (PIP-486)."""
-    return max(0, sum(segment.bucket_count for segment in run) - view.snapshot.max_buckets)
+def lost_buckets(context: EvaluationContext, run: Run) -> int:
+    """Return the number of entry buckets lost by merging a run (PIP-486)."""
+    return max(0, sum(segment.bucket_count for segment in run) - context.snapshot.max_buckets)
 
 
-def spare_buckets(view: View) -> float:
-    """Give how many entry buckets may go before a consumer that shares segments is left without."""
-    if not view.policy.entry_bucket_lane:
+def spare_buckets(context: EvaluationContext) -> float:
+    """Return how many entry buckets can be lost before a key-shared consumer is left without one."""
+    if not context.policy.entry_bucket_lane:
         return math.inf
-    capacity = sum(segment.bucket_count for segment in view.active)
-    return capacity - min(view.bucket_consumer_count, capacity)
+    capacity = sum(segment.bucket_count for segment in context.active)
+    return capacity - min(context.bucket_consumer_count, capacity)
 
 
-def depth_guards(view: View, segment: Segment, rule: str) -> Iterator[Guard]:
-    """Hold a segment back whose lineage has as many merges as it may have (PIP-483, Anti-flip-flop)."""
-    limit = view.policy.max_dag_depth
-    depth = view.snapshot.layout.merge_depth(segment.segment_id, limit)
+def depth_guards(context: EvaluationContext, segment: Segment, rule: str) -> Iterator[Guard]:
+    """Yield a guard if the segment's lineage has reached `maxDagDepth` merges (PIP-483, Anti-flip-flop)."""
+    limit = context.policy.max_dag_depth
+    depth = context.snapshot.layout.merge_depth(segment.segment_id, limit)
     if depth >= limit:
         yield Guard(GuardCode.MAX_DAG_DEPTH, rule, (segment.segment_id,), depth, limit)
 
 
-def isolation_guards(view: View, run: Run, rule: str) -> Iterator[Guard]:
-    """Hold a run back out of which a dominant key would be cut again."""
-    if _is_isolated(view, run):
-        until_ms = lifted_at(view, run, lambda at_ms: not _is_isolated(view, run, at_ms))
-        share = view.policy.dominant_key_share
-        yield Guard(GuardCode.DOMINANT_KEY, rule, ids_of(run), None, share, until_ms)
+def isolation_guards(context: EvaluationContext, run: Run, rule: str) -> Iterator[Guard]:
+    """Yield a guard if the dominant-key rule would split the merged segment again."""
+    if _is_isolated(context, run):
+        until_ms = unblocked_at_ms(context, run, lambda at_ms: not _is_isolated(context, run, at_ms))
+        share = context.policy.dominant_key_share
+        yield Guard(GuardCode.DOMINANT_KEY, rule, get_ids(run), None, share, until_ms)
 
 
-def _is_isolated(view: View, run: Run, at_ms: int | None = None) -> bool:
-    """Tell whether a dominant key would be cut out of a run, or of any of its beginnings."""
-    return any(would_be_isolated(view, run[:length], at_ms) for length in range(2, len(run) + 1))
+def _is_isolated(context: EvaluationContext, run: Run, at_ms: int | None = None) -> bool:
+    """Return whether the dominant-key rule would split the merged run or any merged prefix of it."""
+    return any(would_be_isolated(context, run[:length], at_ms) for length in range(2, len(run) + 1))
 
 
-def lifted_at(view: View, run: Run, is_free: Callable[[int], bool]) -> int | None:
-    """Give the first instant at which so many peaks of a run have passed that it is free, or None."""
-    instants = sorted(
+def unblocked_at_ms(context: EvaluationContext, run: Run, is_unblocked: Callable[[int], bool]) -> int | None:
+    """Return the earliest peak expiry time at which `is_unblocked` holds, or None."""
+    expiries = sorted(
         {
             peak.until_ms
             for segment in run
-            for peak in view.snapshot.peaks.get(segment.segment_id, ())
-            if peak.until_ms > view.now_ms
+            for peak in context.snapshot.peaks.get(segment.segment_id, ())
+            if peak.until_ms > context.now_ms
         }
     )
-    found = bisect_left(instants, True, key=is_free)
-    return instants[found] if found < len(instants) else None
+    index = bisect_left(expiries, True, key=is_unblocked)
+    return expiries[index] if index < len(expiries) else None
 
 
-def merge_wishes(view: View) -> list[Wish]:
-    """Give the merges that may happen now, the best first; else the one that may soonest, with its guards."""
-    held = tuple(_topic_guards(view))
+def propose_cold_merges(context: EvaluationContext) -> list[Proposal]:
+    """Return the eligible merges, best first, or else the blocked merge that becomes eligible soonest."""
+    topic_guards = tuple(_topic_guards(context))
     guards = {
-        segment.segment_id: tuple(_guards(view, segment)) for segment in view.known if _is_cold(view, segment)
+        segment.segment_id: tuple(_segment_guards(context, segment))
+        for segment in context.known
+        if _is_cold(context, segment)
     }
-    cold = [segment for segment in view.active if segment.segment_id in guards]
-    if not held:
-        runs = _chosen(view, _runs(view, [each for each in cold if not guards[each.segment_id]]))
+    cold = [segment for segment in context.active if segment.segment_id in guards]
+    if not topic_guards:
+        runs = _select_runs(
+            context, _mergeable_runs(context, [item for item in cold if not guards[item.segment_id]])
+        )
         if runs:
-            return [Wish(COLD_RULE, Merge(ids_of(run)), cold_margin(view, run)) for run in runs]
-    return _held_wishes(view, cold, guards, held)
+            return [Proposal(COLD_RULE, Merge(get_ids(run)), cold_margin(context, run)) for run in runs]
+    return _blocked_proposals(context, cold, guards, topic_guards)
 
 
-def _held_wishes(
-    view: View, cold: Sequence[Segment], guards: dict[int, tuple[Guard, ...]], held: tuple[Guard, ...]
-) -> list[Wish]:
-    """Give the run that may merge soonest with what holds it back.
+def _blocked_proposals(
+    context: EvaluationContext,
+    cold: Sequence[Segment],
+    guards: dict[int, tuple[Guard, ...]],
+    topic_guards: tuple[Guard, ...],
+) -> list[Proposal]:
+    """Return the run that becomes eligible soonest, with its guards.
 
-    It is as long as the policy asks for, so that time has lifted all that holds it once it has lifted its
-    guards. Where no run is that long, a pair is told to be too short.
+    Runs of the minimum length are preferred, so that the reported time is when a merge can really happen.
+    If there are none, a pair is reported with RUN_TOO_SHORT.
     """
-    runs = list(_possible(cold, view, _shortest(view))) or list(_possible(cold, view, 2))
+    runs = list(_candidate_runs(cold, context, _min_run_length(context))) or list(
+        _candidate_runs(cold, context, 2)
+    )
     if not runs:
         return []
-    by_run = {run: tuple(_of_run(view, run, guards)) for run in runs}
-    best = min(runs, key=lambda run: _soonest_first(view, run, by_run[run]))
-    return [Wish(COLD_RULE, Merge(ids_of(best)), cold_margin(view, best), (*held, *by_run[best]))]
+    by_run = {run: tuple(_run_guards(context, run, guards)) for run in runs}
+    best = min(runs, key=lambda run: _soonest_first(context, run, by_run[run]))
+    return [
+        Proposal(COLD_RULE, Merge(get_ids(best)), cold_margin(context, best), (*topic_guards, *by_run[best]))
+    ]
 
 
-def _soonest_first(view: View, run: Run, guards: Sequence[Guard]) -> tuple[bool, float, float]:
-    for_good = any(guard.next_eligible_at_ms is None for guard in guards)
-    instants = (guard.next_eligible_at_ms or 0 for guard in guards)
-    return for_good, max(instants, default=0), _combined(view, run)
+def _soonest_first(
+    context: EvaluationContext, run: Run, guards: Sequence[Guard]
+) -> tuple[bool, float, float]:
+    never_expires = any(guard.next_eligible_at_ms is None for guard in guards)
+    expiries = (guard.next_eligible_at_ms or 0 for guard in guards)
+    return never_expires, max(expiries, default=0), _combined_rate(context, run)
 
 
-# Runs of neighbours.
+# Finding and selecting runs.
 
 
-def _longest(view: View) -> int:
-    return min(view.policy.max_merge_segments, len(view.active) - fewest(view) + 1)
+def _max_run_length(context: EvaluationContext) -> int:
+    return min(context.policy.max_merge_segments, len(context.active) - min_segment_count(context) + 1)
 
 
-def _shortest(view: View) -> int:
-    return max(2, min(view.policy.min_merge_segments, _longest(view)))
+def _min_run_length(context: EvaluationContext) -> int:
+    return max(2, min(context.policy.min_merge_segments, _max_run_length(context)))
 
 
-def _runs(view: View, ready: Sequence[Segment]) -> Iterator[Run]:
-    """Give, from each segment that may merge, the longest run of neighbours that fits into one segment."""
-    longest, shortest, spare = _longest(view), _shortest(view), spare_buckets(view)
+def _mergeable_runs(context: EvaluationContext, ready: Sequence[Segment]) -> Iterator[Run]:
+    """Yield the longest mergeable run that starts at each eligible segment."""
+    longest, shortest, spare = _max_run_length(context), _min_run_length(context), spare_buckets(context)
     for first in range(len(ready) - 1):
         run: Run = (ready[first],)
         for segment in ready[first + 1 : first + longest]:
             wider = (*run, segment)
-            if not adjacent(wider[-2:]) or not _fits(view, wider) or would_be_isolated(view, wider):
+            if not adjacent(wider[-2:]) or not _fits(context, wider) or would_be_isolated(context, wider):
                 break
-            if lost_buckets(view, wider) > spare:
+            if lost_buckets(context, wider) > spare:
                 break
             run = wider
         if len(run) >= shortest:
             yield run
 
 
-def _possible(cold: Sequence[Segment], view: View, length: int) -> Iterator[Run]:
-    """Give the runs of so many neighbours that fit into one segment, had there been no peaks."""
+def _candidate_runs(cold: Sequence[Segment], context: EvaluationContext, length: int) -> Iterator[Run]:
+    """Yield the runs of `length` segments that would fit into one segment if peaks were ignored."""
     for first in range(len(cold) - length + 1):
         run = tuple(cold[first : first + length])
-        if all(map(adjacent, pairwise(run))) and _fits(view, run, view.demand.__getitem__):
+        if all(map(adjacent, pairwise(run))) and _fits(context, run, context.demand.__getitem__):
             yield run
 
 
-def _chosen(view: View, runs: Iterator[Run]) -> list[Run]:
-    """Choose disjoint runs, those first that save most segments, of these the coldest."""
-    room, spare = len(view.active) - fewest(view), spare_buckets(view)
+def _select_runs(context: EvaluationContext, runs: Iterator[Run]) -> list[Run]:
+    """Select disjoint runs, longest first and then coldest first."""
+    removable, spare = len(context.active) - min_segment_count(context), spare_buckets(context)
     chosen: list[Run] = []
     taken: set[int] = set()
-    for run in sorted(runs, key=lambda run: (-len(run), _combined(view, run))):
-        if len(chosen) == view.policy.max_actions_per_tick:
+    for run in sorted(runs, key=lambda run: (-len(run), _combined_rate(context, run))):
+        if len(chosen) == context.policy.max_actions_per_tick:
             break
-        lost = lost_buckets(view, run)
-        if len(run) - 1 <= room and lost <= spare and taken.isdisjoint(ids_of(run)):
+        lost = lost_buckets(context, run)
+        if len(run) - 1 <= removable and lost <= spare and taken.isdisjoint(get_ids(run)):
             chosen.append(run)
-            taken.update(ids_of(run))
-            room, spare = room - len(run) + 1, spare - lost
+            taken.update(get_ids(run))
+            removable, spare = removable - len(run) + 1, spare - lost
     return chosen
 
 
-def _is_cold(view: View, segment: Segment) -> bool:
-    """Tell whether a segment may merge by its own load: below every merge threshold.
+def _is_cold(context: EvaluationContext, segment: Segment) -> bool:
+    """Return whether a segment's own load is low enough for a merge.
 
-    With a target share it is what the merged segment would carry that counts, so that any load may do.
+    If `mergeTargetShare` is set, it replaces the merge thresholds.
     """
-    if view.policy.merge_target_share:
-        return view.scores[segment.segment_id] <= view.policy.merge_target_share
-    return _is_below(view, view.demand[segment.segment_id])
+    if context.policy.merge_target_share:
+        return context.scores[segment.segment_id] <= context.policy.merge_target_share
+    return _is_below(context, context.demand[segment.segment_id])
 
 
-def _is_below(view: View, rates: Rates) -> bool:
-    return all(rate < limit for rate, limit in zip(rates, view.merge_limits, strict=True))
+def _is_below(context: EvaluationContext, rates: Rates) -> bool:
+    return all(rate < limit for rate, limit in zip(rates, context.merge_limits, strict=True))
 
 
-def _fits(view: View, run: Run, of: Callable[[int], Rates] | None = None) -> bool:
-    """Tell whether the merged segment would carry no more than the target share of a split threshold.
+def _fits(context: EvaluationContext, run: Run, get_rates: Callable[[int], Rates] | None = None) -> bool:
+    """Return whether a run's combined load is within `mergeTargetShare` of the split thresholds.
 
-    Without a target share, whether each segment is below every merge threshold. Peaks count, unless told of
-    what else the segments are taken to carry.
+    Without a target share, each segment must be below every merge threshold instead. The load includes
+    recent peaks unless `get_rates` overrides it.
     """
-    rates = [(of or view.with_peak)(segment.segment_id) for segment in run]
-    share = view.policy.merge_target_share
+    rates = [(get_rates or context.with_peak)(segment.segment_id) for segment in run]
+    share = context.policy.merge_target_share
     if not share:
-        return all(_is_below(view, each) for each in rates)
-    return ratio(added(rates), view.split_limits) <= share
+        return all(_is_below(context, item) for item in rates)
+    return ratio(sum_rates(rates), context.split_limits) <= share
 
 
-def _combined(view: View, run: Run) -> float:
-    return sum(view.records[segment.segment_id].rates.combined for segment in run)
+def _combined_rate(context: EvaluationContext, run: Run) -> float:
+    return sum(context.records[segment.segment_id].rates.combined for segment in run)
 
 
-def coldest_pair(view: View) -> Run | None:
-    """Give the neighbours of known load that are nearest to merging, of equal ones the first."""
-    known = view.records
+def coldest_pair(context: EvaluationContext) -> Run | None:
+    """Return the adjacent pair with known load that is closest to merging. Ties go to the lowest range."""
+    known = context.records
     pairs = (
-        pair for pair in pairwise(view.active) if pair[0].segment_id in known and pair[1].segment_id in known
+        pair
+        for pair in pairwise(context.active)
+        if pair[0].segment_id in known and pair[1].segment_id in known
     )
-    return min(pairs, key=lambda pair: _warmth(view, pair), default=None)
+    return min(pairs, key=lambda pair: _load_ratio(context, pair), default=None)
 
 
-def _warmth(view: View, pair: Run) -> float:
+def _load_ratio(context: EvaluationContext, pair: Run) -> float:
     first, second = pair[0].segment_id, pair[1].segment_id
-    if view.policy.merge_target_share:
-        return ratio(added((view.with_peak(first), view.with_peak(second))), view.split_limits)
+    if context.policy.merge_target_share:
+        return ratio(sum_rates((context.with_peak(first), context.with_peak(second))), context.split_limits)
     return max(
-        ratio(view.with_peak(first), view.merge_limits), ratio(view.with_peak(second), view.merge_limits)
+        ratio(context.with_peak(first), context.merge_limits),
+        ratio(context.with_peak(second), context.merge_limits),
     )
 
 
-def cold_margin(view: View, run: Run) -> Margin:
-    """Compare the warmest rate of a run with its threshold: of a segment, or of all where those must fit."""
-    share, ids = view.policy.merge_target_share, ids_of(run)
-    columns = [view.with_peak(segment_id) for segment_id in ids]
+def cold_margin(context: EvaluationContext, run: Run) -> Margin:
+    """Return the margin of the metric that is highest relative to the run's merge limit."""
+    share, ids = context.policy.merge_target_share, get_ids(run)
+    columns = [context.with_peak(segment_id) for segment_id in ids]
     if share:
-        rates, limits = added(columns), [share * limit for limit in view.split_limits]
+        rates, limits = sum_rates(columns), [share * limit for limit in context.split_limits]
     else:
-        rates, limits = tuple(map(max, zip(*columns, strict=True))), list(view.merge_limits)
+        rates, limits = tuple(map(max, zip(*columns, strict=True))), list(context.merge_limits)
     ratios = [ratio((rate,), (limit,)) for rate, limit in zip(rates, limits, strict=True)]
     index = ratios.index(max(ratios))
     return Margin(COLD_RULE, metric_name(index), ids, rates[index], limits[index])
@@ -233,140 +265,143 @@ def cold_margin(view: View, run: Run) -> Margin:
 # Guards.
 
 
-def _topic_guards(view: View) -> Iterator[Guard]:
-    policy, active = view.policy, len(view.active)
+def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:
+    policy, active = context.policy, len(context.active)
     if active <= policy.min_segments:
         yield Guard(GuardCode.MIN_SEGMENTS, COLD_RULE, current=active, threshold=policy.min_segments)
-    elif active <= fewest(view):
-        yield Guard(GuardCode.CONSUMERS_NEED_SEGMENTS, COLD_RULE, current=active, threshold=fewest(view))
-    last_ms, seconds = view.snapshot.last_merge_at_ms, policy.merge_cooldown_seconds
-    yield from view.cooldown(GuardCode.MERGE_COOLDOWN, COLD_RULE, last_ms, seconds)
+    elif active <= min_segment_count(context):
+        yield Guard(
+            GuardCode.CONSUMERS_NEED_SEGMENTS, COLD_RULE, current=active, threshold=min_segment_count(context)
+        )
+    last_ms, seconds = context.snapshot.last_merge_at_ms, policy.merge_cooldown_seconds
+    yield from context.cooldown(GuardCode.MERGE_COOLDOWN, COLD_RULE, last_ms, seconds)
 
 
-def _guards(view: View, segment: Segment) -> Iterator[Guard]:
-    """Give what holds a segment's own merges back."""
-    policy, ids = view.policy, (segment.segment_id,)
-    yield from view.backoff_guards(COLD_RULE, KINDS[Merge], ids)
-    modified_ms = view.records[segment.segment_id].modified_at_ms
-    yield from _since(view, GuardCode.MERGE_WINDOW, ids, modified_ms, policy.merge_window_seconds)
+def _segment_guards(context: EvaluationContext, segment: Segment) -> Iterator[Guard]:
+    """Yield the guards that block any merge of this segment."""
+    policy, ids = context.policy, (segment.segment_id,)
+    yield from context.backoff_guards(COLD_RULE, KINDS[Merge], ids)
+    modified_ms = context.records[segment.segment_id].modified_at_ms
+    yield from _age_guards(context, GuardCode.MERGE_WINDOW, ids, modified_ms, policy.merge_window_seconds)
     created_ms = segment.created_at_ms
-    yield from _since(view, GuardCode.SEGMENT_TOO_YOUNG, ids, created_ms, policy.merge_min_age_seconds)
-    if _was_merged_in_vain(view, segment):
-        yield from _since(view, GuardCode.RECENT_MERGE_REVERTED, ids, created_ms, policy.merge_repeat_seconds)
-    if policy.merge_peak_seconds and segment.segment_id not in view.snapshot.peaks:
+    yield from _age_guards(
+        context, GuardCode.SEGMENT_TOO_YOUNG, ids, created_ms, policy.merge_min_age_seconds
+    )
+    if _was_merge_reverted(context, segment):
+        yield from _age_guards(
+            context, GuardCode.RECENT_MERGE_REVERTED, ids, created_ms, policy.merge_repeat_seconds
+        )
+    if policy.merge_peak_seconds and segment.segment_id not in context.snapshot.peaks:
         yield Guard(GuardCode.PEAK_UNKNOWN, COLD_RULE, ids)
-    yield from depth_guards(view, segment, COLD_RULE)
+    yield from depth_guards(context, segment, COLD_RULE)
 
 
-FEW_SEGMENTS = 4
-FEW_OF_MAX_SEGMENTS = 4
-"""A topic has few segments with at most this part of `maxSegments`, or so many if that is less."""
+def _was_merge_reverted(context: EvaluationContext, segment: Segment) -> bool:
+    """Return whether the segment's parent was merged and then split again within `mergeRepeatSeconds`.
 
-
-def _was_merged_in_vain(view: View, segment: Segment) -> bool:
-    """Tell whether a split made it of a merged one that had lived for less than `mergeRepeatSeconds`.
-
-    Only of a topic of few segments: with many of them, those that wait would be missing where it is hot.
+    This applies only to small topics. In a large one, delayed merges would use up the segment budget that
+    hot ranges need.
     """
-    few = max(FEW_SEGMENTS, view.policy.max_segments // FEW_OF_MAX_SEGMENTS)
-    lived_ms = view.snapshot.merged_for_ms.get(segment.segment_id, math.inf)
-    return lived_ms < view.policy.merge_repeat_seconds * 1000 and len(view.active) <= few
+    small_topic_limit = max(SMALL_TOPIC_SEGMENTS, context.policy.max_segments // SMALL_TOPIC_DIVISOR)
+    lifetime_ms = context.snapshot.merged_for_ms.get(segment.segment_id, math.inf)
+    return (
+        lifetime_ms < context.policy.merge_repeat_seconds * 1000 and len(context.active) <= small_topic_limit
+    )
 
 
-def _since(
-    view: View, code: GuardCode, ids: tuple[int, ...], since_ms: int, seconds: float
+def _age_guards(
+    context: EvaluationContext, code: GuardCode, ids: tuple[int, ...], since_ms: int, seconds: float
 ) -> Iterator[Guard]:
     until_ms = since_ms + milliseconds(seconds)
-    if view.now_ms < until_ms:
-        yield Guard(code, COLD_RULE, ids, (view.now_ms - since_ms) / 1000, seconds, until_ms)
+    if context.now_ms < until_ms:
+        yield Guard(code, COLD_RULE, ids, (context.now_ms - since_ms) / 1000, seconds, until_ms)
 
 
-def _of_run(view: View, run: Run, guards: dict[int, tuple[Guard, ...]]) -> Iterator[Guard]:
-    """Give the guards of all segments, of each kind the one that holds longest, and those of the run."""
-    found = sorted((guard for segment in run for guard in guards[segment.segment_id]), key=_by_kind)
-    for _, same in groupby(found, key=lambda guard: guard.code):
+def _run_guards(
+    context: EvaluationContext, run: Run, guards: dict[int, tuple[Guard, ...]]
+) -> Iterator[Guard]:
+    """Yield the longest-lasting segment guard of each kind, then the guards of the run as a whole."""
+    by_kind = sorted((guard for segment in run for guard in guards[segment.segment_id]), key=_by_kind)
+    for _, same in groupby(by_kind, key=lambda guard: guard.code):
         last = max(same, key=lambda guard: (guard.next_eligible_at_ms or 0, guard.current or 0))
-        yield replace(last, segment_ids=ids_of(run))
-    if not _fits(view, run):
-        margin = cold_margin(view, run)
-        passed_ms = lifted_at(
-            view, run, lambda at_ms: _fits(view, run, partial(view.with_peak_at, at_ms=at_ms))
+        yield replace(last, segment_ids=get_ids(run))
+    if not _fits(context, run):
+        margin = cold_margin(context, run)
+        passed_ms = unblocked_at_ms(
+            context, run, lambda at_ms: _fits(context, run, partial(context.with_peak_at, at_ms=at_ms))
         )
         code = GuardCode.RECENT_PEAK
-        yield Guard(code, COLD_RULE, ids_of(run), margin.current, margin.threshold, passed_ms)
-    yield from isolation_guards(view, run, COLD_RULE)
-    yield from _capacity_guards(view, run)
-    least = _shortest(view)
-    if len(run) < least:
-        yield Guard(GuardCode.RUN_TOO_SHORT, COLD_RULE, ids_of(run), len(run), least)
-
-
-KIND_ORDER = {code: number for number, code in enumerate(GuardCode)}
+        yield Guard(code, COLD_RULE, get_ids(run), margin.current, margin.threshold, passed_ms)
+    yield from isolation_guards(context, run, COLD_RULE)
+    yield from _bucket_guards(context, run)
+    min_length = _min_run_length(context)
+    if len(run) < min_length:
+        yield Guard(GuardCode.RUN_TOO_SHORT, COLD_RULE, get_ids(run), len(run), min_length)
 
 
 def _by_kind(guard: Guard) -> int:
     return KIND_ORDER[guard.code]
 
 
-def _capacity_guards(view: View, run: Run) -> Iterator[Guard]:
-    """Hold a merge back that would leave consumers without an entry bucket (PIP-486)."""
-    lost, spare = lost_buckets(view, run), spare_buckets(view)
+def _bucket_guards(context: EvaluationContext, run: Run) -> Iterator[Guard]:
+    """Yield a guard if the merge would leave a consumer without an entry bucket (PIP-486)."""
+    lost, spare = lost_buckets(context, run), spare_buckets(context)
     if lost > spare:
-        capacity = sum(segment.bucket_count for segment in view.active)
-        code, ids = GuardCode.CONSUMERS_NEED_BUCKETS, ids_of(run)
+        capacity = sum(segment.bucket_count for segment in context.active)
+        code, ids = GuardCode.CONSUMERS_NEED_BUCKETS, get_ids(run)
         yield Guard(code, COLD_RULE, ids, capacity - lost, capacity - spare)
 
 
-ROOM_RULE = "makes-room"
-ROOM_SHARE = 0.75
+def propose_capacity_merges(context: EvaluationContext, splits: Sequence[Proposal]) -> list[Proposal]:
+    """Return merges that free capacity for splits that `maxSegments` blocks.
 
-
-def room_wishes(view: View, splits: Sequence[Wish]) -> list[Wish]:
-    """Give merges that make room at the cap for the splits that are wanted.
-
-    What a pair would carry is at most three quarters of what the segment carries that is split in exchange:
-    each exchange lowers the highest load, so that they come to an end. That the pair was busier lately, or is
-    young, does not matter where a segment is overloaded now; all else that merges keep to does. Where that
-    holds back each pair, the first is told with its guards.
+    A merged pair may carry at most 75% of the load of the segment that is split in exchange. Each exchange
+    therefore lowers the maximum load, and the process terminates. Recent peaks and segment age are
+    ignored, because a segment is overloaded now. If guards block every pair, the first is returned with
+    its guards.
     """
-    scores = (view.scores[key] for wish in splits if wish.action for key in wish.action.segment_ids)
+    scores = (
+        context.scores[key] for proposal in splits if proposal.action for key in proposal.action.segment_ids
+    )
     hot = sorted(scores, reverse=True)
-    room, spare = min(len(hot), len(view.active) - fewest(view)), spare_buckets(view)
-    wishes: list[Wish] = []
-    barred: list[Wish] = []
+    removable, spare = min(len(hot), len(context.active) - min_segment_count(context)), spare_buckets(context)
+    proposals: list[Proposal] = []
+    blocked: list[Proposal] = []
     taken: set[int] = set()
-    for warmth, pair in sorted(_pairs(view), key=lambda each: each[0]):
-        if len(wishes) >= room or warmth > ROOM_SHARE * hot[len(wishes)]:
+    for load_ratio, pair in sorted(_pairs(context), key=lambda item: item[0]):
+        if len(proposals) >= removable or load_ratio > CAPACITY_MERGE_SHARE * hot[len(proposals)]:
             break
-        lost = lost_buckets(view, pair)
-        if lost > spare or not taken.isdisjoint(ids_of(pair)):
+        lost = lost_buckets(context, pair)
+        if lost > spare or not taken.isdisjoint(get_ids(pair)):
             continue
-        wish = _room_wish(view, pair, ROOM_SHARE * hot[len(wishes)])
-        if wish.guards:
-            barred.append(wish)
+        proposal = _capacity_proposal(context, pair, CAPACITY_MERGE_SHARE * hot[len(proposals)])
+        if proposal.guards:
+            blocked.append(proposal)
             continue
         spare -= lost
-        taken.update(ids_of(pair))
-        wishes.append(wish)
-    return wishes or barred[:1]
+        taken.update(get_ids(pair))
+        proposals.append(proposal)
+    return proposals or blocked[:1]
 
 
-def _pairs(view: View) -> Iterator[tuple[float, Run]]:
-    """Give the neighbours of known load, with how near they are to a split threshold together."""
-    for pair in pairwise(view.known):
+def _pairs(context: EvaluationContext) -> Iterator[tuple[float, Run]]:
+    """Yield each adjacent pair with known load, preceded by its combined ratio to the split thresholds."""
+    for pair in pairwise(context.known):
         if adjacent(pair):
-            yield ratio(added(view.demand[key] for key in ids_of(pair)), view.split_limits), pair
+            yield ratio(sum_rates(context.demand[key] for key in get_ids(pair)), context.split_limits), pair
 
 
-def _room_wish(view: View, pair: Run, share: float) -> Wish:
-    index = view.hottest_metric(pair[0].segment_id)
-    rate = sum(view.demand[segment_id][index] for segment_id in ids_of(pair))
-    margin = Margin(ROOM_RULE, metric_name(index), ids_of(pair), rate, share * view.split_limits[index])
-    return Wish(ROOM_RULE, Merge(ids_of(pair)), margin, tuple(_room_guards(view, pair)))
+def _capacity_proposal(context: EvaluationContext, pair: Run, share: float) -> Proposal:
+    index = context.hottest_metric(pair[0].segment_id)
+    rate = sum(context.demand[segment_id][index] for segment_id in get_ids(pair))
+    margin = Margin(
+        CAPACITY_RULE, metric_name(index), get_ids(pair), rate, share * context.split_limits[index]
+    )
+    return Proposal(CAPACITY_RULE, Merge(get_ids(pair)), margin, tuple(_capacity_guards(context, pair)))
 
 
-def _room_guards(view: View, pair: Run) -> Iterator[Guard]:
-    yield from view.backoff_guards(ROOM_RULE, KINDS[Merge], ids_of(pair))
+def _capacity_guards(context: EvaluationContext, pair: Run) -> Iterator[Guard]:
+    yield from context.backoff_guards(CAPACITY_RULE, KINDS[Merge], get_ids(pair))
     for segment in pair:
-        yield from depth_guards(view, segment, ROOM_RULE)
-    yield from isolation_guards(view, pair, ROOM_RULE)
+        yield from depth_guards(context, segment, CAPACITY_RULE)
+    yield from isolation_guards(context, pair, CAPACITY_RULE)

@@ -1,12 +1,8 @@
-"""The auto-scale policy: its fields, how overrides are read and resolved, and what contradicts itself.
+"""Parse, resolve and validate autoscaling policies (see docs/reference/autoscaling-policy.md).
 
-An override sets some fields; the rest fall through from topic to namespace to the chosen profile (PIP-483,
-Policy resolution). JSON names are the attribute names in camel case.
-
-The named sets of policy defaults: each profile by the fields in which it differs from PIP-483's defaults.
-
-A topic or namespace chooses one by the field `profile`; fields set on either level win over it
-(docs/how-to/autoscaling.md).
+Each field comes from the topic override, the namespace override, the profile or the defaults, in that
+order (PIP-483, Policy resolution). A profile is a named set of differences from the PIP-483 defaults. JSON
+field names are the attribute names in camelCase.
 """
 
 from __future__ import annotations
@@ -22,7 +18,7 @@ from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
 
 PULSAR_5: Mapping[str, Any] = {"entryBucketLane": True}
-"""What Apache Pulsar 5.0 does: as PIP-483, and consumers of a cold topic share segments by entry buckets."""
+"""Pulsar 5.0 behaviour: PIP-483, except that extra consumers of a cold topic share entry buckets."""
 
 RECOMMENDED: Mapping[str, Any] = {
     "autoScaleIntervalSeconds": 10,
@@ -46,7 +42,7 @@ RECOMMENDED: Mapping[str, Any] = {
     "mergeKeepsConsumers": True,
     "mergeAtMaxSegments": True,
 }
-"""Quick and wide splits ahead of the trend, slow and thrifty merges (docs/how-to/autoscaling.md)."""
+"""Split early and into many children; merge slowly and in large groups."""
 
 PROFILES: Mapping[str, Mapping[str, Any]] = {
     "pip-483": {},
@@ -58,17 +54,30 @@ PROFILES: Mapping[str, Mapping[str, Any]] = {
 MAX_ACTIONS_PER_TICK = 256
 MAX_INTEGER = 2**53
 MAX_SECONDS = 315_360_000
-"""Ten years: longer than any time of use, and short enough to be added to any instant."""
-LONGEST_PEAK_SECONDS = 3_600
-"""Peaks that are longer ago count for no policy: the minutes of load are not kept for ever."""
+"""Ten years: longer than any useful duration, but safe to add to a timestamp."""
+MAX_PEAK_SECONDS = 3_600
+"""The limit for `mergePeakSeconds`. Per-minute load history is only retained for a short time."""
 MAX_SHOWN_CHARACTERS = 100
+AXES = {
+    "msgRateIn": "msg_rate_in",
+    "bytesRateIn": "bytes_rate_in",
+    "msgRateOut": "msg_rate_out",
+    "bytesRateOut": "bytes_rate_out",
+}
+POSITIVE_DURATION_FIELDS = ("autoScaleIntervalSeconds", "loadReportIntervalSeconds")
+COUNT_LIMITS = {
+    "maxActionsPerTick": (1, MAX_ACTIONS_PER_TICK),
+    "maxSplitChildren": (2, MAX_PARTS),
+    "maxMergeSegments": (2, MAX_PARTS),
+    "minMergeSegments": (2, MAX_PARTS),
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AutoScalePolicy:
-    """A resolved policy; the defaults are those of PIP-483. Rates are per second, byte rates in bytes.
+    """A fully resolved policy. Rates are in messages or bytes per second.
 
-    What PIP-483 does not have is off by default; docs/how-to/autoscaling.md tells what each option does.
+    The defaults are those of PIP-483, with all extensions disabled.
     """
 
     profile: str = "pip-483"
@@ -111,55 +120,35 @@ class AutoScalePolicy:
 
     @property
     def split_thresholds(self) -> dict[str, float]:
-        """Give the split thresholds by the load's metric names."""
+        """The split thresholds by metric name."""
         return {metric: getattr(self, f"split_{name}_threshold") for metric, name in AXES.items()}
 
     @property
     def merge_thresholds(self) -> dict[str, float]:
-        """Give the merge thresholds by the load's metric names."""
+        """The merge thresholds by metric name."""
         return {metric: getattr(self, f"merge_{name}_threshold") for metric, name in AXES.items()}
 
-    @property
-    def peak_seconds(self) -> float:
-        """Give for how long peaks count in merges, also where an older version let more be set."""
-        return min(max(self.merge_peak_seconds, 0.0), LONGEST_PEAK_SECONDS)
-
     def to_json(self) -> dict[str, Any]:
-        """Give all fields by their JSON names; whole numbers without a fraction."""
+        """Return all fields by JSON name, with integral floats as ints."""
         return {name: _plain(getattr(self, attribute)) for name, attribute in ATTRIBUTES.items()}
 
 
-AXES = {
-    "msgRateIn": "msg_rate_in",
-    "bytesRateIn": "bytes_rate_in",
-    "msgRateOut": "msg_rate_out",
-    "bytesRateOut": "bytes_rate_out",
-}
-
-
-def _camel(attribute: str) -> str:
+def _camel_case(attribute: str) -> str:
     return re.sub(r"_(\w)", lambda match: match[1].upper(), attribute)
 
 
 def _plain(value: Any) -> Any:
-    whole = isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER
-    return int(value) if whole else value
+    is_integral = isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER
+    return int(value) if is_integral else value
 
 
-ABOVE_ZERO_SECONDS = ("autoScaleIntervalSeconds", "loadReportIntervalSeconds")
-COUNTS = {
-    "maxActionsPerTick": (1, MAX_ACTIONS_PER_TICK),
-    "maxSplitChildren": (2, MAX_PARTS),
-    "maxMergeSegments": (2, MAX_PARTS),
-    "minMergeSegments": (2, MAX_PARTS),
-}
-ATTRIBUTES: dict[str, str] = {_camel(field.name): field.name for field in fields(AutoScalePolicy)}
-DEFAULTS: dict[str, Any] = {_camel(field.name): field.default for field in fields(AutoScalePolicy)}
-TIMES = tuple(name for name in DEFAULTS if name.endswith("Seconds"))
+ATTRIBUTES: dict[str, str] = {_camel_case(field.name): field.name for field in fields(AutoScalePolicy)}
+DEFAULTS: dict[str, Any] = {_camel_case(field.name): field.default for field in fields(AutoScalePolicy)}
+DURATION_FIELDS = tuple(name for name in DEFAULTS if name.endswith("Seconds"))
 
 
 class PolicySource(StrEnum):
-    """Where a field of the effective policy comes from."""
+    """The level that provides a field of the effective policy."""
 
     TOPIC = "topic"
     NAMESPACE = "namespace"
@@ -169,54 +158,58 @@ class PolicySource(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class EffectivePolicy:
-    """A resolved policy with the source of each field by its JSON name; it may be contradictory."""
+    """A resolved, possibly invalid policy, with the source of each field by JSON name."""
 
     policy: AutoScalePolicy
     sources: Mapping[str, PolicySource]
 
     def to_json(self) -> dict[str, Any]:
-        """Give the policy's fields, their sources, and which rules it breaks (none, when it is valid)."""
         sources = {name: source.value for name, source in self.sources.items()}
         return {"policy": self.policy.to_json(), "sources": sources, "violations": violations(self.policy)}
 
 
 def parse_override(body: object) -> dict[str, Any]:
-    """Read an override: a JSON object of some policy fields; null means inherit and is left out.
+    """Parse a JSON object of policy fields. A null value means "inherit" and is dropped.
 
-    Raises UnknownField; MalformedPolicy for what has the wrong type, is not finite, or names no profile; and
-    PolicyInvalid for what nobody may set any more, but may have (it does not hold what was stored still), and
-    for a least length of runs above the most.
+    Raises:
+        UnknownField: A key is not a policy field.
+        MalformedPolicy: A value has the wrong type, is not finite, or names an unknown profile.
+        PolicyInvalid: `mergePeakSeconds` is too large, or `minMergeSegments` exceeds `maxMergeSegments`.
     """
     if not isinstance(body, Mapping):
-        raise MalformedPolicy(field="body", value=_shown(body), problem="it must be an object")
+        raise MalformedPolicy(field="body", value=_short_repr(body), problem="it must be an object")
     override: dict[str, Any] = {}
     for name, value in body.items():
         if name not in DEFAULTS:
             raise UnknownField(field=str(name)[:MAX_SHOWN_CHARACTERS], known=list(DEFAULTS))
         if value is not None:
-            override[name] = _readable(name, value)
-    broken = list(_override_violations(override))
-    if broken:
-        raise _invalid(broken)
+            override[name] = _parse_field(name, value)
+    problems = list(_override_violations(override))
+    if problems:
+        raise _invalid(problems)
     return override
 
 
 def _override_violations(override: Mapping[str, Any]) -> Iterator[str]:
-    """Name what one who sets it contradicts; what is inherited beside it only counts as far as it fits."""
+    """Yield the violations within a single override.
+
+    Run lengths are checked here and not after resolution, because the merge rule clamps an inherited
+    `minMergeSegments` to `maxMergeSegments`.
+    """
     peak_seconds = override.get("mergePeakSeconds", 0)
-    if peak_seconds > LONGEST_PEAK_SECONDS:
-        yield f"mergePeakSeconds ({peak_seconds}) is above {LONGEST_PEAK_SECONDS}, which is an hour"
+    if peak_seconds > MAX_PEAK_SECONDS:
+        yield f"mergePeakSeconds ({peak_seconds}) is above {MAX_PEAK_SECONDS} (one hour)"
     longest = override.get("maxMergeSegments", MAX_PARTS)
     shortest = override.get("minMergeSegments", longest)
     if shortest > longest:
         yield f"minMergeSegments ({shortest}) is above maxMergeSegments ({longest})"
 
 
-def _readable(name: str, value: object) -> Any:
+def _parse_field(name: str, value: object) -> Any:
     expected = type(DEFAULTS[name])
-    problem = _PROBLEMS[expected](value)
+    problem = _TYPE_CHECKS[expected](value)
     if problem:
-        raise MalformedPolicy(field=name, value=_shown(value), problem=problem)
+        raise MalformedPolicy(field=name, value=_short_repr(value), problem=problem)
     return _plain(value)
 
 
@@ -226,8 +219,8 @@ def _boolean_problem(value: object) -> str | None:
 
 def _integer_problem(value: object) -> str | None:
     if isinstance(value, bool) or not isinstance(value, int):
-        return "it must be a whole number"
-    return None if abs(value) <= MAX_INTEGER else "it is out of all proportion"
+        return "it must be an integer"
+    return None if abs(value) <= MAX_INTEGER else "it is out of range"
 
 
 def _number_problem(value: object) -> str | None:
@@ -235,7 +228,7 @@ def _number_problem(value: object) -> str | None:
         return "it must be a number"
     try:
         finite = math.isfinite(float(value))
-    except OverflowError:  # an integer may be larger than any number with a fraction
+    except OverflowError:  # The integer is too large for a float.
         finite = False
     return None if finite else "it must be finite"
 
@@ -245,10 +238,10 @@ def _profile_problem(value: object) -> str | None:
     return None if known else f"known profiles are {', '.join(PROFILES)}"
 
 
-_PROBLEMS = {bool: _boolean_problem, int: _integer_problem, float: _number_problem, str: _profile_problem}
+_TYPE_CHECKS = {bool: _boolean_problem, int: _integer_problem, float: _number_problem, str: _profile_problem}
 
 
-def _shown(value: object) -> str:
+def _short_repr(value: object) -> str:
     return repr(value)[:MAX_SHOWN_CHARACTERS]
 
 
@@ -258,12 +251,10 @@ def resolve(
     *,
     defaults: Mapping[str, Any] | None = None,
 ) -> EffectivePolicy:
-    """Combine two parsed overrides with the profile and the defaults, field by field, the topic's first.
+    """Resolve the effective policy from parsed topic and namespace overrides.
 
-    The profile is the topic's, else the namespace's, else `pip-483`; what a level sets wins over it. A field
-    in which the profile does not differ from the defaults comes from those. Nothing is raised for a
-    contradictory result: see `validate` for writing and `violations` for acting. `defaults` are what the
-    installation sets in place of PIP-483's.
+    `defaults` are server-wide settings that replace the PIP-483 defaults. The `profile` field is inherited
+    like any other. The result is not validated; use `validate` or `violations` for that.
     """
     topic, namespace = topic or {}, namespace or {}
     base = {**DEFAULTS, **(defaults or {})}
@@ -284,18 +275,18 @@ def resolve(
 
 
 def validate(policy: AutoScalePolicy) -> None:
-    """Raise PolicyInvalid when the resolved policy contradicts itself."""
-    broken = violations(policy)
-    if broken:
-        raise _invalid(broken)
+    """Raise PolicyInvalid if a resolved policy violates any constraint."""
+    problems = violations(policy)
+    if problems:
+        raise _invalid(problems)
 
 
-def _invalid(broken: list[str]) -> PolicyInvalid:
-    return PolicyInvalid(problem="; ".join(broken), violations=broken)
+def _invalid(problems: list[str]) -> PolicyInvalid:
+    return PolicyInvalid(problem="; ".join(problems), violations=problems)
 
 
 def violations(policy: AutoScalePolicy) -> list[str]:
-    """Name every rule that the policy breaks, with the values at odds."""
+    """Return a message for each constraint that the policy violates."""
     return [
         *_count_violations(policy),
         *_time_violations(policy),
@@ -316,19 +307,19 @@ def _count_violations(policy: AutoScalePolicy) -> Iterator[str]:
 
 
 def bounded_seconds(seconds: float) -> float:
-    """Give a policy's time as it can be reckoned with, also where the policy is contradictory."""
+    """Clamp a duration from a possibly invalid policy to a range that is safe for time arithmetic."""
     return min(max(seconds, 0.0), MAX_SECONDS)
 
 
 def _time_violations(policy: AutoScalePolicy) -> Iterator[str]:
-    for name in TIMES:
+    for name in DURATION_FIELDS:
         seconds = getattr(policy, ATTRIBUTES[name])
-        if name in ABOVE_ZERO_SECONDS and seconds <= 0:
-            yield f"{name} ({_plain(seconds)}) is not above 0"
+        if name in POSITIVE_DURATION_FIELDS and seconds <= 0:
+            yield f"{name} ({_plain(seconds)}) must be above 0"
         elif seconds < 0:
             yield f"{name} ({_plain(seconds)}) is negative"
         if seconds > MAX_SECONDS:
-            yield f"{name} ({_plain(seconds)}) is above {MAX_SECONDS}, which are ten years"
+            yield f"{name} ({_plain(seconds)}) is above {MAX_SECONDS} (ten years)"
     window, interval = policy.rate_window_seconds, policy.load_report_interval_seconds
     if window < interval:
         yield (
@@ -341,7 +332,7 @@ def _threshold_violations(policy: AutoScalePolicy) -> Iterator[str]:
     for metric, split in policy.split_thresholds.items():
         axis, merge = metric[0].upper() + metric[1:], merge_thresholds[metric]
         if split <= 0:
-            yield f"split{axis}Threshold ({_plain(split)}) is not above 0"
+            yield f"split{axis}Threshold ({_plain(split)}) must be above 0"
         if merge < 0:
             yield f"merge{axis}Threshold ({_plain(merge)}) is negative"
         if split <= merge:
@@ -351,16 +342,16 @@ def _threshold_violations(policy: AutoScalePolicy) -> Iterator[str]:
 
 
 def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
-    for name, (least, most) in COUNTS.items():
+    for name, (minimum, maximum) in COUNT_LIMITS.items():
         count = getattr(policy, ATTRIBUTES[name])
-        if not least <= count <= most:
-            yield f"{name} ({count}) is not within {least}..{most}"
+        if not minimum <= count <= maximum:
+            yield f"{name} ({count}) must be between {minimum} and {maximum}"
     for name in ("splitTargetShare", "dominantKeyShare"):
         share = getattr(policy, ATTRIBUTES[name])
         if not 0 < share <= 1:
-            yield f"{name} ({_plain(share)}) is not above 0 and at most 1"
+            yield f"{name} ({_plain(share)}) must be above 0 and at most 1"
     if not 0 <= policy.merge_target_share <= 1:
-        yield f"mergeTargetShare ({_plain(policy.merge_target_share)}) is not within 0..1"
+        yield f"mergeTargetShare ({_plain(policy.merge_target_share)}) must be between 0 and 1"
     floor = policy.split_vs_rebucket_min_msg_rate_in_threshold
     if floor < 0:
         yield f"splitVsRebucketMinMsgRateInThreshold ({_plain(floor)}) is negative"

@@ -1,4 +1,4 @@
-"""What a decision is made from, and what every rule asks of it: which loads count, and how near they are."""
+"""The autoscaler's input, and the derived values that its rules share."""
 
 from __future__ import annotations
 
@@ -15,20 +15,23 @@ from scalable.domain.topics import buckets
 from scalable.domain.topics.layout import Layout, Segment
 
 Rates = tuple[float, ...]
-"""One number for each of METRICS, in their order."""
+"""One value per metric, in the order of METRICS."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """All that a decision depends on.
+    """The topic state that a decision depends on.
 
-    `loads` by segment id, a missing one is unknown; `stream_consumers` counts by subscription, those in
-    grace too, `bucket_consumers` are those of them whose subscription shares segments by entry buckets (None:
-    all). `load_known` is False when the load pipeline as a whole has fallen behind: then no record is
-    trusted. The rest serves options beyond PIP-483, each of which holds still without what it needs: `heat`
-    is the rate in each of a segment's equally wide parts, `trends` how loads change, `peaks` what was highest
-    in the last `mergePeakSeconds` in the ranges of segments, fresh ones too, and what is after that;
-    `merged_for_ms` tells, of segments that a split made of a merged one, for how long that one had lived.
+    Attributes:
+        loads: Load records by segment ID. A missing entry means that the load is unknown.
+        stream_consumers: Consumer counts by subscription, including consumers in their grace period.
+        load_known: False if the load pipeline is lagging, in which case all load records are ignored.
+        bucket_consumers: The key-shared subset of `stream_consumers`. None means all of them.
+        heat: Each segment's message rate in equal parts of its hash range.
+        trends: Each segment's rate of change in load.
+        peaks: The load peaks in each segment's range during the last `mergePeakSeconds`, including those
+            from before the segment was created.
+        merged_for_ms: For each segment that was split from a merged segment, the lifetime of that parent.
     """
 
     layout: Layout
@@ -50,8 +53,8 @@ class Snapshot:
     backoffs: FailureBackoffs = field(default_factory=dict)
 
 
-class View:
-    """A snapshot at an instant, with what several rules need worked out once."""
+class EvaluationContext:
+    """A snapshot at a point in time, with cached values that several rules use."""
 
     def __init__(self, snapshot: Snapshot, now_ms: int) -> None:
         self.snapshot = snapshot
@@ -64,14 +67,14 @@ class View:
 
     @cached_property
     def largest_subscription(self) -> tuple[str, int]:
-        """Name the stream subscription with the most consumers, and count them; ties go to the first name."""
+        """The name and consumer count of the largest stream subscription. Ties go to the first name."""
         counts = self.snapshot.stream_consumers
         largest = min(counts, key=lambda name: (-counts[name], name), default="")
         return largest, counts.get(largest, 0)
 
     @property
     def bucket_consumer_count(self) -> int:
-        """Count the consumers of the largest subscription that shares segments by entry buckets."""
+        """The consumer count of the largest key-shared subscription."""
         counts = self.snapshot.bucket_consumers
         return max((self.snapshot.stream_consumers if counts is None else counts).values(), default=0)
 
@@ -79,12 +82,12 @@ class View:
 
     @cached_property
     def known(self) -> tuple[Segment, ...]:
-        """Give the active segments whose load is known, in range order."""
+        """The active segments with known load, in range order."""
         return tuple(segment for segment in self.active if segment.segment_id in self.records)
 
     @cached_property
     def demand(self) -> Mapping[int, Rates]:
-        """Give what each known segment is taken to carry: its rates, or more where the trend leads there."""
+        """Each known segment's current rates, or its look-ahead forecast where that is higher."""
         return {segment.segment_id: self._demand(segment.segment_id) for segment in self.known}
 
     def _demand(self, segment_id: int) -> Rates:
@@ -92,18 +95,20 @@ class View:
         trend = self.snapshot.trends.get(segment_id) if self.policy.look_ahead_seconds else None
         if trend is None:
             return rates
-        return highest(rates, trend.ahead(self.policy.look_ahead_seconds).values)
+        return max_rates(rates, trend.ahead(self.policy.look_ahead_seconds).values)
 
     def demand_ahead(self, segment_id: int, seconds: float) -> Rates:
-        """Give what a known segment is taken to carry so much later, where the policy looks ahead at all."""
+        """Return a segment's demand `seconds` from now. Without look-ahead, this is its current demand."""
         demand = self.demand[segment_id]
         trend = self.snapshot.trends.get(segment_id) if self.policy.look_ahead_seconds else None
         return (
-            highest(demand, trend.ahead(self.policy.look_ahead_seconds + seconds).values) if trend else demand
+            max_rates(demand, trend.ahead(self.policy.look_ahead_seconds + seconds).values)
+            if trend
+            else demand
         )
 
     def with_peak(self, segment_id: int) -> Rates:
-        """Give what a merge counts a known segment with: its demand, or the peak that was not long ago."""
+        """Return the load used for merge decisions: the maximum of the demand and recent peaks."""
         return self._with_peaks[segment_id]
 
     @cached_property
@@ -111,32 +116,31 @@ class View:
         return {segment_id: self.with_peak_at(segment_id, self.now_ms) for segment_id in self.demand}
 
     def with_peak_at(self, segment_id: int, at_ms: int) -> Rates:
-        """Give what a merge would count a known segment with at an instant, if its load stays as it is."""
-        found = self.demand[segment_id]
+        """Return the value that `with_peak` will have at `at_ms` if the load stays constant."""
+        result = self.demand[segment_id]
         if self.policy.merge_peak_seconds:
             for peak in self.snapshot.peaks.get(segment_id, ()):
                 if peak.until_ms > at_ms:
-                    found = highest(found, peak.rates.values)
-        return found
+                    result = max_rates(result, peak.rates.values)
+        return result
 
     @cached_property
     def scores(self) -> Mapping[int, float]:
-        """Give the highest ratio of each known segment's demand to a split threshold."""
+        """Each known segment's highest ratio of demand to split threshold. Above 1 means overloaded."""
         return {segment_id: ratio(demand, self.split_limits) for segment_id, demand in self.demand.items()}
 
     @cached_property
     def heat(self) -> Mapping[int, float]:
-        """Give the rate in all parts of each known segment together."""
+        """The sum of each known segment's heat histogram."""
         parts = self.snapshot.heat
-        return {each.segment_id: sum(parts.get(each.segment_id, ())) for each in self.known}
+        return {segment.segment_id: sum(parts.get(segment.segment_id, ())) for segment in self.known}
 
     @cached_property
-    def whole_heat(self) -> float:
-        """Give the rate in all parts of all known segments."""
+    def total_heat(self) -> float:
         return sum(self.heat.values())
 
     def hottest_metric(self, segment_id: int) -> int:
-        """Give the first of METRICS in which a known segment is nearest to its split threshold."""
+        """Return the index of the metric that is highest relative to its split threshold."""
         ratios = [
             rate / limit for rate, limit in zip(self.demand[segment_id], self.split_limits, strict=True)
         ]
@@ -145,7 +149,7 @@ class View:
     # Guards.
 
     def cooldown(self, code: GuardCode, rule: str, last_ms: int | None, seconds: float) -> Iterator[Guard]:
-        """Yield a guard while less than so many seconds have passed since the last time."""
+        """Yield a guard if fewer than `seconds` have passed since `last_ms`."""
         if last_ms is None:
             return
         until_ms = last_ms + milliseconds(seconds)
@@ -153,43 +157,40 @@ class View:
             yield Guard(code, rule, (), (self.now_ms - last_ms) / 1000, seconds, until_ms)
 
     def backoff_guards(self, rule: str, kind: str, segment_ids: Iterable[int]) -> Iterator[Guard]:
-        """Yield a guard for each segment on which an operation of this kind came to nothing lately."""
+        """Yield a guard for each segment on which a `kind` operation recently failed or was aborted."""
         for segment_id in segment_ids:
-            setback = self.snapshot.backoffs.get((kind, segment_id))
-            guard = setback.guard(rule, segment_id, self.now_ms) if setback else None
+            backoff = self.snapshot.backoffs.get((kind, segment_id))
+            guard = backoff.guard(rule, segment_id, self.now_ms) if backoff else None
             if guard:
                 yield guard
 
 
 def milliseconds(seconds: float) -> int:
-    """Round a policy's time to whole milliseconds."""
     return round(seconds * 1000)
 
 
-def highest(first: Rates, second: Rates) -> Rates:
-    """Give the higher of two rates on each axis."""
+def max_rates(first: Rates, second: Rates) -> Rates:
+    """Return the element-wise maximum."""
     return tuple(map(max, first, second))
 
 
 def ratio(rates: Rates, limits: Rates) -> float:
-    """Give the highest ratio of a rate to its limit; a rate above a limit of zero is infinitely far over."""
-    found = 0.0
+    """Return the highest ratio of a rate to its limit. A positive rate over a zero limit is infinite."""
+    result = 0.0
     for rate, limit in zip(rates, limits, strict=True):
         if rate:
-            found = max(found, rate / limit if limit else math.inf)
-    return found
+            result = max(result, rate / limit if limit else math.inf)
+    return result
 
 
-def added(many: Iterable[Rates]) -> Rates:
-    """Add rates up, axis by axis."""
-    return tuple(map(sum, zip(*many, strict=True)))
+def sum_rates(rates: Iterable[Rates]) -> Rates:
+    """Return the element-wise sum."""
+    return tuple(map(sum, zip(*rates, strict=True)))
 
 
 def metric_name(index: int) -> str:
-    """Name a metric by its place."""
     return METRICS[index]
 
 
-def ids_of(segments: Iterable[Segment]) -> tuple[int, ...]:
-    """Name segments in the order in which they are given."""
+def get_ids(segments: Iterable[Segment]) -> tuple[int, ...]:
     return tuple(segment.segment_id for segment in segments)

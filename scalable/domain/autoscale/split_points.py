@@ -1,6 +1,7 @@
-"""Where a segment is cut: evenly, by where its load lies, or about a part of it that has most of the load.
+"""Choose split points: evenly spaced, balanced by load, or around a dominant key.
 
-A key with most of a segment's load, or of its topic's, is cut out until it is alone, and stays alone.
+A key that carries most of the load of its segment or topic is isolated by repeated splits, until its
+segment covers a single hash.
 """
 
 from __future__ import annotations
@@ -9,15 +10,19 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 
-from scalable.domain.autoscale.decision import Margin, Split, Wish
-from scalable.domain.autoscale.snapshot import View, added, metric_name, ratio
+from scalable.domain.autoscale.decision import Margin, Proposal, Split
+from scalable.domain.autoscale.snapshot import EvaluationContext, metric_name, ratio, sum_rates
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load.projection import share_of
+from scalable.domain.load.projection import estimate_share
 from scalable.domain.topics.layout import Segment
+
+DOMINANT_KEY_RULE = "dominant-key"
+ISOLATION_FLOOR = 0.5
+"""The fraction of a split threshold that a segment must exceed before its dominant key is isolated."""
 
 
 def even_cuts(hash_range: HashRange, children: int) -> tuple[int, ...]:
-    """Give the first hashes of the later ones of so many equally wide children; none for the midpoint."""
+    """Return the split points for equally wide children. For two, return (), which means the midpoint."""
     children = min(children, hash_range.size)
     if children == 2:
         return ()
@@ -25,31 +30,31 @@ def even_cuts(hash_range: HashRange, children: int) -> tuple[int, ...]:
 
 
 def balanced_cuts(hash_range: HashRange, heat: Sequence[float], children: int) -> tuple[int, ...]:
-    """Cut so that each child gets an equal part of the load.
+    """Return split points that divide the load equally among the children.
 
-    `heat` are rates of equally wide parts of the range; within a part load is taken to be even. Cuts that
-    would fall on the same hash are one, so that there may be fewer children, but at least two.
+    `heat` is a histogram over equal parts of the range, and load is assumed to be uniform within a part.
+    Coinciding points are deduplicated, so there can be fewer children than requested, but at least two.
     """
     sums = list(accumulate(heat, initial=0.0))
-    wanted = (sums[-1] * number / children for number in range(1, children))
+    target = (sums[-1] * number / children for number in range(1, children))
     width = hash_range.size / len(heat)
-    places = (hash_range.start + round(_place(sums, share) * width) for share in wanted)
+    points = (hash_range.start + round(_interpolate_index(sums, share) * width) for share in target)
     lowest, highest = hash_range.start + 1, hash_range.end
-    return tuple(sorted({min(max(place, lowest), highest) for place in places}))
+    return tuple(sorted({min(max(point, lowest), highest) for point in points}))
 
 
-def _place(sums: Sequence[float], wanted: float) -> float:
-    """Give at how many parts from the start the load adds up to what is wanted."""
+def _interpolate_index(sums: Sequence[float], target: float) -> float:
+    """Return the fractional histogram index at which the cumulative load reaches `target`."""
     for part in range(len(sums) - 1):
-        if sums[part + 1] >= wanted and sums[part + 1] > sums[part]:
-            return part + (wanted - sums[part]) / (sums[part + 1] - sums[part])
+        if sums[part + 1] >= target and sums[part + 1] > sums[part]:
+            return part + (target - sums[part]) / (sums[part + 1] - sums[part])
     return len(sums) - 1.0
 
 
 def hottest_part(hash_range: HashRange, heat: Sequence[float]) -> tuple[HashRange, float]:
-    """Give the hashes that share the hottest of the equally wide parts, and the load there.
+    """Return the hash range and the load of the hottest histogram bin.
 
-    Where parts are narrower than a hash, a hash's load is that of the parts up to where it is counted.
+    If the range has fewer hashes than the histogram has bins, the bins are first summed per hash.
     """
     if len(heat) > hash_range.size:
         loads = [0.0] * hash_range.size
@@ -64,62 +69,58 @@ def hottest_part(hash_range: HashRange, heat: Sequence[float]) -> tuple[HashRang
 
 
 def isolating_cuts(hash_range: HashRange, part: HashRange) -> tuple[int, ...]:
-    """Cut out a part of a range, and halve it: a hot key is in one of the halves, all else is free of it.
+    """Return split points that separate `part` from the rest of the range and halve it.
 
-    With parts of a 32nd, three such steps get from the whole hash space to a single hash.
+    With 32 histogram bins, three such splits narrow the full hash space to a single hash.
     """
     middle = part.start + (part.size + 1) // 2
-    wanted = {part.start, middle, part.end + 1}
-    return tuple(sorted(cut for cut in wanted if hash_range.start < cut <= hash_range.end))
+    target = {part.start, middle, part.end + 1}
+    return tuple(sorted(cut for cut in target if hash_range.start < cut <= hash_range.end))
 
 
-DOMINANT_KEY_RULE = "dominant-key"
-ISOLATION_FLOOR = 0.5
-"""A key that dominates its topic is isolated once its segment is at this share of a split threshold."""
+def propose_isolating_splits(context: EvaluationContext) -> Iterator[tuple[int, Proposal]]:
+    """Yield (segment ID, proposal) for each segment that contains a dominant key.
 
-
-def isolating_wishes(view: View) -> Iterator[tuple[int, Wish]]:
-    """Give the segments in which one part has most of the load, each with the split that isolates it.
-
-    A part counts that has the policy's share of a hot segment, or of the whole topic.
+    A histogram bin is dominant if it has `dominantKeyShare` of an overloaded segment or of the whole
+    topic.
     """
-    if not view.policy.isolate_dominant_key:
+    if not context.policy.isolate_dominant_key:
         return
-    for segment in view.known:
-        score, heat = view.scores[segment.segment_id], _heat(view, segment)
+    for segment in context.known:
+        score, heat = context.scores[segment.segment_id], _heat(context, segment)
         if segment.hash_range.size == 1 or score <= ISOLATION_FLOOR or sum(heat) <= 0:
             continue
         part, rate = hottest_part(segment.hash_range, heat)
-        share = max(rate / sum(heat) if score > 1 else 0.0, rate / view.whole_heat)
-        if share >= view.policy.dominant_key_share and part != segment.hash_range:
+        share = max(rate / sum(heat) if score > 1 else 0.0, rate / context.total_heat)
+        if share >= context.policy.dominant_key_share and part != segment.hash_range:
             split = Split(segment.segment_id, isolating_cuts(segment.hash_range, part))
-            limit, ids = view.policy.dominant_key_share, (segment.segment_id,)
+            limit, ids = context.policy.dominant_key_share, (segment.segment_id,)
             margin = Margin(DOMINANT_KEY_RULE, metric_name(0), ids, share, limit, f"in {part.hex}")
-            yield segment.segment_id, Wish(DOMINANT_KEY_RULE, split, margin)
+            yield segment.segment_id, Proposal(DOMINANT_KEY_RULE, split, margin)
 
 
-def would_be_isolated(view: View, run: Sequence[Segment], at_ms: int | None = None) -> bool:
-    """Tell whether neighbours would make a segment out of which the topic's dominant key is cut again.
+def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms: int | None = None) -> bool:
+    """Return whether the dominant-key rule would split the run again after a merge.
 
-    Now, or at an instant at which some peaks have passed.
+    With `at_ms`, peaks that have expired by that time are ignored.
     """
-    share = view.policy.dominant_key_share
-    whole = view.whole_heat if view.policy.isolate_dominant_key else 0.0
-    if whole <= 0 or sum(view.heat[segment.segment_id] for segment in run) < share * whole:
+    share = context.policy.dominant_key_share
+    total = context.total_heat if context.policy.isolate_dominant_key else 0.0
+    if total <= 0 or sum(context.heat[segment.segment_id] for segment in run) < share * total:
         return False
-    of = view.with_peak if at_ms is None else partial(view.with_peak_at, at_ms=at_ms)
-    together = added(of(segment.segment_id) for segment in run)
-    if ratio(together, view.split_limits) <= ISOLATION_FLOOR:
+    get_rates = context.with_peak if at_ms is None else partial(context.with_peak_at, at_ms=at_ms)
+    combined = sum_rates(get_rates(segment.segment_id) for segment in run)
+    if ratio(combined, context.split_limits) <= ISOLATION_FLOOR:
         return False
     union = HashRange(run[0].hash_range.start, run[-1].hash_range.end)
-    parts = union.parts(min(max(len(_heat(view, segment)) for segment in run), union.size))
-    return max(sum(_load_in(view, segment, part) for segment in run) for part in parts) >= share * whole
+    parts = union.parts(min(max(len(_heat(context, segment)) for segment in run), union.size))
+    return max(sum(_load_in(context, segment, part) for segment in run) for part in parts) >= share * total
 
 
-def _heat(view: View, segment: Segment) -> Sequence[float]:
-    return view.snapshot.heat.get(segment.segment_id, ())
+def _heat(context: EvaluationContext, segment: Segment) -> Sequence[float]:
+    return context.snapshot.heat.get(segment.segment_id, ())
 
 
-def _load_in(view: View, segment: Segment, part: HashRange) -> float:
-    heat = _heat(view, segment)
-    return sum(heat) * share_of(part, segment.hash_range, heat)
+def _load_in(context: EvaluationContext, segment: Segment, part: HashRange) -> float:
+    heat = _heat(context, segment)
+    return sum(heat) * estimate_share(part, segment.hash_range, heat)

@@ -1,4 +1,4 @@
-"""Every error that the product can answer with: a stable code, named fields, a sentence, a hint."""
+"""Errors shared by the server and the SDK. Each has a stable code, named fields, a message and a hint."""
 
 from scalable.domain.errors.base import (
     BY_CODE,

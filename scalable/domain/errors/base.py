@@ -1,8 +1,8 @@
-"""Every error that the product can answer with: a stable code, named fields, a sentence, a hint.
+"""The error base class and its JSON form.
 
-The first paragraph of a class's docstring is the sentence, with its fields in braces. Transports map the
-code to an HTTP status or a close code in one table of their own; clients rebuild the same class from the
-JSON form.
+The first paragraph of a subclass's docstring is the message template that users see, and `hint_template`
+is the remedy. Both are formatted with the error's fields. The API maps each code to an HTTP status or a
+WebSocket close code, and the SDK rebuilds the same class from the JSON form.
 """
 
 from __future__ import annotations
@@ -12,13 +12,22 @@ from inspect import get_annotations
 from typing import Any, ClassVar, dataclass_transform
 
 BY_CODE: dict[str, type[ScalableError]] = {}
-LONGEST_TEXT = 1_000
-"""Longer ones, which somebody sent, are cut: an error says what was wrong with them, and is no echo."""
+MAX_FIELD_LENGTH = 1_000
+"""Longer field values are truncated so that an error never echoes a large input."""
 
 
 @dataclass_transform(kw_only_default=True, eq_default=False)
 class ScalableError(Exception):
-    """Base of all errors of the product; a subclass annotates its fields, which are keyword arguments."""
+    """Base class for all Scalable Topics errors.
+
+    A subclass declares its fields as annotations and accepts them as keyword arguments.
+
+    Attributes:
+        code: A stable identifier, such as `topic_not_found`.
+        fields: The error's details by name. Each declared field is also an attribute.
+        reason: A message that describes the failure.
+        hint: A suggested remedy.
+    """
 
     code: ClassVar[str] = ""
     hint_template: ClassVar[str] = ""
@@ -33,9 +42,9 @@ class ScalableError(Exception):
         BY_CODE[cls.code] = cls
 
     def __init__(self, **fields: Any) -> None:
-        self._fill({**self._defaults(), **{name: _shown(value) for name, value in fields.items()}})
-        sentence = " ".join((type(self).__doc__ or self.code).split("\n\n")[0].split())
-        self.reason = sentence.format_map(self.fields)
+        self._set_fields({**self._defaults(), **{name: _truncate(value) for name, value in fields.items()}})
+        template = " ".join((type(self).__doc__ or self.code).split("\n\n")[0].split())
+        self.reason = template.format_map(self.fields)
         self.hint = self.hint_template.format_map(self.fields)
         super().__init__(self.reason)
 
@@ -44,46 +53,47 @@ class ScalableError(Exception):
 
     @classmethod
     def field_names(cls) -> tuple[str, ...]:
-        """Name the fields of this error, in the order of their declaration."""
+        """Return the field names in declaration order."""
         return tuple(get_annotations(cls)) if cls is not ScalableError else ()
 
     @classmethod
-    def needed_fields(cls) -> set[str]:
-        """Name the fields that have no default."""
+    def required_fields(cls) -> set[str]:
+        """Return the names of the fields that have no default."""
         return set(cls.field_names()) - set(cls._defaults())
 
     @classmethod
     def _defaults(cls) -> dict[str, Any]:
         return {name: cls.__dict__[name] for name in cls.field_names() if name in cls.__dict__}
 
-    def _fill(self, fields: dict[str, Any]) -> None:
-        wrong = set(fields) ^ set(self.field_names())
-        if wrong:
-            raise TypeError(f"{type(self).__name__}: missing or unknown fields {sorted(wrong)}")
+    def _set_fields(self, fields: dict[str, Any]) -> None:
+        mismatched = set(fields) ^ set(self.field_names())
+        if mismatched:
+            raise TypeError(f"{type(self).__name__}: missing or unknown fields {sorted(mismatched)}")
         self.fields = fields
         for name, value in fields.items():
             setattr(self, name, value)
 
     def to_json(self) -> dict[str, Any]:
-        """Give the body that REST answers and error frames carry: code, reason, fields, hint."""
+        """Return the body used in REST error responses and error frames."""
         return {"code": self.code, "reason": self.reason, "fields": self.fields, "hint": self.hint}
 
 
-def _shown(value: Any) -> Any:
-    """A text, or each text of a list, as far as an error repeats it."""
-    if isinstance(value, str) and len(value) > LONGEST_TEXT:
-        return f"{value[:LONGEST_TEXT]}…"
-    return [_shown(each) for each in value] if isinstance(value, list) else value
+def _truncate(value: Any) -> Any:
+    """Truncate a long string, or each long string in a list."""
+    if isinstance(value, str) and len(value) > MAX_FIELD_LENGTH:
+        return f"{value[:MAX_FIELD_LENGTH]}…"
+    return [_truncate(item) for item in value] if isinstance(value, list) else value
 
 
 def error_from_json(body: Mapping[str, Any]) -> ScalableError:
-    """Rebuild an error from its JSON form; an unknown code, or one without its fields: `UnrecognisedError`.
+    """Rebuild an error from its JSON form.
 
-    What a later version tells beside the fields that are known here stays in `fields`.
+    An unknown code or a missing required field results in `UnrecognisedError`. Unknown fields, which a
+    newer server may add, are preserved in `fields`.
     """
     error_class = BY_CODE.get(str(body.get("code", "")))
     fields = dict(body.get("fields") or {})
-    if error_class is None or not error_class.needed_fields() <= set(fields):
+    if error_class is None or not error_class.required_fields() <= set(fields):
         return UnrecognisedError(
             original_code=str(body.get("code", "")),
             original_reason=str(body.get("reason", "")),
@@ -97,26 +107,26 @@ def error_from_json(body: Mapping[str, Any]) -> ScalableError:
 
 
 class UnrecognisedError(ScalableError):
-    """The server answered {original_code!r}: {original_reason}"""
+    """The server returned error {original_code!r}: {original_reason}"""
 
     code = "unrecognised"
-    hint_template = "The server speaks of an error that this client does not know; a newer client may."
+    hint_template = "This client does not recognise the error. Upgrade it to match the server."
     original_code: str
     original_reason: str
     original_fields: dict[str, Any]
 
 
 class Internal(ScalableError):
-    """Something went wrong inside the server (reference {reference})."""
+    """An internal server error occurred (reference {reference})."""
 
     code = "internal"
-    hint_template = "The server's log names the cause beside the reference; the request may be repeated."
+    hint_template = "Retry the request. Search the server log for the reference to find the cause."
     reference: str
 
 
 class Unavailable(ScalableError):
-    """The server cannot reach its database, or a lock there, just now (reference {reference})."""
+    """The database is unreachable or a lock timed out (reference {reference})."""
 
     code = "unavailable"
-    hint_template = "Repeat the request after a moment."
+    hint_template = "Retry the request after a short delay."
     reference: str

@@ -1,4 +1,4 @@
-"""Refusals about batch jobs on Spark."""
+"""Errors for Spark batch jobs."""
 
 from __future__ import annotations
 
@@ -6,35 +6,35 @@ from scalable.domain.errors.base import ScalableError
 
 
 class JobNotFound(ScalableError):
-    """There is no job {job_id}."""
+    """Job {job_id} does not exist."""
 
     code = "job_not_found"
-    hint_template = "List the jobs: only the latest are kept."
+    hint_template = "List the jobs to check the ID. Only recent jobs are retained."
     job_id: str
 
 
 class JobBusy(ScalableError):
-    """A job of the kind {kind} is not over yet: {job_id}."""
+    """Another {kind} job is already queued or running: {job_id}."""
 
     code = "job_busy"
-    hint_template = "Wait for that job, or cancel it; there is one of a kind at a time."
+    hint_template = "Wait for that job to finish, or cancel it."
     kind: str
     job_id: str
 
 
 class JobEnded(ScalableError):
-    """The job {job_id} is over: {state}."""
+    """Job {job_id} has already finished with state {state}."""
 
     code = "job_ended"
-    hint_template = "Start a new one if it is still wanted."
+    hint_template = "Submit a new job to run it again."
     job_id: str
     state: str
 
 
 class JobFileNotFound(ScalableError):
-    """The job {job_id} has no file {file}."""
+    """Job {job_id} has no file named {file}."""
 
     code = "job_file_not_found"
-    hint_template = "Look at the job: its result lists the files, and they go when it is forgotten."
+    hint_template = "Check the file list in the job's result. Files are deleted together with their job."
     job_id: str
     file: str

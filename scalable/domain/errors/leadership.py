@@ -1,4 +1,4 @@
-"""Errors of leases, nodes and the leadership of topics."""
+"""Errors for leases, nodes and topic leadership."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from scalable.domain.errors.base import ScalableError
 
 
 class LeaseLost(ScalableError):
-    """The lease on {resource} with the token {token} was taken over."""
+    """The lease on {resource} (token {token}) was taken over by another process."""
 
     code = "lease_lost"
-    hint_template = "Stop; the present holder carries on."
+    hint_template = "Stop working on this resource. The new lease holder continues the work."
     resource: str
     token: int
 
 
 class TermSuperseded(ScalableError):
-    """The leadership term {term} of {topic} was superseded by {current_term}."""
+    """Leadership term {term} of {topic} was superseded by term {current_term}."""
 
     code = "term_superseded"
     hint_template = "Look up the topic's leader again."
@@ -25,15 +25,15 @@ class TermSuperseded(ScalableError):
 
 
 class NodeNotFound(ScalableError):
-    """The node {node_id} does not exist."""
+    """Node {node_id} does not exist."""
 
     code = "node_not_found"
-    hint_template = "List the nodes; one that died is forgotten after a while."
+    hint_template = "List the nodes to check the ID. Dead nodes are removed automatically."
     node_id: str
 
 
 class NotLeader(ScalableError):
-    """This node does not lead {topic}; {url} does."""
+    """This node is not the leader of {topic}. The leader is {url}."""
 
     code = "not_leader"
     hint_template = "Connect to {url}."
@@ -42,8 +42,8 @@ class NotLeader(ScalableError):
 
 
 class NoLeader(ScalableError):
-    """Nobody leads {topic} at the moment."""
+    """Topic {topic} currently has no leader."""
 
     code = "no_leader"
-    hint_template = "Try again in a moment; leadership is taken on demand."
+    hint_template = "Retry after a short delay. A leader is elected on demand."
     topic: str

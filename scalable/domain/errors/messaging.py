@@ -1,4 +1,4 @@
-"""Errors of segments, frames, sockets, subscriptions and access."""
+"""Errors for producing, consuming, WebSocket sessions and authorization."""
 
 from __future__ import annotations
 
@@ -8,96 +8,98 @@ from scalable.domain.errors.base import ScalableError
 
 
 class SegmentTerminated(ScalableError):
-    """The segment {segment_id} takes no more messages; epoch {epoch} or a later one has its children.
+    """Segment {segment_id} is sealed and accepts no more messages. Its children exist as of epoch {epoch}.
 
-    `successors` gives its descendants as of that epoch, as a watch shows them, where they are few.
+    If the segment has only a few descendants at that epoch, `successors` lists them in the topic watch
+    format.
     """
 
     code = "segment_terminated"
-    hint_template = "Wait for the layout of that epoch and send the same sequence numbers to the children."
+    hint_template = "Wait for that layout epoch, then resend to the children with the same sequence numbers."
     segment_id: int
     epoch: int
     successors: list[dict[str, Any]] = []
 
 
 class SegmentStoreMissing(ScalableError):
-    """The store of segment {segment_id} does not exist."""
+    """Storage for segment {segment_id} does not exist."""
 
     code = "segment_store_missing"
     hint_template = (
-        "The segment was pruned, its topic was deleted, or its store was not made yet; read the layout again."
+        "Reload the layout. The segment was pruned, was deleted with its topic, or has not been created yet."
     )
     segment_id: int
 
 
 class BatchInvalid(ScalableError):
-    """The batch cannot be accepted: {problem}."""
+    """Invalid batch: {problem}."""
 
     code = "batch_invalid"
-    hint_template = "See the description of the batch format."
+    hint_template = "See the batch format reference."
     problem: str
 
 
 class BatchPartlyDuplicate(ScalableError):
-    """The batch at sequence {sequence} of segment {segment_id} is a duplicate for some of its ranges only."""
+    """Part of the batch at sequence {sequence} is already stored in segment {segment_id}."""
 
     code = "batch_partly_duplicate"
-    hint_template = "Cut the batch again along the hash ranges of the marks and send the parts."
+    hint_template = "Drop the records covered by the returned sequence ranges and resend the rest."
     segment_id: int
     sequence: int
-    marks: list[Any]
+    sequence_ranges: list[Any]
 
 
 class StreamBroken(ScalableError):
-    """The stream of producer {producer} to segment {segment_id} broke at an earlier batch: {problem}."""
+    """An earlier batch from producer {producer} to segment {segment_id} failed: {problem}."""
 
     code = "stream_broken"
-    hint_template = "Send again from the first batch that was not acknowledged."
+    hint_template = "Resend starting from the first unacknowledged batch."
     producer: str
     segment_id: int
     problem: str
 
 
 class BatchTooLarge(ScalableError):
-    """The batch has {size_bytes} bytes, uncompressed, more than the limit of {limit_bytes}."""
+    """The uncompressed batch size of {size_bytes} bytes exceeds the limit of {limit_bytes}."""
 
     code = "batch_too_large"
     hint_template = (
-        "Cut it into smaller ones, with the same sequences; give up on one that is a single message."
+        "Resend the messages in smaller batches with the same sequence numbers. "
+        "A single message above the limit cannot be sent."
     )
     size_bytes: int
     limit_bytes: int
 
 
 class MessageTooLarge(ScalableError):
-    """The message has {size_bytes} bytes, more than the limit of {limit_bytes}."""
+    """The message size of {size_bytes} bytes exceeds the limit of {limit_bytes}."""
 
     code = "message_too_large"
-    hint_template = "Keep large values elsewhere and send a reference."
+    hint_template = "Store large payloads elsewhere and send a reference."
     size_bytes: int
     limit_bytes: int
 
 
 class PositionInvalid(ScalableError):
-    """The position {position} of segment {segment_id} is invalid: {problem}."""
+    """Invalid position {position} in segment {segment_id}: {problem}."""
 
     code = "position_invalid"
-    hint_template = "Acknowledge positions that were delivered, upwards."
+    hint_template = "Acknowledge only delivered positions, in ascending order."
     segment_id: int
     position: int
     problem: str
 
 
 class FrameInvalid(ScalableError):
-    """The frame cannot be read: {problem}."""
+    """Invalid frame: {problem}."""
 
     code = "frame_invalid"
-    hint_template = "See the description of the frames."
+    hint_template = "See the WebSocket protocol reference."
     problem: str
 
 
 class FrameTooLarge(ScalableError):
-    """The frame has {size_bytes} bytes, more than the limit of {limit_bytes}."""
+    """The frame size of {size_bytes} bytes exceeds the limit of {limit_bytes}."""
 
     code = "frame_too_large"
     hint_template = "Send smaller batches."
@@ -106,15 +108,15 @@ class FrameTooLarge(ScalableError):
 
 
 class FrameUnknownType(ScalableError):
-    """The frame's type is not known on this socket: {problem}."""
+    """Unknown frame type for this endpoint: {problem}."""
 
     code = "frame_unknown_type"
-    hint_template = "Check the socket's path and the protocol version of the hello frame."
+    hint_template = "Check the WebSocket URL and the protocol version in the hello frame."
     problem: str
 
 
 class ProtocolUnsupported(ScalableError):
-    """The protocol version {version} is not supported here."""
+    """Protocol version {version} is not supported."""
 
     code = "protocol_unsupported"
     hint_template = "Supported versions: {supported}."
@@ -123,7 +125,7 @@ class ProtocolUnsupported(ScalableError):
 
 
 class HelloMissing(ScalableError):
-    """There was no hello frame, which must come first and within {limit_seconds} seconds."""
+    """The first frame must be a hello frame, sent within {limit_seconds} seconds."""
 
     code = "hello_missing"
     hint_template = "Send the hello frame as soon as the socket is open."
@@ -131,31 +133,31 @@ class HelloMissing(ScalableError):
 
 
 class SessionSuperseded(ScalableError):
-    """The consumer {consumer} has a newer session, which takes this one's place."""
+    """This session was replaced by a newer session of consumer {consumer}."""
 
     code = "session_superseded"
-    hint_template = "Give each living consumer a name of its own."
+    hint_template = "Use a unique name for each running consumer."
     consumer: str
 
 
 class PermitsExceeded(ScalableError):
-    """More was sent than the {limit} permits that were granted."""
+    """The client exceeded its limit of {limit} permits."""
 
     code = "permits_exceeded"
-    hint_template = "Send only against permits; each answer gives one back."
+    hint_template = "Wait for a permit before sending. Each response returns one permit."
     limit: int
 
 
 class ReaderTooSlow(ScalableError):
-    """The reader fell more than {limit} frames behind."""
+    """The client fell more than {limit} frames behind."""
 
     code = "reader_too_slow"
-    hint_template = "Connect again; the first frame is a fresh snapshot."
+    hint_template = "Reconnect to receive a fresh snapshot."
     limit: int
 
 
 class SubscriptionNotFound(ScalableError):
-    """The subscription {subscription} does not exist on this topic."""
+    """Subscription {subscription} does not exist on this topic."""
 
     code = "subscription_not_found"
     hint_template = "Create it, or register a consumer on it."
@@ -163,57 +165,59 @@ class SubscriptionNotFound(ScalableError):
 
 
 class SubscriptionTypeMismatch(ScalableError):
-    """The subscription {subscription} is of the type {current_type}, not {requested_type}."""
+    """Subscription {subscription} has type {current_type}, not {requested_type}."""
 
     code = "subscription_type_mismatch"
-    hint_template = "Use the type that it has, or another subscription; a type never changes."
+    hint_template = "The type cannot be changed. Use a matching consumer or another subscription."
     subscription: str
     current_type: str
     requested_type: str
 
 
 class KeySharingMismatch(ScalableError):
-    """The subscription {subscription} was made with key sharing set to {key_shared}."""
+    """Subscription {subscription} was created with key sharing set to {key_shared}."""
 
     code = "key_sharing_mismatch"
-    hint_template = "Register with the setting that it has, or use another subscription; it never changes."
+    hint_template = "Key sharing cannot be changed. Use the same setting or another subscription."
     subscription: str
     key_shared: bool
 
 
 class SegmentNotOwned(ScalableError):
-    """The consumer {consumer} does not own segment {segment_id}."""
+    """Consumer {consumer} does not own segment {segment_id}."""
 
     code = "segment_not_owned"
-    hint_template = "Read only what the latest assignment names."
+    hint_template = "Read only the segments in the latest assignment."
     consumer: str
     segment_id: int
 
 
 class GenerationSuperseded(ScalableError):
-    """The generation {generation} of segment {segment_id} was superseded by {current_generation}."""
+    """Ownership generation {generation} of segment {segment_id} was superseded by {current_generation}."""
 
     code = "generation_superseded"
-    hint_template = "The segment has another owner by now; nothing was acknowledged."
+    hint_template = "The segment was reassigned and nothing was acknowledged. Follow the latest assignment."
     segment_id: int
     generation: int
     current_generation: int
 
 
 class CheckpointSuperseded(ScalableError):
-    """The checkpoint was taken before the group's last restore, {restored}."""
+    """The checkpoint was taken before the group's last restore (generation {restored})."""
 
     code = "checkpoint_superseded"
-    hint_template = "Take another one; nothing was committed."
+    hint_template = "Nothing was committed. Take a new checkpoint and commit it."
     restored: int
     checkpoint_restored: int
 
 
 class CursorReset(ScalableError):
-    """The cursor of {subscription} on segment {segment_id} is of incarnation {current}, not {incarnation}."""
+    """The cursor of {subscription} on segment {segment_id} was reset or recreated (its incarnation is
+    {current}, not {incarnation}).
+    """
 
     code = "cursor_reset"
-    hint_template = "It was sought or made anew: read again from its position; nothing was acknowledged."
+    hint_template = "Nothing was acknowledged. Resume from the cursor's current position."
     segment_id: int
     subscription: str
     incarnation: int
@@ -221,43 +225,43 @@ class CursorReset(ScalableError):
 
 
 class Unauthenticated(ScalableError):
-    """The request has no valid token: {problem}."""
+    """Authentication failed: {problem}."""
 
     code = "unauthenticated"
     hint_template = (
-        "Send 'Authorization: Bearer <token>', on sockets also as the sub-protocol 'bearer.<token>'."
+        "Send 'Authorization: Bearer <token>'. WebSockets also accept the subprotocol 'bearer.<token>'."
     )
     problem: str
 
 
 class Forbidden(ScalableError):
-    """The role {role} may not do this."""
+    """Role {role} lacks the {permission} permission."""
 
     code = "forbidden"
-    hint_template = "It wants the right {right}."
+    hint_template = "Use a token with the {permission} permission, or ask an administrator for access."
     role: str
-    right: str
+    permission: str
 
 
 class BodyTooSlow(ScalableError):
-    """Of the request's body {size_bytes} bytes came in {limit_seconds} seconds, and not the rest."""
+    """The request body timed out after {limit_seconds} seconds with {size_bytes} bytes received."""
 
     code = "body_too_slow"
-    hint_template = "Send the whole body, without pauses."
+    hint_template = "Send the complete body without pausing."
     size_bytes: int
     limit_seconds: float
 
 
 class CrossSiteRequest(ScalableError):
-    """The request may come from another site's page, which rides on a login here: {problem}."""
+    """The request failed the cross-site request forgery check: {problem}."""
 
     code = "cross_site_request"
-    hint_template = "Pages of this site send the cookie 'csrftoken' as X-CSRFToken; programs use a token."
+    hint_template = "Send the 'csrftoken' cookie value in the X-CSRFToken header, or use a bearer token."
     problem: str
 
 
 class TooManyRequests(ScalableError):
-    """More is asked than the limit of {limit} allows."""
+    """Too many requests: the limit is {limit}."""
 
     code = "too_many_requests"
     hint_template = "Try again in {retry_after_seconds:.1f} seconds."

@@ -1,4 +1,4 @@
-"""Errors of the administrative doors alone."""
+"""Errors that only the REST API returns."""
 
 from __future__ import annotations
 
@@ -6,93 +6,93 @@ from scalable.domain.errors.base import ScalableError
 
 
 class UnknownPath(ScalableError):
-    """There is nothing at {path}."""
+    """No endpoint exists at {path}."""
 
     code = "unknown_path"
-    hint_template = "Mend the path; a server that has scalable topics switched off has no doors for them."
+    hint_template = "Check the URL. Topic endpoints are disabled when SCALABLE_TOPICS_ENABLED=false."
     path: str
 
 
 class ReadOnly(ScalableError):
-    """This server is read-only and changes nothing."""
+    """This server is read-only."""
 
     code = "read_only"
-    hint_template = "Whoever runs it set SCALABLE_READ_ONLY; reads and previews work as ever."
+    hint_template = "Only reads and previews are allowed. Unset SCALABLE_READ_ONLY to allow changes."
 
 
 class NotSupported(ScalableError):
     """This server cannot {action} yet."""
 
     code = "not_supported"
-    hint_template = "It needs {needs}, which is not part of this server."
+    hint_template = "This requires {needs}, which this server does not provide."
     action: str
     needs: str
 
 
 class ClusterNotFound(ScalableError):
-    """The cluster {cluster!r} does not exist."""
+    """Cluster {cluster!r} does not exist."""
 
     code = "cluster_not_found"
-    hint_template = "The one cluster there is is called {known}; leave the list out, or name that one."
+    hint_template = "Omit the cluster list, or use the only cluster, {known}."
     cluster: str
     known: str
 
 
 class SegmentNotLoaded(ScalableError):
-    """The segment {segment_id} has no store just now."""
+    """Storage for segment {segment_id} is currently unavailable."""
 
     code = "segment_not_loaded"
-    hint_template = "It is being made, or goes with its topic; repeat the request after a moment."
+    hint_template = "The segment is being created or deleted. Retry after a short delay."
     segment_id: int
 
 
 class CursorInUse(ScalableError):
-    """The subscription {subscription} reads the whole topic, the segment {segment_id} too."""
+    """Subscription {subscription} still uses its cursor on segment {segment_id}."""
 
     code = "cursor_in_use"
-    hint_template = "Delete the subscription; a segment's cursor goes alone only once nothing reads by it."
+    hint_template = "Delete the subscription instead. Only unused cursors can be deleted individually."
     subscription: str
     segment_id: int
 
 
 class IdempotencyKeyReused(ScalableError):
-    """The idempotency key {key!r} came with another request before."""
+    """Idempotency key {key!r} was already used for a different request."""
 
     code = "idempotency_key_reused"
-    hint_template = "Use a new key for each request; repeat a request with its own key, path and body."
+    hint_template = "Use a new key for each request. A retry must have the same key, path and body."
     key: str
 
 
 class IdempotencyKeyBusy(ScalableError):
-    """The request with the idempotency key {key!r} is still being worked on."""
+    """The request with idempotency key {key!r} is still in progress."""
 
     code = "idempotency_key_busy"
     hint_template = (
-        "Repeat it after a moment to get its answer; if its node died, the key is free after three minutes."
+        "Retry shortly to get its response. If its node crashed, the key is released after three minutes."
     )
     key: str
 
 
 class IdempotencyResponseLost(ScalableError):
-    """The request with the idempotency key {key!r} was done, but its answer was lost."""
+    """The request with idempotency key {key!r} was executed, but its response was lost."""
 
     code = "idempotency_response_lost"
-    hint_template = "Do not send it again: read its target to see what was done."
+    hint_template = "Do not resend the request. Read the affected resource to see the result."
     key: str
 
 
 class IdempotencyKeysFull(ScalableError):
-    """There are {limit} idempotency keys already, which is as many as are kept."""
+    """The limit of {limit} stored idempotency keys has been reached."""
 
     code = "idempotency_keys_full"
-    hint_template = "Repeat the request after a while, or send it without a key."
+    hint_template = "Retry later, or send the request without a key."
     limit: int
 
 
 class OperationNotRetriable(ScalableError):
-    """The operation {operation_id} cannot be tried again: {problem}."""
+    """Operation {operation_id} cannot be retried: {problem}."""
 
     code = "operation_not_retriable"
-    hint_template = "Only what failed or was aborted is tried again; look at the operation first."
+    hint_template = "Check the operation's status. Only failed or aborted operations can be retried."
     operation_id: str
     problem: str

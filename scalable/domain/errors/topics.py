@@ -1,4 +1,4 @@
-"""Errors of topics, layouts, policies and operations."""
+"""Errors for tenants, namespaces, topics, layouts, policies and operations."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from scalable.domain.errors.base import ScalableError
 
 
 class TopicNotFound(ScalableError):
-    """The topic {topic} does not exist."""
+    """Topic {topic} does not exist."""
 
     code = "topic_not_found"
-    hint_template = "List the namespace to see its topics, or create this one first."
+    hint_template = "Check the name against the namespace's topic list, or create the topic first."
     topic: str
 
 
 class TopicExists(ScalableError):
-    """The topic {topic} exists already."""
+    """Topic {topic} already exists."""
 
     code = "topic_exists"
     hint_template = "Choose another name, or delete the topic first."
@@ -24,15 +24,15 @@ class TopicExists(ScalableError):
 
 
 class TopicDeleted(ScalableError):
-    """The topic {topic} was deleted."""
+    """Topic {topic} was deleted."""
 
     code = "topic_deleted"
-    hint_template = "Close; a topic made later under the same name is another topic."
+    hint_template = "Close this client. If the topic is recreated, connect with a new one."
     topic: str
 
 
 class NamespaceNotFound(ScalableError):
-    """The namespace {namespace} does not exist."""
+    """Namespace {namespace} does not exist."""
 
     code = "namespace_not_found"
     hint_template = "Create the namespace first."
@@ -40,41 +40,41 @@ class NamespaceNotFound(ScalableError):
 
 
 class NamespaceNotEmpty(ScalableError):
-    """The namespace {namespace} has {topics} topics."""
+    """Namespace {namespace} still has {topics} topics."""
 
     code = "namespace_not_empty"
-    hint_template = "Delete them first, or delete the namespace by force with all of them."
+    hint_template = "Delete the topics first, or pass force=true to delete them with the namespace."
     namespace: str
     topics: int
 
 
 class NamespaceDeleting(ScalableError):
-    """The namespace {namespace} is being deleted."""
+    """Namespace {namespace} is being deleted."""
 
     code = "namespace_deleting"
-    hint_template = "No topic is made in it any more; delete it again to wait for the end."
+    hint_template = "It accepts no new topics. Repeat the delete request to wait for completion."
     namespace: str
 
 
 class NamespaceProtected(ScalableError):
-    """The namespace {namespace} is the system's: it stays as it is."""
+    """Namespace {namespace} is reserved for the system and cannot be changed."""
 
     code = "namespace_protected"
-    hint_template = "Namespaces of the tenant 'system' are not made or deleted; use another tenant."
+    hint_template = "Use a tenant other than 'system'."
     namespace: str
 
 
 class TopicsDisabled(ScalableError):
-    """Scalable topics are switched off, and the namespace {namespace} keeps its {topics} topics."""
+    """Scalable topics are disabled, so the {topics} topics in namespace {namespace} cannot be deleted."""
 
     code = "topics_disabled"
-    hint_template = "Start the node with SCALABLE_TOPICS_ENABLED=true to delete what it keeps."
+    hint_template = "Start the node with SCALABLE_TOPICS_ENABLED=true to delete them."
     namespace: str
     topics: int
 
 
 class TenantNotFound(ScalableError):
-    """The tenant {tenant} does not exist."""
+    """Tenant {tenant} does not exist."""
 
     code = "tenant_not_found"
     hint_template = "Create the tenant first."
@@ -82,15 +82,15 @@ class TenantNotFound(ScalableError):
 
 
 class TenantExists(ScalableError):
-    """The tenant {tenant} exists already."""
+    """Tenant {tenant} already exists."""
 
     code = "tenant_exists"
-    hint_template = "Choose another name, or change the one that exists."
+    hint_template = "Choose another name, or update the existing tenant."
     tenant: str
 
 
 class TenantNotEmpty(ScalableError):
-    """The tenant {tenant} has {namespaces} namespaces."""
+    """Tenant {tenant} still has {namespaces} namespaces."""
 
     code = "tenant_not_empty"
     hint_template = "Delete its namespaces first."
@@ -99,35 +99,35 @@ class TenantNotEmpty(ScalableError):
 
 
 class TenantProtected(ScalableError):
-    """The tenant {tenant} belongs to the system and stays as it is."""
+    """Tenant {tenant} is reserved for the system and cannot be changed."""
 
     code = "tenant_protected"
-    hint_template = "Nobody else is granted anything in the tenant 'system'."
+    hint_template = "Use another tenant. Permissions cannot be granted on the 'system' tenant."
     tenant: str
 
 
 class TokenNotFound(ScalableError):
-    """The token {token_id} does not exist."""
+    """Token {token_id} does not exist."""
 
     code = "token_not_found"
-    hint_template = "List the tokens; a token's id is the claim 'jti' in it."
+    hint_template = "List the tokens to check the ID. A token's ID is its 'jti' claim."
     token_id: str
 
 
 class AccessQuotaExceeded(ScalableError):
-    """There are {limit} {kind} already, which is as many as there may be."""
+    """The limit of {limit} {kind} has been reached."""
 
     code = "access_quota_exceeded"
     hint_template = (
-        "Grants: revoke what nobody needs; one on a namespace can stand for many on its topics. "
-        "Tokens: a revoked one is remembered for as long as it could open a door; give them a time to live."
+        "For grants, revoke unused ones or replace topic grants with a namespace grant. "
+        "For tokens, set a time to live: a revoked token counts until it expires."
     )
     kind: str
     limit: int
 
 
 class InvalidName(ScalableError):
-    """The {field} {value!r} is not a valid name: {problem}."""
+    """Invalid {field} {value!r}: {problem}."""
 
     code = "invalid_name"
     hint_template = "Names have 1 to 255 characters, no '/', no control characters, and are not '.' or '..'."
@@ -137,26 +137,26 @@ class InvalidName(ScalableError):
 
 
 class InvalidParameter(ScalableError):
-    """The parameter {parameter} cannot be {value!r}: {problem}."""
+    """Invalid value {value!r} for parameter {parameter}: {problem}."""
 
     code = "invalid_parameter"
-    hint_template = "See the reference of this endpoint for what the parameter may be."
+    hint_template = "See the API reference for the allowed values."
     parameter: str
     value: Any
     problem: str
 
 
 class InvalidFilter(ScalableError):
-    """The filter {filter!r} cannot be applied: {problem}."""
+    """Invalid filter {filter!r}: {problem}."""
 
     code = "invalid_filter"
-    hint_template = "Give property=key=value, once for each property that must hold."
+    hint_template = "Pass property=key=value once for each required property."
     filter: str
     problem: str
 
 
 class UnknownField(ScalableError):
-    """The field {field!r} is not known here."""
+    """Unknown field {field!r}."""
 
     code = "unknown_field"
     hint_template = "Known fields: {known}."
@@ -165,45 +165,43 @@ class UnknownField(ScalableError):
 
 
 class MalformedBody(ScalableError):
-    """The body cannot be read: {problem}."""
+    """Malformed request body: {problem}."""
 
     code = "malformed_body"
-    hint_template = "Send JSON of the documented shape."
+    hint_template = "Send JSON that matches the endpoint's schema."
     problem: str
 
 
 class SegmentNotFound(ScalableError):
-    """The segment {segment_id} does not exist in this topic."""
+    """Segment {segment_id} does not exist in this topic."""
 
     code = "segment_not_found"
-    hint_template = "Get the topic to see its segments; pruned segments do not come back."
+    hint_template = "Get the topic to list its current segments. This one may have been pruned."
     segment_id: int
 
 
 class SegmentNotActive(ScalableError):
-    """The segment {segment_id} is sealed, and only active segments can be reshaped."""
+    """Segment {segment_id} is sealed. Only active segments can be split, merged or rebucketed."""
 
     code = "segment_not_active"
-    hint_template = "Its children are {child_ids}."
+    hint_template = "Use its children instead: {child_ids}."
     segment_id: int
     child_ids: list[int]
 
 
 class SegmentsNotAdjacent(ScalableError):
-    """The segments {segment_ids} are not two or more different neighbours in the hash space."""
+    """Segments {segment_ids} cannot be merged: a merge needs two or more distinct, adjacent segments."""
 
     code = "segments_not_adjacent"
-    hint_template = (
-        "Merge segments whose ranges follow one another without a gap; the space does not wrap around."
-    )
+    hint_template = "Choose segments with contiguous hash ranges. The hash space does not wrap around."
     segment_ids: list[int]
 
 
 class SegmentTooNarrow(ScalableError):
-    """The segment {segment_id} covers {hash_range}, a single hash, and cannot be split."""
+    """Segment {segment_id} covers a single hash ({hash_range}) and cannot be split."""
 
     code = "segment_too_narrow"
-    hint_template = "All its load has one 16-bit hash; spread the keys instead."
+    hint_template = "All of its keys have the same 16-bit hash. Spread the load over more keys."
     segment_id: int
     hash_range: str
 
@@ -212,52 +210,52 @@ class InvalidBucketCount(ScalableError):
     """A segment cannot have {bucket_count} entry buckets."""
 
     code = "invalid_bucket_count"
-    hint_template = "Give 1 to {limit}."
+    hint_template = "Use a bucket count between 1 and {limit}."
     bucket_count: int
     limit: int
 
 
 class BucketCountUnchanged(ScalableError):
-    """The segment {segment_id} has {bucket_count} entry buckets already."""
+    """Segment {segment_id} already has {bucket_count} entry buckets."""
 
     code = "bucket_count_unchanged"
-    hint_template = "A rebucket replaces the segment; give another number of buckets."
+    hint_template = "Choose a different bucket count."
     segment_id: int
     bucket_count: int
 
 
 class TooManyBuckets(ScalableError):
-    """The segments of one topic cannot have {count} entry buckets together."""
+    """The topic would have {count} entry buckets, which exceeds the limit of {limit}."""
 
     code = "too_many_buckets"
-    hint_template = "Give fewer to this segment, or first fewer to others: a topic has at most {limit}."
+    hint_template = "Request fewer buckets, or reduce the bucket count of other segments first."
     count: int
     limit: int
 
 
 class TooManyParts(ScalableError):
-    """One operation cannot have {count} children or parents."""
+    """A single split or merge cannot involve {count} segments."""
 
     code = "too_many_parts"
-    hint_template = "Split into, or merge, at most {limit} at once, and again what came of it."
+    hint_template = "Use at most {limit} segments per split or merge. Use several operations for more."
     count: int
     limit: int
 
 
 class SegmentsProtected(ScalableError):
-    """{topic} is the system's: it stays as it is."""
+    """Topic {topic} is reserved for the system and cannot be changed."""
 
     code = "segments_protected"
-    hint_template = "Topics of the tenant 'system' are never reshaped, and the load pipeline needs its own."
+    hint_template = "Use a topic outside the 'system' tenant. The load pipeline depends on system topics."
     topic: str
 
 
 class InvalidBoundaries(ScalableError):
-    """The boundaries {boundaries} do not divide {hash_range}: {problem}."""
+    """Invalid split boundaries {boundaries} for range {hash_range}: {problem}."""
 
     code = "invalid_boundaries"
     hint_template = (
-        "Give the first hashes of the second and later children, ascending, inside the segment's range."
+        "List the start hash of each child except the first, in ascending order within the segment's range."
     )
     boundaries: list[int]
     hash_range: str
@@ -265,119 +263,119 @@ class InvalidBoundaries(ScalableError):
 
 
 class InvalidRange(ScalableError):
-    """The hash range {start}..{end} is invalid: {problem}."""
+    """Invalid hash range {start}..{end}: {problem}."""
 
     code = "invalid_range"
-    hint_template = "A range is inclusive and lies within 0..65535."
+    hint_template = "Use an inclusive range within 0..65535."
     start: int
     end: int
     problem: str
 
 
 class InvalidInitialSegments(ScalableError):
-    """A topic cannot begin with {count} segments."""
+    """A topic cannot be created with {count} segments."""
 
     code = "invalid_initial_segments"
-    hint_template = "Begin with 1 to {limit} segments."
+    hint_template = "Use between 1 and {limit} initial segments."
     count: int
     limit: int
 
 
 class SegmentNotPrunable(ScalableError):
-    """The segment {segment_id} cannot be pruned: {problem}."""
+    """Segment {segment_id} cannot be pruned: {problem}."""
 
     code = "segment_not_prunable"
-    hint_template = "Only sealed segments go, the oldest of a lineage first."
+    hint_template = "Prune only sealed segments, and parents before their children."
     segment_id: int
     problem: str
 
 
 class LayoutCorrupt(ScalableError):
-    """The layout breaks a rule that must always hold: {problem}."""
+    """The layout violates an invariant: {problem}."""
 
     code = "layout_corrupt"
-    hint_template = "Nothing was changed; this is a fault of the server and its log has more."
+    hint_template = "Nothing was changed. This is a server bug; see the server log for details."
     problem: str
 
 
 class MalformedPolicy(ScalableError):
-    """The policy's {field} cannot be {value}: {problem}."""
+    """Invalid value {value} for policy field {field}: {problem}."""
 
     code = "malformed_policy"
-    hint_template = "See the list of policy fields; a field that is left out is inherited."
+    hint_template = "See the autoscaling policy reference. Omit a field to inherit its value."
     field: str
     value: str
     problem: str
 
 
 class PolicyInvalid(ScalableError):
-    """The resolved policy is contradictory: {problem}."""
+    """The effective policy is invalid: {problem}."""
 
     code = "policy_invalid"
     hint_template = (
-        "A field that is not set here comes from the namespace or the defaults; see the effective policy."
+        "Check the effective policy. Omitted fields are inherited from the namespace, profile or defaults."
     )
     problem: str
     violations: list[str]
 
 
 class MalformedLoadReport(ScalableError):
-    """The load report cannot be read: {problem}."""
+    """Malformed load report: {problem}."""
 
     code = "malformed_load_report"
     hint_template = (
-        "Rates are finite numbers that are not negative; windows and times are whole milliseconds."
+        "Send rates as finite, non-negative numbers, and windows and times as integer milliseconds."
     )
     problem: str
 
 
 class SegmentClaimed(ScalableError):
-    """The segment {segment_id} belongs to the unfinished operation {operation_id}."""
+    """Segment {segment_id} is claimed by the unfinished operation {operation_id}."""
 
     code = "segment_claimed"
-    hint_template = "Wait for that operation, or abort it while it can be aborted."
+    hint_template = "Wait for that operation to finish, or abort it."
     segment_id: int
     operation_id: str
 
 
 class EpochMismatch(ScalableError):
-    """The layout is at epoch {current_epoch}, not at {expected_epoch} as the request expects."""
+    """The request expected layout epoch {expected_epoch}, but the current epoch is {current_epoch}."""
 
     code = "epoch_mismatch"
-    hint_template = "Read the topic again and decide anew."
+    hint_template = "Reload the topic and retry if the change is still needed."
     expected_epoch: int
     current_epoch: int
 
 
 class OperationNotFound(ScalableError):
-    """The operation {operation_id} does not exist in this topic."""
+    """Operation {operation_id} does not exist in this topic."""
 
     code = "operation_not_found"
-    hint_template = "List the topic's operations."
+    hint_template = "List the topic's operations to check the ID."
     operation_id: str
 
 
 class OperationNotAbortable(ScalableError):
-    """The operation {operation_id} is in the phase {phase} and can only go forward."""
+    """Operation {operation_id} is in phase {phase} and can no longer be aborted."""
 
     code = "operation_not_abortable"
-    hint_template = "An operation can be aborted until it begins to terminate its parent segments."
+    hint_template = "An operation can only be aborted before it commits the new layout."
     operation_id: str
     phase: str
 
 
 class OperationAborted(ScalableError):
-    """The operation {operation_id} was aborted, and the layout is as it was."""
+    """Operation {operation_id} was aborted. The layout is unchanged."""
 
     code = "operation_aborted"
-    hint_template = "Ask again if it is still wanted."
+    hint_template = "Retry the operation if the change is still needed."
     operation_id: str
 
 
 class OperationWaitLimit(ScalableError):
-    """The operation {operation_id} did not end within {wait_seconds} seconds and goes on."""
+    """Operation {operation_id} did not finish within {wait_seconds} seconds and is still running."""
 
     code = "operation_wait_limit"
-    hint_template = "Ask for the operation by its address."
+    hint_template = "Poll the operation's URL for the result."
     operation_id: str
     wait_seconds: float

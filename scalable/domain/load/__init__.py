@@ -1,0 +1,1 @@
+"""Segment load: rates, history, rollups and hot keys."""

@@ -1,8 +1,7 @@
-"""The last minutes of load of the active segments: of each range, whichever segment took its messages then.
+"""Derive heat histograms, trends and peaks from per-minute load rollups.
 
-A tile is one minute of one segment: messages per second in each of equally wide parts of its range, over the
-time for which the segment was observed in that minute. In the minute of a split or merge both parents and
-children have one, so that rates are made of the messages of all.
+History follows the hash range, so a new segment inherits the load that its ancestors had in that range. In
+the minute of a split or merge, both parents and children have a rollup, and their messages are added up.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from dataclasses import dataclass, field
 from statistics import linear_regression
 
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load.projection import share_of
+from scalable.domain.load.projection import estimate_share
 from scalable.domain.load.rates import LoadRecord, Peak, SegmentRates, Trend
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.segment import Segment
@@ -22,16 +21,16 @@ from scalable.domain.topics.segment import Segment
 MINUTE_MS = 60_000
 HEAT_MINUTES = 3
 TREND_MINUTES = 6
-LEAST_MINUTES_OF_A_TREND = 3
-HIGHEST_FACTOR_OUT = 4.0
-"""Consumers that catch up read much more than comes in: what goes out is no multiple of that."""
+MIN_TREND_MINUTES = 3
+MAX_OUTBOUND_FACTOR = 4.0
+"""Caps the scaling of outbound rates, which do not follow inbound rates while consumers catch up."""
 
 ByMinute = Mapping[int, float]
 
 
 @dataclass(frozen=True, slots=True)
-class Minute:
-    """One minute of one segment; the rates are over what was observed of it."""
+class MinuteLoad:
+    """A segment's message rate in equal parts of its range, averaged over the observed part of a minute."""
 
     segment_id: int
     minute_ms: int
@@ -40,81 +39,83 @@ class Minute:
 
 
 @dataclass(frozen=True, slots=True)
-class Recent:
-    """Of a topic's active segments: the rates of their parts, where their loads head, and their peaks.
-
-    A segment is left out of what is not known of it.
-    """
+class RecentLoad:
+    """Heat, trends and peaks by active segment ID. A missing entry means that the value is unknown."""
 
     heat: Mapping[int, Sequence[float]] = field(default_factory=dict)
     trends: Mapping[int, Trend] = field(default_factory=dict)
     peaks: Mapping[int, Sequence[Peak]] = field(default_factory=dict)
 
 
-def recent(
+def summarize_recent_load(
     layout: Layout,
-    minutes: Iterable[Minute],
+    minutes: Iterable[MinuteLoad],
     loads: Mapping[int, LoadRecord],
     *,
     past: Mapping[int, HashRange],
     now_ms: int,
     peak_seconds: float,
-) -> Recent:
-    """Tell the last minutes; `past` has the ranges of segments that left the layout, as far as known.
+) -> RecentLoad:
+    """Summarize the recent load of the active segments.
 
-    Tiles count messages in alone, the other rates are taken to go with them.
+    `past` contains the ranges of pruned segments. Rollups count only inbound messages, so the other rates
+    are assumed to be proportional to them.
     """
-    known = [each for each in minutes if each.segment_id in layout.segments or each.segment_id in past]
+    known = [item for item in minutes if item.segment_id in layout.segments or item.segment_id in past]
     by_segment = _by_active_segment(layout, past, known)
     since_ms = now_ms - TREND_MINUTES * MINUTE_MS
     records = {key: record for key, record in loads.items() if key in by_segment}
-    lost = {key for key, record in records.items() if _is_lost(record.rates, by_segment[key], since_ms)}
+    missing = {
+        key for key, record in records.items() if _is_history_missing(record.rates, by_segment[key], since_ms)
+    }
     slopes = {key: _slopes(record.rates, by_segment[key], since_ms) for key, record in records.items()}
-    return Recent(
+    return RecentLoad(
         heat=_heat(layout, known, now_ms - HEAT_MINUTES * MINUTE_MS),
         trends={key: Trend(records[key].rates, slope) for key, slope in slopes.items() if slope},
         peaks={
             key: _peaks(records[key].rates if key in records else SegmentRates(), rates, now_ms, peak_seconds)
             for key, rates in by_segment.items()
-            if (rates or key in records) and key not in lost
+            if (rates or key in records) and key not in missing
         },
     )
 
 
 def _by_active_segment(
-    layout: Layout, past: Mapping[int, HashRange], minutes: Iterable[Minute]
+    layout: Layout, past: Mapping[int, HashRange], minutes: Iterable[MinuteLoad]
 ) -> dict[int, ByMinute]:
-    """Give the rate of what came into the range of each active segment, minute by minute.
+    """Return the inbound message rate in each active segment's range, by minute.
 
-    Its messages are those of all segments that had a part of the range in that minute; the time is that for
-    which the one was observed that was so the longest, which is until the end also of a sealed one.
+    The messages of all segments that overlapped the range in a minute are added up and divided by the
+    longest observed time among them. A sealed segment is observed until the end of its last minute.
     """
-    messages: dict[int, dict[int, float]] = {each.segment_id: defaultdict(float) for each in layout.active}
-    observed_ms: dict[int, dict[int, int]] = {each.segment_id: defaultdict(int) for each in layout.active}
-    ends = [each.hash_range.end for each in layout.active]
+    messages: dict[int, dict[int, float]] = {item.segment_id: defaultdict(float) for item in layout.active}
+    observed_ms: dict[int, dict[int, int]] = {item.segment_id: defaultdict(int) for item in layout.active}
+    ends = [item.hash_range.end for item in layout.active]
     for minute in minutes:
-        then, at_ms = layout.segments.get(minute.segment_id), minute.minute_ms
-        hash_range = then.hash_range if then else past[minute.segment_id]
+        source, at_ms = layout.segments.get(minute.segment_id), minute.minute_ms
+        hash_range = source.hash_range if source else past[minute.segment_id]
         total = sum(minute.parts) * minute.observed_ms
-        for each in [then] if then and then.is_active else _within(layout, ends, hash_range):
-            key = each.segment_id
-            messages[key][at_ms] += total * share_of(each.hash_range, hash_range, minute.parts)
+        for item in (
+            [source] if source and source.is_active else _overlapping_segments(layout, ends, hash_range)
+        ):
+            key = item.segment_id
+            messages[key][at_ms] += total * estimate_share(item.hash_range, hash_range, minute.parts)
             observed_ms[key][at_ms] = max(observed_ms[key][at_ms], minute.observed_ms)
     return {
-        key: {at_ms: sent / observed_ms[key][at_ms] for at_ms, sent in found.items()}
-        for key, found in messages.items()
+        key: {at_ms: sent / observed_ms[key][at_ms] for at_ms, sent in result.items()}
+        for key, result in messages.items()
     }
 
 
-def _within(layout: Layout, ends: Sequence[int], hash_range: HashRange) -> Iterable[Segment]:
-    """Give the active segments, which `ends` end, that have hashes of a range."""
-    for place in range(bisect_left(ends, hash_range.start), len(ends)):
-        if layout.active[place].hash_range.start > hash_range.end:
+def _overlapping_segments(layout: Layout, ends: Sequence[int], hash_range: HashRange) -> Iterable[Segment]:
+    """Yield the active segments that overlap a range. `ends` lists their end hashes in order."""
+    for index in range(bisect_left(ends, hash_range.start), len(ends)):
+        if layout.active[index].hash_range.start > hash_range.end:
             return
-        yield layout.active[place]
+        yield layout.active[index]
 
 
-def _heat(layout: Layout, minutes: Iterable[Minute], since_ms: int) -> dict[int, Sequence[float]]:
+def _heat(layout: Layout, minutes: Iterable[MinuteLoad], since_ms: int) -> dict[int, Sequence[float]]:
     newest = sorted(minutes, key=lambda minute: minute.minute_ms)
     return {
         minute.segment_id: minute.parts
@@ -126,56 +127,59 @@ def _heat(layout: Layout, minutes: Iterable[Minute], since_ms: int) -> dict[int,
     }
 
 
-def _is_lost(rates: SegmentRates, by_minute: ByMinute, since_ms: int) -> bool:
-    """Tell whether messages come in of which the last minutes do not tell; an idle segment has no minutes."""
+def _is_history_missing(rates: SegmentRates, by_minute: ByMinute, since_ms: int) -> bool:
+    """Return whether a segment has traffic but no recent rollups. Idle segments normally have none."""
     return rates.msg_rate_in > 0 and not any(at_ms >= since_ms for at_ms in by_minute)
 
 
 def _slopes(
     rates: SegmentRates, by_minute: ByMinute, since_ms: int
 ) -> tuple[float, float, float, float] | None:
-    """Give how much each rate changes a second, or None where too few minutes tell of messages that come in.
+    """Return each rate's change per second, or None if there are too few data points.
 
-    Of rates out it is no more than if they had begun with the first of those minutes.
+    Outbound slopes are capped at a rise from zero to the current rate over the sampled period.
     """
     if rates.msg_rate_in <= 0:
         return (0.0, 0.0, 0.0, 0.0)
     points = sorted((at_ms, rate) for at_ms, rate in by_minute.items() if at_ms >= since_ms)
-    if len(points) < LEAST_MINUTES_OF_A_TREND:
+    if len(points) < MIN_TREND_MINUTES:
         return None
     line = linear_regression([at_ms / 1000 for at_ms, _ in points], [rate for _, rate in points])
     relative = line.slope / rates.msg_rate_in
     steepest = 1000 / (points[-1][0] - points[0][0])
-    of_out = min(max(relative, -steepest), steepest)
+    outbound_factor = min(max(relative, -steepest), steepest)
     return (
         line.slope,
         rates.bytes_rate_in * relative,
-        rates.msg_rate_out * of_out,
-        rates.bytes_rate_out * of_out,
+        rates.msg_rate_out * outbound_factor,
+        rates.bytes_rate_out * outbound_factor,
     )
 
 
 def _peaks(rates: SegmentRates, by_minute: ByMinute, now_ms: int, peak_seconds: float) -> tuple[Peak, ...]:
-    """Give the minutes that were busier than all since and than now, as long as they are recent.
+    """Return the minutes that were busier than both the current rate and every later minute.
 
-    A minute is recent until so many seconds after its end.
+    A peak expires `peak_seconds` after the end of its minute.
     """
-    found: list[Peak] = []
+    result: list[Peak] = []
     highest = rates.msg_rate_in
     for at_ms, rate in sorted(by_minute.items(), reverse=True):
         until_ms = at_ms + MINUTE_MS + round(peak_seconds * 1000)
         if until_ms > now_ms and rate > highest:
             highest = rate
-            found.append(Peak(_with_messages(rates, rate), until_ms))
-    return tuple(found)
+            result.append(Peak(_scale_to_rate(rates, rate), until_ms))
+    return tuple(result)
 
 
-def _with_messages(rates: SegmentRates, msg_rate_in: float) -> SegmentRates:
-    """Raise rates to those of more messages in: bytes in as much as these, rates out within bounds."""
+def _scale_to_rate(rates: SegmentRates, msg_rate_in: float) -> SegmentRates:
+    """Scale all rates to a higher inbound message rate, with a capped factor for outbound rates."""
     if rates.msg_rate_in <= 0:
         return SegmentRates(msg_rate_in, rates.bytes_rate_in, rates.msg_rate_out, rates.bytes_rate_out)
     factor = msg_rate_in / rates.msg_rate_in
-    of_out = min(factor, HIGHEST_FACTOR_OUT)
+    outbound_factor = min(factor, MAX_OUTBOUND_FACTOR)
     return SegmentRates(
-        msg_rate_in, rates.bytes_rate_in * factor, rates.msg_rate_out * of_out, rates.bytes_rate_out * of_out
+        msg_rate_in,
+        rates.bytes_rate_in * factor,
+        rates.msg_rate_out * outbound_factor,
+        rates.bytes_rate_out * outbound_factor,
     )

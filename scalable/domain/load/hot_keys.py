@@ -1,7 +1,7 @@
-"""Hot keys by a sketch of bounded size, which may be merged with others of its kind.
+"""A mergeable, fixed-size sketch of the most frequent keys.
 
-The summary of Misra and Gries (1982), merged as by Agarwal et al. (Mergeable Summaries, 2012): of `seen`
-keys, each was there `count` times at least and `count + error` times at most; others count as 0.
+This is the Misra-Gries summary (1982), merged as in Agarwal et al., "Mergeable Summaries" (2012). A key's
+true frequency is between `count` and `count + error`. A key that is not in the sketch has a count of 0.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from scalable.domain.keyspace import key_hash
 
 CAPACITY = 64
-LONGEST_KEY = 100
+MAX_KEY_LENGTH = 100
 _PREFIX = 80
 
 
 @dataclass(slots=True)
 class HotKeys:
-    """Keys with their counts, `capacity` at most."""
+    """Approximate counts for at most `capacity` keys, out of `seen` observations."""
 
     capacity: int = CAPACITY
     seen: int = 0
@@ -27,33 +27,32 @@ class HotKeys:
     counts: dict[str, int] = field(default_factory=dict)
 
     def add(self, keys: Iterable[str]) -> None:
-        """Count keys."""
-        found = Counter(keys)
-        self.merge(found, seen=found.total(), error=0)
+        counts = Counter(keys)
+        self.merge(counts, seen=counts.total(), error=0)
 
     def merge(self, counts: Mapping[str, int], *, seen: int, error: int) -> None:
-        """Take in what another sketch holds."""
+        """Merge the contents of another sketch into this one."""
         for key, count in counts.items():
             self.counts[key] = self.counts.get(key, 0) + count
         self.seen += seen
         self.error += error
-        self._cut(self.capacity)
+        self._shrink(self.capacity)
 
     def top(self, limit: int) -> HotKeys:
-        """Give a sketch of the most frequent keys alone."""
-        cut = HotKeys(self.capacity, self.seen, self.error, dict(self.counts))
-        cut._cut(limit)
-        return cut
+        """Return a copy that has at most `limit` keys."""
+        sketch = HotKeys(self.capacity, self.seen, self.error, dict(self.counts))
+        sketch._shrink(limit)
+        return sketch
 
-    def _cut(self, limit: int) -> None:
-        """Leave so many keys at most: what the first that goes has is taken from all, and may be missing."""
+    def _shrink(self, limit: int) -> None:
+        """Keep at most `limit` keys by subtracting the highest evicted count from all counts."""
         if len(self.counts) <= limit:
             return
-        missing = sorted(self.counts.values(), reverse=True)[limit]
-        self.counts = {key: count - missing for key, count in self.counts.items() if count > missing}
-        self.error += missing
+        decrement = sorted(self.counts.values(), reverse=True)[limit]
+        self.counts = {key: count - decrement for key, count in self.counts.items() if count > decrement}
+        self.error += decrement
 
 
-def shown(key: str) -> str:
-    """Give a key as it is counted: of a long one its beginning and its hash."""
-    return key if len(key) <= LONGEST_KEY else f"{key[:_PREFIX]}…{key_hash(key):08x}"
+def abbreviate_key(key: str) -> str:
+    """Shorten a long key to a prefix and its hash."""
+    return key if len(key) <= MAX_KEY_LENGTH else f"{key[:_PREFIX]}…{key_hash(key):08x}"

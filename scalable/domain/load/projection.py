@@ -1,4 +1,4 @@
-"""What a split, merge or rebucket would do: rates of the children, and which consumers would get what."""
+"""Estimate the effect of a layout change on segment load and consumer assignments."""
 
 from __future__ import annotations
 
@@ -7,23 +7,29 @@ from typing import NamedTuple
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.rates import SegmentRates
-from scalable.domain.subscriptions.assignment import BucketKey, assign, assignable, parents_owners, units_of
+from scalable.domain.subscriptions.assignment import (
+    BucketKey,
+    assign,
+    assignable,
+    assignment_units,
+    parent_owners,
+)
 from scalable.domain.topics.layout import Layout
 
 
-class Passing(NamedTuple):
-    """A segment or entry bucket that another consumer would read; None is nobody."""
+class Reassignment(NamedTuple):
+    """A segment or entry bucket that would change owner. `before` is None if it has no owner."""
 
     key: BucketKey
     before: str | None
     after: str
 
 
-def share_of(child: HashRange, parent: HashRange, parts: Sequence[float]) -> float:
-    """Estimate which share of a parent's traffic a child takes, between 0 and 1.
+def estimate_share(child: HashRange, parent: HashRange, parts: Sequence[float]) -> float:
+    """Estimate the fraction of the parent's traffic that falls into the child's range.
 
-    `parts` is what was measured in equally wide parts of the parent's range; without any, or where nothing
-    came, traffic is taken to be even.
+    `parts` is a histogram over equal parts of the parent's range. If it is empty or all zero, traffic is
+    assumed to be uniform.
     """
     common = child.intersection(parent)
     if common is None:
@@ -34,39 +40,37 @@ def share_of(child: HashRange, parent: HashRange, parts: Sequence[float]) -> flo
     width = parent.size / len(parts)
     first, end = common.start - parent.start, common.end + 1 - parent.start
     inside = sum(
-        rate * max(0.0, min(end, (number + 1) * width) - max(first, number * width)) / width
-        for number, rate in enumerate(parts)
+        rate * max(0.0, min(end, (index + 1) * width) - max(first, index * width)) / width
+        for index, rate in enumerate(parts)
     )
     return min(1.0, inside / total)
 
 
-def scaled(rates: SegmentRates, share: float) -> SegmentRates:
-    """Give a share of rates."""
+def scale_rates(rates: SegmentRates, share: float) -> SegmentRates:
     return SegmentRates(*(rate * share for rate in rates.by_metric().values()))
 
 
-def added(many: Collection[SegmentRates]) -> SegmentRates:
-    """Add rates up."""
-    columns = zip(*(rates.by_metric().values() for rates in many), strict=True)
-    return SegmentRates(*(sum(column) for column in columns)) if many else SegmentRates()
+def sum_rates(all_rates: Collection[SegmentRates]) -> SegmentRates:
+    columns = zip(*(rates.by_metric().values() for rates in all_rates), strict=True)
+    return SegmentRates(*(sum(column) for column in columns)) if all_rates else SegmentRates()
 
 
-def passing(
+def predict_reassignments(
     after: Layout,
     *,
     drained: Collection[int],
     owners: Mapping[BucketKey, str],
     consumers: Collection[str],
     key_shared: bool,
-) -> tuple[Passing, ...]:
-    """Tell what would pass to another consumer once the change's parents, among `drained`, are drained.
+) -> tuple[Reassignment, ...]:
+    """Predict the ownership changes after a layout change. `drained` must include its parents.
 
-    A child counts as its parent's until then: one that the parent's consumer gets does not pass.
+    A child that stays with its parent's consumer does not count as a change.
     """
-    keys = units_of(after, assignable(after, drained), key_shared=key_shared)
-    inherited = parents_owners(after, keys, owners, key_shared=key_shared)
+    keys = assignment_units(after, assignable(after, drained), key_shared=key_shared)
+    inherited = parent_owners(after, keys, owners, key_shared=key_shared)
     before = {key: owners.get(key, inherited.get(key)) for key in keys}
-    wanted = assign(keys, consumers, owners, inherited)
+    target = assign(keys, consumers, owners, inherited)
     return tuple(
-        Passing(key, before[key], wanted[key]) for key in sorted(wanted) if wanted[key] != before[key]
+        Reassignment(key, before[key], target[key]) for key in sorted(target) if target[key] != before[key]
     )

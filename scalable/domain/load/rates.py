@@ -1,4 +1,4 @@
-"""Load of a segment: its rates, since when they are steady, and when a report is worth writing (PIP-483)."""
+"""Segment load rates, and the rules for when a report is stored or stale (PIP-483)."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from scalable.domain.errors import MalformedLoadReport
 
 DEFAULT_CHANGE_THRESHOLD = 0.25
 IDLE_INTERVAL_SECONDS = 10
-"""How often a node reports that wants no topic more often."""
+"""A node's reporting interval when no topic requires a shorter one."""
 WATERMARK_WINDOWS = 3
-LEAST_STALE_SECONDS = 1.5 * IDLE_INTERVAL_SECONDS
-"""Idle nodes are silent for one interval; the rest is for the pipeline's own time."""
-MOST = sys.float_info.max
+MIN_STALE_SECONDS = 1.5 * IDLE_INTERVAL_SECONDS
+"""One idle reporting interval plus an allowance for pipeline latency."""
+MAX_FLOAT = sys.float_info.max
 METRICS = ("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentRates:
-    """Messages and bytes per second, in and out: finite, not negative, else MalformedLoadReport."""
+    """Messages and bytes per second. Raises MalformedLoadReport if a rate is negative or not finite."""
 
     msg_rate_in: float = 0.0
     bytes_rate_in: float = 0.0
@@ -29,27 +29,29 @@ class SegmentRates:
 
     def __post_init__(self) -> None:
         if not all(0 <= rate < math.inf for rate in self.values):
-            wrong = ((metric, rate) for metric, rate in self.by_metric().items() if not 0 <= rate < math.inf)
-            raise MalformedLoadReport(problem="{} is {}".format(*next(wrong)))
+            invalid = (
+                (metric, rate) for metric, rate in self.by_metric().items() if not 0 <= rate < math.inf
+            )
+            raise MalformedLoadReport(problem="{} is {}".format(*next(invalid)))
 
     @property
     def values(self) -> tuple[float, float, float, float]:
-        """Give the rates in the order of METRICS."""
+        """The rates in the order of METRICS."""
         return self.msg_rate_in, self.bytes_rate_in, self.msg_rate_out, self.bytes_rate_out
 
     def by_metric(self) -> dict[str, float]:
-        """Give the rates by their PIP-483 names, in the order that decides ties."""
+        """Return the rates by PIP-483 metric name, in tie-breaking order."""
         return dict(zip(METRICS, self.values, strict=True))
 
     @property
     def combined(self) -> float:
-        """Sum all four rates, whatever their units, as PIP-483 compares cold pairs."""
+        """The sum of all four rates regardless of unit, which PIP-483 uses to rank cold pairs."""
         return self.msg_rate_in + self.bytes_rate_in + self.msg_rate_out + self.bytes_rate_out
 
 
 @dataclass(frozen=True, slots=True)
 class LoadRecord:
-    """The rates last written for a segment, steady since `modified_at_ms`."""
+    """A segment's last stored rates, which have not changed materially since `modified_at_ms`."""
 
     rates: SegmentRates
     modified_at_ms: int
@@ -57,44 +59,44 @@ class LoadRecord:
 
 @dataclass(frozen=True, slots=True)
 class Trend:
-    """Where a segment's load is heading: its rates now, and how much they change a second."""
+    """A segment's current rates and their change per second."""
 
     rates: SegmentRates
     slopes: tuple[float, float, float, float] = (0.0, 0.0, 0.0, 0.0)
 
     def ahead(self, seconds: float) -> SegmentRates:
-        """Extend the line so far into the future; a rate does not fall below zero, and stays finite."""
+        """Extrapolate the rates linearly, keeping them finite and non-negative."""
         pairs = zip(self.rates.values, self.slopes, strict=True)
-        return SegmentRates(*(min(max(0.0, rate + slope * seconds), MOST) for rate, slope in pairs))
+        return SegmentRates(*(min(max(0.0, rate + slope * seconds), MAX_FLOAT) for rate, slope in pairs))
 
 
 @dataclass(frozen=True, slots=True)
 class Peak:
-    """The rates of a minute that was busier than all since, and until when it counts as recent."""
+    """The rates of a minute that was busier than all later ones. The peak expires at `until_ms`."""
 
     rates: SegmentRates
     until_ms: int
 
 
 def stale_after_seconds(rate_window_seconds: float) -> float:
-    """Give how old the pipeline's watermark may be: three windows, and longer than idle nodes are silent."""
-    return max(WATERMARK_WINDOWS * rate_window_seconds, LEAST_STALE_SECONDS)
+    """Return the age of the load pipeline's watermark at which load is treated as unknown."""
+    return max(WATERMARK_WINDOWS * rate_window_seconds, MIN_STALE_SECONDS)
 
 
 def is_material(
     previous: SegmentRates | None, current: SegmentRates, threshold: float = DEFAULT_CHANGE_THRESHOLD
 ) -> bool:
-    """Tell whether any rate moved by more than the threshold from what was last *written* (PIP-483).
+    """Return whether any rate differs from its last stored value by more than `threshold` (PIP-483).
 
-    A first report and any rise from zero are material; a change of exactly the threshold is not.
+    The first report and any rise from zero are material. A change of exactly the threshold is not.
     """
     if previous is None:
         return True
     pairs = zip(previous.by_metric().values(), current.by_metric().values(), strict=True)
-    return any(_moved(before, after, threshold) for before, after in pairs)
+    return any(_has_changed(before, after, threshold) for before, after in pairs)
 
 
-def _moved(before: float, after: float, threshold: float) -> bool:
+def _has_changed(before: float, after: float, threshold: float) -> bool:
     if before == 0:
         return after != 0
     return abs(after - before) > threshold * before

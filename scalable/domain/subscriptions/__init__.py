@@ -1,0 +1,1 @@
+"""Consumer assignment, segment ownership, backlogs and checkpoints."""

@@ -1,8 +1,7 @@
-"""Which segments of a topic a subscription may read now, and which of its consumers reads which.
+"""Find the segments that a subscription can read and assign them to its consumers.
 
-A segment is open to a subscription when all its ancestors that are still kept are drained there: sealed,
-and all of it acknowledged. Drained segments are owned by nobody. Who owns the open ones is decided by
-`assign`; how a segment passes from one consumer to another is in `scalable.domain.subscriptions.ownership`.
+A segment is readable when all of its unpruned ancestors are drained, which means sealed and fully
+acknowledged. Drained segments have no owner. See `ownership` for the handover between consumers.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ KeyT = TypeVar("KeyT", bound=Hashable)
 
 
 class SubscriptionType(StrEnum):
-    """How a subscription hands out messages (PIP-468, Consumer Assignment)."""
+    """The delivery model of a subscription (PIP-468, Consumer Assignment)."""
 
     STREAM = "STREAM"
     QUEUE = "QUEUE"
@@ -28,20 +27,17 @@ class SubscriptionType(StrEnum):
 
 
 class BucketKey(NamedTuple):
-    """What one consumer owns: a whole segment (bucket 0), or one of its entry buckets where keys are shared.
-
-    Ordered by segment, then bucket.
-    """
+    """The unit of assignment: a whole segment (bucket 0), or an entry bucket if keys are shared."""
 
     segment_id: int
     bucket: int = 0
 
 
 def assignable(layout: Layout, drained: Collection[int]) -> tuple[int, ...]:
-    """Name every undrained segment whose kept ancestors are all drained, ordered by start, end and id.
+    """Return the undrained segments whose ancestors are all drained, sorted by range and ID.
 
-    Of `drained` only sealed segments count. Parents have lower ids than their children, so that one pass in
-    the order of ids sees every ancestor first.
+    Active segments in `drained` are ignored. Parents have lower IDs than their children, so one pass in ID
+    order is enough.
     """
     finished = _finished(layout, drained)
     open_ids: set[int] = set()
@@ -54,7 +50,7 @@ def assignable(layout: Layout, drained: Collection[int]) -> tuple[int, ...]:
 
 
 def waits_for(layout: Layout, drained: Collection[int], segment_id: int) -> tuple[int, ...]:
-    """Name the undrained ancestors that keep a segment shut, in the order of ids; raises SegmentNotFound."""
+    """Return the sorted IDs of the undrained ancestors that block a segment, or raise SegmentNotFound."""
     return tuple(sorted(layout.ancestors(segment_id) - _finished(layout, drained)))
 
 
@@ -66,11 +62,13 @@ def _finished(layout: Layout, drained: Collection[int]) -> frozenset[int]:
     )
 
 
-def units_of(layout: Layout, segment_ids: Iterable[int], *, key_shared: bool) -> tuple[BucketKey, ...]:
-    """Give what of these segments is assigned, in the order in which it is dealt out.
+def assignment_units(
+    layout: Layout, segment_ids: Iterable[int], *, key_shared: bool
+) -> tuple[BucketKey, ...]:
+    """Return the assignment units of the segments, in assignment order.
 
-    Where keys are shared, the first buckets of all segments come before the second ones: so consumers that
-    are no more than the segments share as few of them as the balance allows.
+    For a key-shared subscription, the first bucket of every segment comes before any second bucket. This
+    minimizes the number of segments that consumers share.
     """
     if not key_shared:
         return tuple(BucketKey(segment_id) for segment_id in segment_ids)
@@ -79,19 +77,20 @@ def units_of(layout: Layout, segment_ids: Iterable[int], *, key_shared: bool) ->
 
 
 def segment_units(segment: Segment, key_shared: bool) -> list[BucketKey]:
-    """Give the units of one segment: itself, or its entry buckets."""
+    """Return one unit for the segment, or one per entry bucket if `key_shared` is true."""
     count = segment.bucket_count if key_shared else 1
     return [BucketKey(segment.segment_id, bucket) for bucket in range(count)]
 
 
-def parents_owners(
+def parent_owners(
     layout: Layout, keys: Iterable[BucketKey], owners: Mapping[BucketKey, str], *, key_shared: bool = False
 ) -> dict[BucketKey, str]:
-    """Name for each key the consumer that read its parent, of several parents the first that had one.
+    """Map each unit to the owner of its first parent that has one.
 
-    Where keys are shared, that is the parent's bucket in which the child's begins.
+    For a key-shared subscription, the parent unit is the bucket that contains the start of the child's
+    bucket.
     """
-    found: dict[BucketKey, str] = {}
+    inherited: dict[BucketKey, str] = {}
     for key in keys:
         segment = layout.get(key.segment_id)
         start = segment.entry_bucket_splits[key.bucket - 1] if key.bucket else 0
@@ -99,8 +98,8 @@ def parents_owners(
             splits = layout.segments[parent_id].entry_bucket_splits if key_shared else ()
             parent = BucketKey(parent_id, bisect_right(splits, start))
             if parent in owners:
-                found.setdefault(key, owners[parent])
-    return found
+                inherited.setdefault(key, owners[parent])
+    return inherited
 
 
 def assign(
@@ -109,76 +108,77 @@ def assign(
     current: Mapping[KeyT, str],
     preferred: Mapping[KeyT, str] | None = None,
 ) -> dict[KeyT, str]:
-    """Give each key to one consumer: evenly (spread at most 1), with the fewest changes of owner.
+    """Assign keys to consumers with the fewest ownership changes, so that counts differ by at most one.
 
-    `keys` stand in the order in which they are dealt out, as `units_of` gives it. Without history the result
-    is round-robin by that order and by consumer name (PIP-468, Rebalancing). `preferred` names who should get
-    a key where that costs nothing. The same arguments give the same result. Takes O(n log n).
+    Without `current` owners, the result is round-robin over `keys` and the sorted consumer names (PIP-468,
+    Rebalancing). `preferred` owners are used where that causes no extra moves. The result is deterministic
+    and takes O(n log n) time.
     """
     names = sorted(set(consumers))
     if not names:
         return {}
     known = frozenset(names)
-    wishes = {key: name for key, name in (preferred or {}).items() if name in known}
-    held = _held(keys, names, current, wishes)
-    wishing = [key for key in keys if key in wishes] if wishes else []
-    wished = Counter(wishes[key] for key in wishing if current.get(key) not in known)
-    quota = _quotas(len(keys), names, held, wished)
+    preferences = {key: name for key, name in (preferred or {}).items() if name in known}
+    held = _keys_by_owner(keys, names, current, preferences)
+    preferred_keys = [key for key in keys if key in preferences] if preferences else []
+    preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in known)
+    quota = _quotas(len(keys), names, held, preferred_counts)
     result = {key: name for name in names for key in held[name][: quota[name]]}
-    room = {name: quota[name] - min(quota[name], len(held[name])) for name in names}
-    for key in wishing:
-        if key not in result and room[wishes[key]]:
-            result[key] = wishes[key]
-            room[wishes[key]] -= 1
-    result.update(_round_robin([key for key in keys if key not in result], room))
+    free_slots = {name: quota[name] - min(quota[name], len(held[name])) for name in names}
+    for key in preferred_keys:
+        if key not in result and free_slots[preferences[key]]:
+            result[key] = preferences[key]
+            free_slots[preferences[key]] -= 1
+    result.update(_round_robin([key for key in keys if key not in result], free_slots))
     return result
 
 
-def _held(
-    keys: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], wishes: Mapping[KeyT, str]
+def _keys_by_owner(
+    keys: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], preferences: Mapping[KeyT, str]
 ) -> dict[str, list[KeyT]]:
-    """List what each consumer holds, and last what it rather gives up since another is preferred."""
+    """List each consumer's current keys. Keys that prefer another owner come last and move first."""
     held: dict[str, list[KeyT]] = {name: [] for name in names}
-    yielding: list[tuple[str, KeyT]] = []
+    movable: list[tuple[str, KeyT]] = []
     for key in keys:
         owner = current.get(key)
         if owner not in held:
             continue
-        if wishes and wishes.get(key, owner) != owner:
-            yielding.append((owner, key))
+        if preferences and preferences.get(key, owner) != owner:
+            movable.append((owner, key))
         else:
             held[owner].append(key)
-    for owner, key in yielding:
+    for owner, key in movable:
         held[owner].append(key)
     return held
 
 
 def _quotas(
-    count: int, names: Sequence[str], held: Mapping[str, Sequence[KeyT]], wished: Mapping[str, int]
+    count: int, names: Sequence[str], held: Mapping[str, Sequence[KeyT]], preferred_counts: Mapping[str, int]
 ) -> dict[str, int]:
-    """Decide how many keys each consumer gets; the odd ones go where they keep most, then please most.
+    """Return the number of keys for each consumer.
 
-    `wished` counts by consumer what nobody holds and it is preferred for.
+    The remainder goes first to consumers where it avoids a move, then to those where it satisfies a
+    preference. `preferred_counts` is the number of unowned keys that prefer each consumer.
     """
-    base, odd = divmod(count, len(names))
+    base, remainder = divmod(count, len(names))
 
     def rank(name: str) -> tuple[bool, bool, str]:
-        keeps_more = len(held[name]) > base
-        pleases_more = len(held[name]) + wished.get(name, 0) > base
-        return not keeps_more, not pleases_more, name
+        avoids_move = len(held[name]) > base
+        meets_preference = len(held[name]) + preferred_counts.get(name, 0) > base
+        return not avoids_move, not meets_preference, name
 
-    lucky = set(sorted(names, key=rank)[:odd])
-    return {name: base + (name in lucky) for name in names}
+    gets_extra = set(sorted(names, key=rank)[:remainder])
+    return {name: base + (name in gets_extra) for name in names}
 
 
-def _round_robin(keys: Sequence[KeyT], room: Mapping[str, int]) -> dict[KeyT, str]:
-    """Deal the segments to the consumers that have room, one each per round, in the order of names."""
+def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[KeyT, str]:
+    """Distribute keys in turn to the consumers that have free slots."""
     result: dict[KeyT, str] = {}
-    left, takers = dict(room), [name for name in room if room[name]]
+    remaining, available = dict(free_slots), [name for name in free_slots if free_slots[name]]
     waiting = iter(keys)
-    while takers:
-        result.update({key: name for name, key in zip(takers, waiting, strict=False)})
-        for name in takers:
-            left[name] -= 1
-        takers = [name for name in takers if left[name]]
+    while available:
+        result.update({key: name for name, key in zip(available, waiting, strict=False)})
+        for name in available:
+            remaining[name] -= 1
+        available = [name for name in available if remaining[name]]
     return result

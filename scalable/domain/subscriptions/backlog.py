@@ -1,6 +1,6 @@
-"""What a subscription has still to receive: which messages come next, and which segments wait for which.
+"""Backlog calculations across the segment DAG.
 
-Segments are told by id, `pending` says how many messages of each are not acknowledged.
+In this module, `pending` maps segment IDs to their number of unacknowledged messages.
 """
 
 from __future__ import annotations
@@ -12,58 +12,58 @@ from scalable.domain.subscriptions.assignment import assignable
 from scalable.domain.topics.layout import Layout
 
 
-class Wait(NamedTuple):
-    """An ancestor that keeps a segment shut, and how many of its messages are not acknowledged."""
+class BlockingAncestor(NamedTuple):
+    """An undrained ancestor that blocks a segment."""
 
     segment_id: int
     unacknowledged: int
 
 
 def drained_segments(layout: Layout, pending: Mapping[int, int]) -> frozenset[int]:
-    """Name the sealed segments of which nothing is pending."""
+    """Return the sealed segments that have no pending messages."""
     return frozenset(
         key for key, count in pending.items() if not count and not layout.segments[key].is_active
     )
 
 
 def next_messages(layout: Layout, pending: Mapping[int, int], count: int) -> dict[int, int]:
-    """Say how many of the next `count` messages come from each segment, those that come first foremost.
+    """Return how many of the next `count` messages come from each segment, in delivery order.
 
-    Segments that are open at the same time give equally many, as long as they have any; a child gives
-    nothing before all its ancestors have given all.
+    Segments that are readable at the same time contribute equally. A child contributes only after all of
+    its ancestors are exhausted.
     """
     taken: dict[int, int] = {}
     drained = set(drained_segments(layout, pending))
     while count > 0:
-        opened = {
+        readable = {
             key: pending[key]
             for key in assignable(layout, drained)
-            if pending.get(key) and key not in taken  # else an active one has given all it has
+            if pending.get(key) and key not in taken  # An exhausted active segment stays assignable.
         }
-        if not opened:
+        if not readable:
             break
-        shares = even_shares(opened, count)
+        shares = even_shares(readable, count)
         taken |= shares
         count -= sum(shares.values())
-        drained |= opened.keys()
+        drained |= readable.keys()
     return taken
 
 
 def even_shares(amounts: Mapping[int, int], count: int) -> dict[int, int]:
-    """Divide `count` evenly over amounts of which none can give more than it has, in their order."""
-    given: dict[int, int] = {}
+    """Divide `count` as evenly as possible, limiting each share to its amount. Key order is preserved."""
+    shares: dict[int, int] = {}
     ascending = sorted(amounts, key=lambda key: amounts[key])
     for index, key in enumerate(ascending):
-        # The largest come last, so that what the small ones cannot give falls to those who can.
-        given[key] = min(amounts[key], count // (len(ascending) - index))
-        count -= given[key]
-    return {key: given[key] for key in amounts if given[key]}
+        # Go from smallest to largest, so that large amounts absorb the shortfall of small ones.
+        shares[key] = min(amounts[key], count // (len(ascending) - index))
+        count -= shares[key]
+    return {key: shares[key] for key in amounts if shares[key]}
 
 
-def waits(
+def blocking_ancestors(
     layout: Layout, pending: Mapping[int, int], drained: Collection[int], *, limit: int
-) -> dict[int, tuple[Wait, ...]]:
-    """Name for each segment that is shut the undrained ancestors it waits for, the oldest `limit` of them."""
+) -> dict[int, tuple[BlockingAncestor, ...]]:
+    """Map each blocked segment to its oldest `limit` undrained ancestors."""
     finished = {key for key in drained if key in layout.segments and not layout.segments[key].is_active}
     blockers: dict[int, frozenset[int]] = {}
     for segment_id in sorted(layout.segments):
@@ -71,14 +71,14 @@ def waits(
         undrained = frozenset(parents) - finished
         blockers[segment_id] = undrained.union(*(blockers[key] for key in parents))
     return {
-        segment_id: tuple(Wait(key, pending.get(key, 0)) for key in sorted(found)[:limit])
-        for segment_id, found in blockers.items()
-        if found
+        segment_id: tuple(BlockingAncestor(key, pending.get(key, 0)) for key in sorted(ancestors)[:limit])
+        for segment_id, ancestors in blockers.items()
+        if ancestors
     }
 
 
-def position_behind(position: int, acknowledged: Iterable[tuple[int, int]], count: int) -> int:
-    """Give the position behind the next `count` messages, of which those in the ranges do not count."""
+def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count: int) -> int:
+    """Return the position after the next `count` messages, not counting the `acknowledged` ranges."""
     for first, end in sorted(acknowledged):
         if end <= position:
             continue

@@ -1,4 +1,4 @@
-"""A reader's position in all segments of a topic, and how it moves on without reading a child too early."""
+"""Checkpoints, which record a reader's position in every segment and keep parents before children."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEXT_VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class SegmentExtent:
-    """Which offsets a segment holds, whether more can come, and the parents that are still known."""
+    """A segment's retained offsets, whether it is sealed, and its unpruned parents."""
 
     start_offset: int
     end_offset: int
@@ -25,9 +25,12 @@ class SegmentExtent:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The next offset to read by segment, for one life of a topic; a segment without an entry is unread.
+    """A reader's position in a topic.
 
-    `restored` tells after which restore of its group it was taken, 0 when there was none.
+    Attributes:
+        incarnation: The topic incarnation. A checkpoint is invalid once the topic has been recreated.
+        positions: The next offset to read, by segment ID. A segment without an entry is unread.
+        restored: The generation of the group's last restore when the checkpoint was taken, or 0.
     """
 
     incarnation: int
@@ -36,29 +39,29 @@ class Checkpoint:
 
     @classmethod
     def earliest(cls, incarnation: int) -> Checkpoint:
-        """Give the checkpoint of a reader that has read nothing."""
+        """Return a checkpoint at the start of the topic."""
         return cls(incarnation, {})
 
     @classmethod
     def latest(cls, incarnation: int, extents: Mapping[int, SegmentExtent]) -> Checkpoint:
-        """Give the checkpoint of a reader that wants only what comes from now on."""
+        """Return a checkpoint at the current end of the topic."""
         return cls(incarnation, {segment_id: extent.end_offset for segment_id, extent in extents.items()})
 
     def to_json(self) -> dict[str, Any]:
-        """Give the JSON form: segment ids become text."""
+        """Return the JSON form, in which segment IDs are strings."""
         positions = {str(segment_id): self.positions[segment_id] for segment_id in sorted(self.positions)}
         restored = {"restored": self.restored} if self.restored else {}
         return {"incarnation": self.incarnation, "positions": positions, **restored}
 
     def to_text(self) -> str:
-        """Give a text to keep; `checkpoint_from_text` reads it in this and later versions."""
+        """Serialize the checkpoint to a versioned string that `checkpoint_from_text` can parse."""
         return json.dumps({"version": TEXT_VERSION, **self.to_json()}, separators=(",", ":"))
 
     def readable(self, extents: Mapping[int, SegmentExtent]) -> tuple[int, ...]:
-        """List the segments that may be read: all ancestors that still exist were read to their end."""
+        """Return the segments whose unpruned ancestors have all been read to the end."""
         readable: list[int] = []
         unfinished: set[int] = set()
-        for segment_id, extent in sorted(extents.items()):  # a parent's id is lower than its children's
+        for segment_id, extent in sorted(extents.items()):  # Parents have lower IDs than their children.
             if unfinished.isdisjoint(extent.parent_ids):
                 readable.append(segment_id)
                 if extent.terminated and self.positions.get(segment_id, 0) >= extent.end_offset:
@@ -67,54 +70,59 @@ class Checkpoint:
         return tuple(readable)
 
     def advance(self, extents: Mapping[int, SegmentExtent], *, max_messages: int | None = None) -> Checkpoint:
-        """Give the checkpoint behind what may be read next, at most `max_messages` of each segment.
+        """Return the checkpoint after reading up to `max_messages` from each readable segment.
 
-        Children wait until their parents ended in *this* checkpoint, so that nothing of a child is read in
-        the same step as the rest of its parent. Segments that were pruned are dropped.
+        A child advances only if its parents were already finished in this checkpoint, so one step never
+        reads from both. Pruned segments are dropped.
         """
         positions = {known: offset for known, offset in self.positions.items() if known in extents}
         for segment_id in self.readable(extents):
             extent = extents[segment_id]
             begin = max(positions.get(segment_id, 0), extent.start_offset)
-            room = extent.end_offset - begin
-            positions[segment_id] = begin + max(0, room if max_messages is None else min(room, max_messages))
+            available = extent.end_offset - begin
+            positions[segment_id] = begin + max(
+                0, available if max_messages is None else min(available, max_messages)
+            )
         return replace(self, positions=positions)
 
 
 def checkpoint_from_text(text: str) -> Checkpoint:
-    """Read what `Checkpoint.to_text` gave; raises InvalidParameter."""
+    """Parse the output of `Checkpoint.to_text`, or raise InvalidParameter."""
     try:
         body = load_shallow_json(text)
     except ValueError as error:
-        raise _invalid(text, "it is no JSON") from error
+        raise _invalid(text, "it is not valid JSON") from error
     if not isinstance(body, dict) or body.pop("version", None) != TEXT_VERSION:
-        raise _invalid(text, f"it is not of version {TEXT_VERSION}")
+        raise _invalid(text, f"its format version must be {TEXT_VERSION}")
     return checkpoint_from_json(body)
 
 
 def checkpoint_from_json(body: object) -> Checkpoint:
-    """Read the JSON form; raises InvalidParameter."""
+    """Parse the output of `Checkpoint.to_json`, or raise InvalidParameter."""
     if not isinstance(body, Mapping) or set(body) - {"restored"} != {"incarnation", "positions"}:
-        raise _invalid(body, "it needs exactly incarnation and positions")
+        raise _invalid(body, "it must have the fields incarnation, positions and optionally restored")
     positions = body["positions"]
     if not isinstance(positions, Mapping):
         raise _invalid(positions, "positions must be an object")
     return Checkpoint(
-        _whole(body["incarnation"]),
-        {_segment_id(segment_id): _whole(offset) for segment_id, offset in positions.items()},
-        _whole(body.get("restored", 0)),
+        _parse_non_negative(body["incarnation"]),
+        {
+            _parse_segment_id(segment_id): _parse_non_negative(offset)
+            for segment_id, offset in positions.items()
+        },
+        _parse_non_negative(body.get("restored", 0)),
     )
 
 
-def _segment_id(text: object) -> int:
+def _parse_segment_id(text: object) -> int:
     if not isinstance(text, str) or not text.isascii() or not text.isdecimal():
-        raise _invalid(text, "a segment id is a whole number, written as text")
+        raise _invalid(text, "a segment ID must be a string of digits")
     return int(text)
 
 
-def _whole(value: object) -> int:
+def _parse_non_negative(value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-        raise _invalid(value, "it must be a whole number that is not negative")
+        raise _invalid(value, "it must be a non-negative integer")
     return value
 
 
@@ -124,7 +132,7 @@ def _invalid(value: object, problem: str) -> InvalidParameter:
 
 @dataclass(frozen=True, slots=True)
 class PrunedExtent:
-    """Where a pruned segment ended, and which segments replaced it."""
+    """The end offset and children of a pruned segment."""
 
     end_offset: int
     child_ids: tuple[int, ...]
@@ -132,9 +140,9 @@ class PrunedExtent:
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """Data that a checkpoint had before it and that is gone; reading goes on at the successors.
+    """A segment whose unread messages were deleted. Reading continues at `successor_ids`.
 
-    A segment of which only the front is gone is its own successor.
+    If only the start of the segment was deleted, the segment is its own successor.
     """
 
     segment_id: int
@@ -143,7 +151,7 @@ class Skipped:
 
 @dataclass(frozen=True, slots=True)
 class Resumption:
-    """Where each kept segment is read on, which of them were read to their end, and what is gone."""
+    """The positions to resume from, the fully read segments and the data that was skipped."""
 
     positions: Mapping[int, int]
     ended: frozenset[int]
@@ -157,18 +165,18 @@ def resume(
     *,
     next_segment_id: int | None = None,
 ) -> Resumption:
-    """Find where a reader goes on from a checkpoint, however old.
+    """Compute where a reader resumes from a checkpoint, allowing for data deleted since then.
 
-    A segment without an entry was read to its end when one that came after it has an entry, else it is
-    unread. Raises InvalidParameter for a position behind a segment's end, and for a segment that there never
-    was, if `next_segment_id` is given.
+    A segment without an entry counts as fully read if a descendant has an entry, and as unread otherwise.
+    Raises InvalidParameter if a position is past its segment's end or an ID is not below
+    `next_segment_id`.
     """
     for segment_id in checkpoint.positions:
         if next_segment_id is not None and segment_id >= next_segment_id:
-            raise _invalid(segment_id, "there never was a segment of this id")
-    implied = _implied(checkpoint, extents, pruned)
+            raise _invalid(segment_id, "no segment with this ID has ever existed")
+    implied = _implicitly_read(checkpoint, extents, pruned)
     positions: dict[int, int] = {}
-    skipped, covered = _skipped_whole(checkpoint, extents, pruned, implied)
+    skipped, covered = _find_skipped_segments(checkpoint, extents, pruned, implied)
     covered -= checkpoint.positions.keys()
     for segment_id, extent in sorted(extents.items()):
         position = checkpoint.positions.get(segment_id, extent.end_offset if segment_id in implied else 0)
@@ -177,42 +185,46 @@ def resume(
         if position < extent.start_offset and segment_id not in covered:
             skipped.append(Skipped(segment_id, (segment_id,)))
         positions[segment_id] = max(position, extent.start_offset)
-    ended = {key for key, one in extents.items() if one.terminated and positions[key] >= one.end_offset}
+    ended = {
+        key for key, extent in extents.items() if extent.terminated and positions[key] >= extent.end_offset
+    }
     return Resumption(positions, frozenset(ended), tuple(skipped))
 
 
-def _skipped_whole(
+def _find_skipped_segments(
     checkpoint: Checkpoint,
     extents: Mapping[int, SegmentExtent],
     pruned: Mapping[int, PrunedExtent],
     implied: Collection[int],
 ) -> tuple[list[Skipped], set[int]]:
-    """Name the pruned segments that were not read to their end, and the segments that came after these.
+    """Return the pruned segments that had unread messages, and the segment IDs that these reports cover.
 
-    A note stands for what came after its segment, too: that has one of its own only if it has an entry.
+    A report also covers the segment's descendants, unless they have their own checkpoint entry.
     """
-    found: list[Skipped] = []
+    result: list[Skipped] = []
     covered: set[int] = set()
-    for segment_id, extent in sorted(pruned.items()):  # a parent's id is lower than its children's
+    for segment_id, extent in sorted(pruned.items()):  # Parents have lower IDs than their children.
         unread = extent.end_offset if segment_id in implied or segment_id in covered else 0
         if checkpoint.positions.get(segment_id, unread) < extent.end_offset:
-            found.append(Skipped(segment_id, _successors(segment_id, extents, pruned)))
+            result.append(Skipped(segment_id, _successors(segment_id, extents, pruned)))
             covered.add(segment_id)
         if segment_id in covered:
             covered.update(extent.child_ids)
-    return found, covered
+    return result, covered
 
 
 def merge(checkpoints: Iterable[Checkpoint]) -> Checkpoint:
-    """Unite the checkpoints of several members, the highest position of each segment.
+    """Combine the checkpoints of group members by taking the highest position in each segment.
 
-    What was taken before the last restore that one of them knows counts no more. Raises InvalidParameter when
-    there are none or they are of several lives of a topic.
+    Checkpoints from before the latest restore are ignored. Raises InvalidParameter if there are no
+    checkpoints or their incarnations differ.
     """
     known = list(checkpoints)
     incarnations = {checkpoint.incarnation for checkpoint in known}
     if len(incarnations) != 1:
-        raise _invalid(sorted(incarnations), "checkpoints of one topic's one life are united")
+        raise _invalid(
+            sorted(incarnations), "merging requires one or more checkpoints of the same topic incarnation"
+        )
     restored = max(checkpoint.restored for checkpoint in known)
     positions: dict[int, int] = {}
     for checkpoint in known:
@@ -221,33 +233,33 @@ def merge(checkpoints: Iterable[Checkpoint]) -> Checkpoint:
     return Checkpoint(incarnations.pop(), positions, restored)
 
 
-def _implied(
+def _implicitly_read(
     checkpoint: Checkpoint, extents: Mapping[int, SegmentExtent], pruned: Mapping[int, PrunedExtent]
 ) -> frozenset[int]:
-    """Name the kept segments of which something that came later has an entry."""
-    parents: dict[int, set[int]] = {key: set(one.parent_ids) for key, one in extents.items()}
-    for parent_id, one in pruned.items():
-        for child_id in one.child_ids:
+    """Return the ancestors of all segments that have a checkpoint entry."""
+    parents: dict[int, set[int]] = {key: set(extent.parent_ids) for key, extent in extents.items()}
+    for parent_id, extent in pruned.items():
+        for child_id in extent.child_ids:
             parents.setdefault(child_id, set()).add(parent_id)
-    found: set[int] = set()
-    waiting = list(checkpoint.positions)
-    while waiting:
-        new = parents.get(waiting.pop(), set()) - found
-        found |= new
-        waiting.extend(new)
-    return frozenset(found)
+    result: set[int] = set()
+    stack = list(checkpoint.positions)
+    while stack:
+        new = parents.get(stack.pop(), set()) - result
+        result |= new
+        stack.extend(new)
+    return frozenset(result)
 
 
 def _successors(
     segment_id: int, extents: Mapping[int, SegmentExtent], pruned: Mapping[int, PrunedExtent]
 ) -> tuple[int, ...]:
-    """Name the nearest kept segments that came after a pruned one."""
-    found: set[int] = set()
-    waiting = list(pruned[segment_id].child_ids)
-    while waiting:
-        child_id = waiting.pop()
+    """Return the nearest unpruned descendants of a pruned segment."""
+    result: set[int] = set()
+    stack = list(pruned[segment_id].child_ids)
+    while stack:
+        child_id = stack.pop()
         if child_id in extents:
-            found.add(child_id)
+            result.add(child_id)
         elif child_id in pruned:
-            waiting.extend(pruned[child_id].child_ids)
-    return tuple(sorted(found))
+            stack.extend(pruned[child_id].child_ids)
+    return tuple(sorted(result))

@@ -1,0 +1,1 @@
+"""The segment DAG and the operations that change it."""

@@ -1,10 +1,7 @@
-"""The layout of a topic: an immutable, versioned DAG of segments, and its changes (PIP-468, SegmentLayout).
+"""A topic's layout: an immutable, versioned DAG of segments (PIP-468, SegmentLayout).
 
-A change has two halves. A plan names the parents and the children with their ids and ranges; it is made on
-one layout and written down before anything happens. Applying it takes the *current* layout, which may have
-moved on elsewhere: only the plan's own parents must still be active.
-
-The rules that hold for every layout, checked from outside the code that changes layouts.
+A change is first planned and later applied. The plan fixes the parents and the IDs and ranges of the
+children. It can be applied to a newer layout, as long as its parents are still active.
 """
 
 from __future__ import annotations
@@ -29,7 +26,14 @@ from scalable.domain.errors import (
     TooManyBuckets,
     TooManyParts,
 )
-from scalable.domain.keyspace import FULL_RANGE, KEYSPACE_SIZE, MAX_HASH, MAX_PARTS, HashRange, tiles
+from scalable.domain.keyspace import (
+    FULL_RANGE,
+    KEYSPACE_SIZE,
+    MAX_HASH,
+    MAX_PARTS,
+    HashRange,
+    covers_keyspace,
+)
 from scalable.domain.topics import buckets, lineage
 from scalable.domain.topics.operations import OperationKind
 from scalable.domain.topics.segment import (
@@ -41,58 +45,6 @@ from scalable.domain.topics.segment import (
     SegmentState,
     segment_from_json,
 )
-
-
-def problem_of(segments: Mapping[int, Segment], *, epoch: int, next_segment_id: int) -> str | None:
-    """Name the first broken rule, or give None."""
-    active = sorted(segment.hash_range for segment in segments.values() if segment.is_active)
-    if not tiles(active):
-        return "the active segments do not tile the hash space"
-    for segment_id, segment in segments.items():
-        for problem in _problems(segments, segment, epoch):
-            return f"segment {segment_id}: {problem}"
-        if segment_id != segment.segment_id or not 0 <= segment_id < next_segment_id:
-            return f"segment {segment_id}: its id is wrong or was never given out"
-    return None
-
-
-def _problems(segments: Mapping[int, Segment], segment: Segment, epoch: int) -> Iterator[str]:
-    if not 0 <= segment.created_epoch <= epoch:
-        yield "it was created in the future"
-    starts = (0, *segment.entry_bucket_splits)
-    if starts[-1] > MAX_HASH or any(after <= before for before, after in pairwise(starts)):
-        yield "its entry buckets do not ascend within the hash space"
-    yield from _active_problems(segment) if segment.is_active else _sealed_problems(segment, epoch)
-    for parent_id in segment.parent_ids:
-        yield from _parent_problems(segment, segments.get(parent_id))
-    for child_id in segment.child_ids:
-        child = segments.get(child_id)
-        if child is None or segment.segment_id not in child.parent_ids:
-            yield f"its child {child_id} does not know it"
-
-
-def _active_problems(segment: Segment) -> Iterator[str]:
-    if segment.child_ids or segment.sealed_epoch != NOT_SEALED_EPOCH or segment.sealed_at_ms != NOT_SEALED_MS:
-        yield "it is active and has children or a time of sealing"
-
-
-def _sealed_problems(segment: Segment, epoch: int) -> Iterator[str]:
-    if not segment.created_epoch < segment.sealed_epoch <= epoch or segment.sealed_at_ms < 0:
-        yield "it is sealed, but not between its creation and now"
-    if not segment.child_ids:
-        yield "it is sealed and nothing follows it"
-
-
-def _parent_problems(segment: Segment, parent: Segment | None) -> Iterator[str]:
-    if parent is None or segment.segment_id not in parent.child_ids:
-        yield "a parent does not know it"
-    elif parent.is_active:
-        yield f"its parent {parent.segment_id} is active"
-    elif parent.sealed_epoch != segment.created_epoch or parent.segment_id >= segment.segment_id:
-        yield f"it was not created when its parent {parent.segment_id} was sealed"
-    elif not parent.hash_range.overlaps(segment.hash_range):
-        yield f"it shares no hash with its parent {parent.segment_id}"
-
 
 __all__ = [
     "Layout",
@@ -107,7 +59,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Layout:
-    """All segments of a topic at one epoch; every change gives a new layout."""
+    """All segments of a topic at one epoch. Methods that change the layout return a new one."""
 
     epoch: int
     next_segment_id: int
@@ -115,9 +67,10 @@ class Layout:
 
     @classmethod
     def initial(cls, count: int, now_ms: int, *, bucket_budget: int = buckets.DEFAULT_BUDGET) -> Layout:
-        """Divide the hash space evenly, the remainder to the last, and the budget of entry buckets.
+        """Create a layout of `count` equally wide segments, or raise InvalidInitialSegments.
 
-        Raises InvalidInitialSegments.
+        The last segment takes the remainder of the hash space. The segments share `bucket_budget` entry
+        buckets.
         """
         if not 1 <= count <= KEYSPACE_SIZE:
             raise InvalidInitialSegments(count=count, limit=KEYSPACE_SIZE)
@@ -128,11 +81,11 @@ class Layout:
         }
         return cls(0, count, segments)
 
-    # Questions.
+    # Queries.
 
     @cached_property
     def active(self) -> tuple[Segment, ...]:
-        """Give the active segments by range start; they tile the hash space."""
+        """The active segments in range order. Together they cover the hash space exactly once."""
         active = (segment for segment in self.segments.values() if segment.is_active)
         return tuple(sorted(active, key=lambda segment: segment.hash_range))
 
@@ -141,44 +94,44 @@ class Layout:
         return tuple(segment.hash_range.start for segment in self.active)
 
     def find_active(self, hash16: int) -> Segment:
-        """Give the active segment that a 16-bit hash belongs to."""
+        """Return the active segment that contains a 16-bit hash."""
         return self.active[bisect_right(self._active_starts, hash16) - 1]
 
     def get(self, segment_id: int) -> Segment:
-        """Give a segment; raises SegmentNotFound."""
+        """Return a segment, or raise SegmentNotFound."""
         segment = self.segments.get(segment_id)
         if segment is None:
             raise SegmentNotFound(segment_id=segment_id)
         return segment
 
     def get_active(self, segment_id: int) -> Segment:
-        """Give an active segment; raises SegmentNotFound, SegmentNotActive."""
+        """Return an active segment, or raise SegmentNotFound or SegmentNotActive."""
         segment = self.get(segment_id)
         if not segment.is_active:
             raise SegmentNotActive(segment_id=segment_id, child_ids=list(segment.child_ids))
         return segment
 
     def ancestors(self, segment_id: int) -> frozenset[int]:
-        """Collect what came before a segment and is still kept; raises SegmentNotFound."""
+        """Return the IDs of a segment's unpruned ancestors, or raise SegmentNotFound."""
         self.get(segment_id)
         return lineage.ancestors(self.segments, segment_id)
 
     def descendants(self, segment_id: int) -> frozenset[int]:
-        """Collect what came after a segment; raises SegmentNotFound."""
+        """Return the IDs of a segment's descendants, or raise SegmentNotFound."""
         self.get(segment_id)
         return lineage.descendants(self.segments, segment_id)
 
     def merge_depth(self, segment_id: int, limit: int | None = None) -> int:
-        """Count the merges in a segment's lineage, itself included, up to a limit; raises SegmentNotFound."""
+        """Count the merges in a segment's lineage, up to `limit`, or raise SegmentNotFound."""
         self.get(segment_id)
         return lineage.merge_depth(self.segments, segment_id, limit)
 
     # Plans.
 
     def plan_split(self, segment_id: int, boundaries: Sequence[int] | None = None) -> LayoutChange:
-        """Plan a split at the midpoint, or before each of the given first hashes of later children.
+        """Plan a split in which each boundary starts a new child. The default is the midpoint.
 
-        Raises SegmentNotFound, SegmentNotActive, SegmentTooNarrow, TooManyParts, InvalidBoundaries.
+        Raises SegmentNotFound, SegmentNotActive, SegmentTooNarrow, TooManyParts or InvalidBoundaries.
         """
         parent = self.get_active(segment_id)
         if parent.hash_range.size == 1:
@@ -188,15 +141,15 @@ class Layout:
         else:
             _check_parts(len(boundaries) + 1)
             ranges = parent.hash_range.split_at(boundaries)
-        splits = buckets.splits_of_children(parent.entry_bucket_splits, len(ranges))
+        splits = buckets.child_splits(parent.entry_bucket_splits, len(ranges))
         return self._plan(OperationKind.SPLIT, (segment_id,), ranges, splits)
 
     def plan_merge(
         self, segment_ids: Sequence[int], *, max_buckets: int = buckets.MAX_PER_SEGMENT
     ) -> LayoutChange:
-        """Plan the union of two or more neighbours, given in any order, with all their entry buckets.
+        """Plan a merge of two or more adjacent segments, listed in any order.
 
-        Raises TooManyParts, SegmentNotFound, SegmentNotActive, SegmentsNotAdjacent.
+        Raises TooManyParts, SegmentNotFound, SegmentNotActive or SegmentsNotAdjacent.
         """
         _check_parts(len(segment_ids))
         parents = [self.get_active(segment_id) for segment_id in segment_ids]
@@ -205,15 +158,16 @@ class Layout:
         if len(ranges) < 2 or gaps:
             raise SegmentsNotAdjacent(segment_ids=list(segment_ids))
         union = HashRange(ranges[0].start, ranges[-1].end)
-        splits = buckets.splits_of_union((parent.entry_bucket_splits for parent in parents), max_buckets)
+        splits = buckets.merged_splits((parent.entry_bucket_splits for parent in parents), max_buckets)
         return self._plan(OperationKind.MERGE, tuple(segment_ids), (union,), splits)
 
     def plan_rebucket(
         self, segment_id: int, bucket_count: int, *, max_buckets: int = buckets.MAX_PER_SEGMENT
     ) -> LayoutChange:
-        """Plan a successor of the same range with another number of entry buckets, equally wide.
+        """Plan a child with the same range and `bucket_count` equally wide entry buckets.
 
-        Raises InvalidBucketCount, SegmentNotFound, SegmentNotActive, BucketCountUnchanged, TooManyBuckets.
+        Raises InvalidBucketCount, SegmentNotFound, SegmentNotActive, BucketCountUnchanged or
+        TooManyBuckets.
         """
         if not 1 <= bucket_count <= max_buckets:
             raise InvalidBucketCount(bucket_count=bucket_count, limit=max_buckets)
@@ -225,18 +179,18 @@ class Layout:
         self.check_buckets(plan)
         return plan
 
-    def check_buckets(self, plan: LayoutChange, under_way: Iterable[LayoutChange] = ()) -> None:
-        """Raise TooManyBuckets when a plan adds more entry buckets than a topic may have in all.
+    def check_buckets(self, plan: LayoutChange, pending: Iterable[LayoutChange] = ()) -> None:
+        """Raise TooManyBuckets if `plan` adds entry buckets beyond the per-topic limit.
 
-        `under_way` are plans for other parents, which are counted as if they were applied.
+        The `pending` plans are counted as if they had already been applied.
         """
-        more = self._more_buckets(plan)
-        count = sum(segment.bucket_count for segment in self.active) + more
-        count += sum(map(self._more_buckets, under_way))
-        if more > 0 and count > buckets.MAX_PER_TOPIC:
+        added = self._added_buckets(plan)
+        count = sum(segment.bucket_count for segment in self.active) + added
+        count += sum(map(self._added_buckets, pending))
+        if added > 0 and count > buckets.MAX_PER_TOPIC:
             raise TooManyBuckets(count=count, limit=buckets.MAX_PER_TOPIC)
 
-    def _more_buckets(self, plan: LayoutChange) -> int:
+    def _added_buckets(self, plan: LayoutChange) -> int:
         after = sum(buckets.bucket_count(child.entry_bucket_splits) for child in plan.children)
         return after - sum(self.segments[key].bucket_count for key in plan.parent_ids if key in self.segments)
 
@@ -256,13 +210,14 @@ class Layout:
     # Changes.
 
     def reserve(self, plan: LayoutChange) -> Layout:
-        """Burn the plan's ids, so that no later plan uses them, whether this one is applied or not."""
+        """Reserve the plan's child IDs so that they are never reused, even if the plan is abandoned."""
         return replace(self, next_segment_id=max(self.next_segment_id, plan.first_free_id))
 
     def apply(self, plan: LayoutChange, now_ms: int) -> Layout:
-        """Seal the plan's parents and add its children, one epoch later.
+        """Seal the plan's parents, add its children and increment the epoch.
 
-        Raises SegmentNotFound or SegmentNotActive when a parent is gone, LayoutCorrupt when the plan misfits.
+        Raises SegmentNotFound or SegmentNotActive if a parent is no longer active, and LayoutCorrupt if
+        the children reuse an ID or do not match the parents' ranges.
         """
         parents = [self.get_active(parent_id) for parent_id in plan.parent_ids]
         self._check_fit(plan, parents)
@@ -286,24 +241,24 @@ class Layout:
     def _check_fit(self, plan: LayoutChange, parents: Sequence[Segment]) -> None:
         used = [child_id for child_id in plan.child_ids if child_id in self.segments]
         if used:
-            raise LayoutCorrupt(problem=f"the ids {used} of planned children are in use")
+            raise LayoutCorrupt(problem=f"the planned child IDs {used} are already in use")
         parent_hashes = sum(parent.hash_range.size for parent in parents)
         child_hashes = sum(child.hash_range.size for child in plan.children)
         covered = all(_covers(parents, child.hash_range) for child in plan.children)
         if parent_hashes != child_hashes or not covered:
-            raise LayoutCorrupt(problem="the planned children do not cover exactly what their parents cover")
+            raise LayoutCorrupt(problem="the planned children do not cover exactly their parents' range")
 
     def prune(self, segment_id: int) -> Layout:
-        """Forget a sealed segment of which no ancestor is kept, one epoch later.
+        """Remove a sealed segment that has no remaining parents, and increment the epoch.
 
-        Oldest first, since its descendants' consumers would otherwise no longer wait for its own ancestors.
-        Raises SegmentNotFound, SegmentNotPrunable.
+        Parents must be pruned first. Otherwise, consumers of the segment's descendants would stop waiting
+        for them. Raises SegmentNotFound or SegmentNotPrunable.
         """
         segment = self.get(segment_id)
         if segment.is_active:
             raise SegmentNotPrunable(segment_id=segment_id, problem="it is active")
         if segment.parent_ids:
-            problem = f"its parents {list(segment.parent_ids)} are still kept"
+            problem = f"its parents {list(segment.parent_ids)} have not been pruned"
             raise SegmentNotPrunable(segment_id=segment_id, problem=problem)
         segments = {key: value for key, value in self.segments.items() if key != segment_id}
         for child_id in segment.child_ids:
@@ -311,13 +266,13 @@ class Layout:
         return replace(self, epoch=self.epoch + 1, segments=segments)
 
     def check(self) -> None:
-        """Raise LayoutCorrupt when a rule that must always hold is broken."""
-        problem = problem_of(self.segments, epoch=self.epoch, next_segment_id=self.next_segment_id)
+        """Raise LayoutCorrupt if the layout violates an invariant."""
+        problem = find_violation(self.segments, epoch=self.epoch, next_segment_id=self.next_segment_id)
         if problem:
             raise LayoutCorrupt(problem=problem)
 
     def to_json(self) -> dict[str, Any]:
-        """Give epoch, nextSegmentId and segments by id as text (PIP-468, Metadata Store Schema)."""
+        """Return the JSON form defined in PIP-468, Metadata Store Schema."""
         segments = {str(key): self.segments[key].to_json() for key in sorted(self.segments)}
         return {"epoch": self.epoch, "nextSegmentId": self.next_segment_id, "segments": segments}
 
@@ -328,12 +283,63 @@ def _check_parts(count: int) -> None:
 
 
 def _covers(parents: Sequence[Segment], hash_range: HashRange) -> bool:
-    """Tell whether every hash of the range lies in one of the parents."""
+    """Return whether the parents cover all of `hash_range`."""
     shared = (parent.hash_range.intersection(hash_range) for parent in parents)
     return sum(part.size for part in shared if part) == hash_range.size
 
 
 def layout_from_json(body: Mapping[str, Any]) -> Layout:
-    """Read what `Layout.to_json` gives; further fields are ignored."""
+    """Parse the output of `Layout.to_json`, ignoring unknown fields."""
     segments = {int(key): segment_from_json(value) for key, value in body["segments"].items()}
     return Layout(int(body["epoch"]), int(body["nextSegmentId"]), segments)
+
+
+def find_violation(segments: Mapping[int, Segment], *, epoch: int, next_segment_id: int) -> str | None:
+    """Describe the first violated layout invariant, or return None."""
+    active = sorted(segment.hash_range for segment in segments.values() if segment.is_active)
+    if not covers_keyspace(active):
+        return "the active segments do not cover the hash space exactly once"
+    for segment_id, segment in segments.items():
+        for problem in _problems(segments, segment, epoch):
+            return f"segment {segment_id}: {problem}"
+        if segment_id != segment.segment_id or not 0 <= segment_id < next_segment_id:
+            return f"segment {segment_id}: its ID does not match its key or was never allocated"
+    return None
+
+
+def _problems(segments: Mapping[int, Segment], segment: Segment, epoch: int) -> Iterator[str]:
+    if not 0 <= segment.created_epoch <= epoch:
+        yield "it was created in the future"
+    starts = (0, *segment.entry_bucket_splits)
+    if starts[-1] > MAX_HASH or any(after <= before for before, after in pairwise(starts)):
+        yield "its entry buckets are out of order or outside the hash space"
+    yield from _active_problems(segment) if segment.is_active else _sealed_problems(segment, epoch)
+    for parent_id in segment.parent_ids:
+        yield from _parent_problems(segment, segments.get(parent_id))
+    for child_id in segment.child_ids:
+        child = segments.get(child_id)
+        if child is None or segment.segment_id not in child.parent_ids:
+            yield f"its child {child_id} does not list it as a parent"
+
+
+def _active_problems(segment: Segment) -> Iterator[str]:
+    if segment.child_ids or segment.sealed_epoch != NOT_SEALED_EPOCH or segment.sealed_at_ms != NOT_SEALED_MS:
+        yield "it is active but has children or a seal time"
+
+
+def _sealed_problems(segment: Segment, epoch: int) -> Iterator[str]:
+    if not segment.created_epoch < segment.sealed_epoch <= epoch or segment.sealed_at_ms < 0:
+        yield "its seal epoch or seal time is out of range"
+    if not segment.child_ids:
+        yield "it is sealed but has no children"
+
+
+def _parent_problems(segment: Segment, parent: Segment | None) -> Iterator[str]:
+    if parent is None or segment.segment_id not in parent.child_ids:
+        yield "a parent does not list it as a child"
+    elif parent.is_active:
+        yield f"its parent {parent.segment_id} is active"
+    elif parent.sealed_epoch != segment.created_epoch or parent.segment_id >= segment.segment_id:
+        yield f"it was not created when its parent {parent.segment_id} was sealed"
+    elif not parent.hash_range.overlaps(segment.hash_range):
+        yield f"it does not overlap its parent {parent.segment_id}"

@@ -1,4 +1,4 @@
-"""Walks over the DAG of segments, from the parent and child ids of each node."""
+"""Traversal of the segment DAG."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import Protocol
 
 
 class Node(Protocol):
-    """What a walk needs to know of a segment."""
+    """A segment's edges in the DAG."""
 
     @property
     def parent_ids(self) -> tuple[int, ...]:
-        """Name the segments that this one replaced."""
+        """The segments that this one replaced."""
 
     @property
     def child_ids(self) -> tuple[int, ...]:
-        """Name the segments that replaced this one."""
+        """The segments that replaced this one."""
 
 
 def ancestors(nodes: Mapping[int, Node], segment_id: int) -> frozenset[int]:
-    """Collect all segments still in the DAG that came before this one."""
+    """Return the IDs of a segment's ancestors that are still in `nodes`."""
     return _reachable(nodes, segment_id, lambda node: node.parent_ids)
 
 
 def descendants(nodes: Mapping[int, Node], segment_id: int) -> frozenset[int]:
-    """Collect all segments still in the DAG that came after this one."""
+    """Return the IDs of a segment's descendants."""
     return _reachable(nodes, segment_id, lambda node: node.child_ids)
 
 
@@ -38,22 +38,21 @@ def _reachable(
 def _walk(
     nodes: Mapping[int, Node], start: Iterable[int], neighbours: Callable[[Node], Iterable[int]]
 ) -> Iterator[int]:
-    """Give each segment that can be reached once, those at the start included."""
-    open_ids = [segment_id for segment_id in start if segment_id in nodes]
-    seen = set(open_ids)
-    while open_ids:
-        segment_id = open_ids.pop()
+    """Yield each reachable segment once, including those in `start`."""
+    stack = [segment_id for segment_id in start if segment_id in nodes]
+    seen = set(stack)
+    while stack:
+        segment_id = stack.pop()
         yield segment_id
-        found = [each for each in neighbours(nodes[segment_id]) if each in nodes and each not in seen]
-        seen.update(found)
-        open_ids.extend(found)
+        unseen = [other for other in neighbours(nodes[segment_id]) if other in nodes and other not in seen]
+        seen.update(unseen)
+        stack.extend(unseen)
 
 
 def merge_depth(nodes: Mapping[int, Node], segment_id: int, limit: int | None = None) -> int:
-    """Count the merges in a segment's lineage, itself included; splits add none (PIP-483, Anti-flip-flop).
+    """Count the merged segments among a segment and its ancestors (PIP-483, Anti-flip-flop).
 
-    Counting stops at the limit: a lineage has few segments for each of its merges, so that the walk stays
-    short.
+    The traversal stops at `limit`, which keeps it short in a deep DAG.
     """
     lineage = _walk(nodes, [segment_id], lambda node: node.parent_ids)
     merges = (member for member in lineage if len(nodes[member].parent_ids) >= 2)

@@ -1,9 +1,4 @@
-"""Changes of a layout as durable operations: kinds, phases, and the one table of transitions between them.
-
-A data plane inside the metadata database commits an operation in one step (PLANNED, COMMITTED, NOTIFIED);
-for one outside it every effect is a phase of its own. TERMINATING is recorded before the first parent is
-terminated. It is the point of no return, from which an operation only goes forward.
-"""
+"""The kinds, phases and outcomes of layout operations (PIP-468)."""
 
 from __future__ import annotations
 
@@ -11,15 +6,17 @@ from enum import StrEnum
 
 
 class OperationKind(StrEnum):
-    """What an operation does to the layout."""
-
     SPLIT = "SPLIT"
     MERGE = "MERGE"
     REBUCKET = "REBUCKET"
 
 
 class Phase(StrEnum):
-    """What is recorded as done; the effect of the next phase may have happened without being recorded."""
+    """The last completed step of an operation.
+
+    PLANNED means that the plan is stored. COMMITTED means that the new layout is in effect. NOTIFIED means
+    that the subscriptions have been reconciled with it.
+    """
 
     PLANNED = "PLANNED"
     COMMITTED = "COMMITTED"
@@ -27,8 +24,6 @@ class Phase(StrEnum):
 
 
 class Outcome(StrEnum):
-    """How an operation ended."""
-
     SUCCEEDED = "SUCCEEDED"
     ABORTED = "ABORTED"
     FAILED = "FAILED"

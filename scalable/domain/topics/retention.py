@@ -1,4 +1,4 @@
-"""How long things are kept: a setting of the topic over its namespace's over the instance's."""
+"""Retention expiry, and the inheritance of settings from instance to namespace to topic."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Generic, TypeVar
 
 Value = TypeVar("Value")
 
-FOR_EVER_SECONDS = -1
-"""The retention with which nothing is ever deleted."""
+INFINITE_RETENTION_SECONDS = -1
+"""The retention value that disables deletion."""
 
 
 class SettingSource(StrEnum):
-    """Whose setting holds."""
+    """The level that provides a setting."""
 
     TOPIC = "topic"
     NAMESPACE = "namespace"
@@ -22,14 +22,14 @@ class SettingSource(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Resolved(Generic[Value]):
-    """A setting that holds, and whose it is."""
+    """The effective value of a setting and its source."""
 
     value: Value
     source: SettingSource
 
 
 def resolve(topic: Value | None, namespace: Value | None, default: Value) -> Resolved[Value]:
-    """Give the topic's setting over its namespace's over the default; None is unset, 0 is not."""
+    """Return the first of `topic`, `namespace` and `default` that is not None."""
     if topic is not None:
         return Resolved(topic, SettingSource.TOPIC)
     if namespace is not None:
@@ -38,9 +38,9 @@ def resolve(topic: Value | None, namespace: Value | None, default: Value) -> Res
 
 
 def is_past_retention(retention_seconds: float, *, since_ms: int, now_ms: int) -> bool:
-    """Tell whether what was finished at `since_ms` need not be kept any longer for its age.
+    """Return whether at least `retention_seconds` have passed since `since_ms`.
 
-    With 0 that is at once, with -1 never; the last instant of the retention counts as past it.
+    A retention of 0 expires immediately, and -1 never expires.
     """
     if retention_seconds < 0:
         return False

@@ -1,4 +1,4 @@
-"""A node of a topic's DAG, and the plan of a change to it."""
+"""Segments and planned layout changes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NOT_SEALED_MS = -1
 
 
 class SegmentState(StrEnum):
-    """Whether a segment takes writes."""
+    """A segment accepts writes while it is ACTIVE and is read-only once it is SEALED."""
 
     ACTIVE = "ACTIVE"
     SEALED = "SEALED"
@@ -24,7 +24,7 @@ class SegmentState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A range of hashes with its place in the DAG; `sealed_epoch` is 0 and `sealed_at_ms` -1 while ACTIVE."""
+    """A node of the segment DAG. While it is active, `sealed_epoch` is 0 and `sealed_at_ms` is -1."""
 
     segment_id: int
     hash_range: HashRange
@@ -39,26 +39,23 @@ class Segment:
 
     @property
     def is_active(self) -> bool:
-        """Tell whether the segment takes writes."""
         return self.state is SegmentState.ACTIVE
 
     @property
     def bucket_count(self) -> int:
-        """Count the entry buckets."""
         return bucket_count(self.entry_bucket_splits)
 
     def sealed(self, *, child_ids: tuple[int, ...], epoch: int, now_ms: int) -> Segment:
-        """Give this segment as replaced by its children."""
+        """Return a sealed copy of the segment with the specified children."""
         return replace(
             self, state=SegmentState.SEALED, child_ids=child_ids, sealed_epoch=epoch, sealed_at_ms=now_ms
         )
 
     def without_parent(self, parent_id: int) -> Segment:
-        """Give this segment with one parent forgotten."""
-        return replace(self, parent_ids=tuple(known for known in self.parent_ids if known != parent_id))
+        return replace(self, parent_ids=tuple(other for other in self.parent_ids if other != parent_id))
 
     def to_json(self) -> dict[str, Any]:
-        """Give the segment by the field names of PIP-468's SegmentInfo."""
+        """Return the JSON form, with the field names of PIP-468's SegmentInfo."""
         return {
             "segmentId": self.segment_id,
             "hashRange": {"start": self.hash_range.start, "end": self.hash_range.end},
@@ -74,7 +71,7 @@ class Segment:
 
 
 def segment_from_json(body: Mapping[str, Any]) -> Segment:
-    """Read what `Segment.to_json` gives; further fields are ignored."""
+    """Parse the output of `Segment.to_json`, ignoring unknown fields."""
     return Segment(
         segment_id=int(body["segmentId"]),
         hash_range=HashRange(int(body["hashRange"]["start"]), int(body["hashRange"]["end"])),
@@ -91,14 +88,13 @@ def segment_from_json(body: Mapping[str, Any]) -> Segment:
 
 @dataclass(frozen=True, slots=True)
 class PlannedSegment:
-    """A child that a plan will add."""
+    """A child segment that a layout change will create."""
 
     segment_id: int
     hash_range: HashRange
     entry_bucket_splits: tuple[int, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """Give the child as kept in an operation's row and shown by REST."""
         return {
             "segmentId": self.segment_id,
             "hashRange": {"start": self.hash_range.start, "end": self.hash_range.end},
@@ -107,14 +103,13 @@ class PlannedSegment:
 
     @classmethod
     def from_json(cls, body: Mapping[str, Any]) -> PlannedSegment:
-        """Read what `to_json` gives."""
         hash_range = HashRange(int(body["hashRange"]["start"]), int(body["hashRange"]["end"]))
         return cls(int(body["segmentId"]), hash_range, tuple(body.get("entryBucketSplits", ())))
 
 
 @dataclass(frozen=True, slots=True)
 class LayoutChange:
-    """A change as written down before its first effect; `parent_ids` keep the request's order."""
+    """The plan for a split, merge or rebucket. `parent_ids` are in request order."""
 
     kind: OperationKind
     parent_ids: tuple[int, ...]
@@ -122,16 +117,16 @@ class LayoutChange:
 
     @property
     def child_ids(self) -> tuple[int, ...]:
-        """Give the ids of the children in range order."""
+        """The IDs of the children in range order."""
         return tuple(child.segment_id for child in self.children)
 
     @property
     def first_free_id(self) -> int:
-        """Give the lowest id that lies above all of the plan's children."""
+        """The lowest ID above all of the children's IDs."""
         return max(self.child_ids) + 1
 
     def same_request_as(self, other: LayoutChange) -> bool:
-        """Tell whether both would do the same, whatever ids they burn and in which order parents stand."""
+        """Return whether two plans have the same effect, ignoring child IDs and parent order."""
         return self._effect() == other._effect()
 
     def _effect(self) -> tuple[OperationKind, frozenset[int], tuple[tuple[HashRange, tuple[int, ...]], ...]]:
@@ -139,12 +134,11 @@ class LayoutChange:
         return self.kind, frozenset(self.parent_ids), children
 
     def to_json(self) -> dict[str, Any]:
-        """Give the plan as kept in an operation's row and shown by REST."""
+        """Return the JSON form that is stored with the operation and returned by the REST API."""
         children = [child.to_json() for child in self.children]
         return {"kind": self.kind.value, "parentIds": list(self.parent_ids), "children": children}
 
     @classmethod
     def from_json(cls, body: Mapping[str, Any]) -> LayoutChange:
-        """Read what `to_json` gives."""
         children = (PlannedSegment.from_json(child) for child in body["children"])
         return cls(OperationKind(body["kind"]), tuple(body["parentIds"]), tuple(children))

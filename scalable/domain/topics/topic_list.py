@@ -1,7 +1,6 @@
-"""The topics of a namespace that a watcher follows: filters, differences, and the hash that names a list.
+"""Filter, diff and hash the topic lists that namespace watches send.
 
-A list maps the full name of each topic to its incarnation, so that a topic that was deleted and made again is
-another one, also where nobody looked in between.
+A list records each topic's incarnation, so a diff detects a topic that was deleted and recreated.
 """
 
 from collections.abc import Iterable, Mapping
@@ -9,13 +8,13 @@ from dataclasses import dataclass
 
 import crc32c
 
-Listed = Mapping[str, int]
-"""Full names (`topic://tenant/namespace/name`) with incarnations."""
+TopicIncarnations = Mapping[str, int]
+"""Incarnations by full topic name (`topic://tenant/namespace/name`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """What makes one list of another: first all that is removed, then all that is added."""
+    """The changes between two topic lists. Apply `removed` before `added`."""
 
     removed: tuple[str, ...] = ()
     added: tuple[str, ...] = ()
@@ -24,24 +23,24 @@ class Difference:
         return bool(self.removed or self.added)
 
 
-def difference(before: Listed, after: Listed) -> Difference:
-    """What differs between two lists, in order of names; a topic that was made again is removed and added."""
+def difference(before: TopicIncarnations, after: TopicIncarnations) -> Difference:
+    """Return the changes sorted by name. A recreated topic is both removed and added."""
     return Difference(
-        removed=tuple(sorted(name for name, life in before.items() if after.get(name) != life)),
-        added=tuple(sorted(name for name, life in after.items() if before.get(name) != life)),
+        removed=tuple(sorted(name for name, incarnation in before.items() if after.get(name) != incarnation)),
+        added=tuple(sorted(name for name, incarnation in after.items() if before.get(name) != incarnation)),
     )
 
 
 def matches(properties: Mapping[str, str], filters: Mapping[str, str]) -> bool:
-    """True when a topic has every property of the filters, with exactly that value."""
+    """Return whether `properties` contains every key and value in `filters`."""
     return all(properties.get(key) == value for key, value in filters.items())
 
 
-def hash_of(names: Iterable[str]) -> str:
-    """The hash of a list of full names, as Pulsar's TopicList has it.
+def hash_topic_list(names: Iterable[str]) -> str:
+    """Hash full topic names in the same way as Pulsar's TopicList.
 
-    CRC-32C over the names in UTF-8, sorted by UTF-16 code units and joined by commas: its bytes in
-    little-endian order, as 8 lower-case hex digits.
+    The names are sorted by UTF-16 code unit, joined with commas and encoded as UTF-8. The result is their
+    CRC-32C in little-endian byte order, as eight lowercase hex digits.
     """
     ordered = sorted(names, key=_utf16_order)
     return crc32c.crc32c(",".join(ordered).encode()).to_bytes(4, "little").hex()

@@ -1,0 +1,171 @@
+"""Frames of the WebSocket protocol (see docs/reference/websocket.md).
+
+A control frame is a JSON text message with a `type` field. A data frame is a binary message. The unions
+below list the control frames that each socket accepts.
+"""
+
+from scalable.wire.frames.base import Frame, Number, decode, decoder, encode
+from scalable.wire.frames.consume import Ack, Acked, Attach, Detach, Detached, EndOfSegment, Flow, Skipped
+from scalable.wire.frames.controller import (
+    AssignedSegment,
+    Assignment,
+    CheckpointBody,
+    Commit,
+    Committed,
+    HeldCheckpoint,
+    Leave,
+    Register,
+    Released,
+    Restore,
+    SegmentEnded,
+)
+from scalable.wire.frames.data import (
+    DELIVERY,
+    PARTS,
+    PUBLISH,
+    Delivery,
+    Publish,
+    count_parts,
+    decode_delivery,
+    decode_publish,
+    encode_delivery,
+    encode_publish,
+)
+from scalable.wire.frames.lookup import Delta, SegmentFrame, Snapshot, TopicDetail
+from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot, WatchTopics
+from scalable.wire.frames.produce import Receipt, SendError
+from scalable.wire.frames.queue import (
+    MAX_ATTACHED,
+    MAX_RANGES,
+    QUEUE_DELIVERY,
+    DeliveredRange,
+    NegativeAck,
+    QueueAck,
+    QueueAcked,
+    QueueAttach,
+    QueueDelivery,
+    QueueDetach,
+    QueueFlow,
+    Renew,
+    Renewed,
+    SegmentDone,
+    SegmentReopened,
+    decode_queue_delivery,
+    encode_queue_delivery,
+)
+from scalable.wire.frames.session import (
+    PROTOCOL_VERSION,
+    SUBPROTOCOL,
+    TOKEN_SUBPROTOCOL_PREFIX,
+    Close,
+    ErrorFrame,
+    Hello,
+    TopicDeletedFrame,
+    Welcome,
+)
+
+__all__ = [
+    "DELIVERY",
+    "MAX_ATTACHED",
+    "MAX_RANGES",
+    "PARTS",
+    "PROTOCOL_VERSION",
+    "PUBLISH",
+    "QUEUE_DELIVERY",
+    "SUBPROTOCOL",
+    "TOKEN_SUBPROTOCOL_PREFIX",
+    "Ack",
+    "Acked",
+    "AssignedSegment",
+    "Assignment",
+    "Attach",
+    "CheckpointBody",
+    "Close",
+    "Commit",
+    "Committed",
+    "ConsumeClientFrame",
+    "ControllerClientFrame",
+    "DeliveredRange",
+    "Delivery",
+    "Delta",
+    "Detach",
+    "Detached",
+    "EndOfSegment",
+    "ErrorFrame",
+    "Flow",
+    "Frame",
+    "HeldCheckpoint",
+    "Hello",
+    "Leave",
+    "LookupClientFrame",
+    "NamespaceClientFrame",
+    "NegativeAck",
+    "Number",
+    "ProduceClientFrame",
+    "Publish",
+    "QueueAck",
+    "QueueAcked",
+    "QueueAttach",
+    "QueueClientFrame",
+    "QueueDelivery",
+    "QueueDetach",
+    "QueueFlow",
+    "Receipt",
+    "Register",
+    "Released",
+    "Renew",
+    "Renewed",
+    "Restore",
+    "SegmentDone",
+    "SegmentEnded",
+    "SegmentFrame",
+    "SegmentReopened",
+    "SendError",
+    "ServerFrame",
+    "Skipped",
+    "Snapshot",
+    "TopicDeletedFrame",
+    "TopicDetail",
+    "TopicsDiff",
+    "TopicsSnapshot",
+    "WatchTopics",
+    "Welcome",
+    "count_parts",
+    "decode",
+    "decode_delivery",
+    "decode_publish",
+    "decode_queue_delivery",
+    "decoder",
+    "encode",
+    "encode_delivery",
+    "encode_publish",
+    "encode_queue_delivery",
+]
+
+LookupClientFrame = Hello | Close
+NamespaceClientFrame = Hello | WatchTopics | Close
+ControllerClientFrame = Hello | Register | Released | SegmentEnded | Commit | Restore | Leave | Close
+ProduceClientFrame = Hello | Close
+ConsumeClientFrame = Hello | Attach | Detach | Flow | Ack | Close
+QueueClientFrame = Hello | QueueAttach | QueueDetach | QueueFlow | QueueAck | NegativeAck | Renew | Close
+ServerFrame = (
+    Welcome
+    | ErrorFrame
+    | TopicDeletedFrame
+    | Snapshot
+    | Delta
+    | TopicsSnapshot
+    | TopicsDiff
+    | Assignment
+    | Committed
+    | Receipt
+    | SendError
+    | Detached
+    | Acked
+    | Skipped
+    | EndOfSegment
+    | QueueAcked
+    | Renewed
+    | SegmentDone
+    | SegmentReopened
+)

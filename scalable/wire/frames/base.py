@@ -1,7 +1,7 @@
-"""What every control frame is: one JSON text message with a `type`.
+"""Base classes and JSON encoding for control frames.
 
-A server refuses fields that it does not know, for what it passed over might have mattered to the client. A
-client passes them over, so that a server may tell more than before.
+The server rejects unknown fields, because ignoring one could change the meaning of a request. Clients
+ignore unknown fields, so that a newer server can add some.
 """
 
 from typing import Annotated
@@ -16,30 +16,30 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_BIGINT)]
 
 
 class Frame(msgspec.Struct, forbid_unknown_fields=True, tag_field="type", frozen=True, kw_only=True):
-    """Base of all control frames; as it is, of those of a client."""
+    """Base class for control frames. Client frames inherit from it directly and reject unknown fields."""
 
 
 class ServerSent(Frame, forbid_unknown_fields=False, frozen=True):
-    """Base of the control frames of a server."""
+    """Base class for control frames sent by the server. Unknown fields are ignored."""
 
 
 _encoder = msgspec.json.Encoder()
 
 
 def encode(frame: Frame) -> str:
-    """The JSON text of a control frame."""
+    """Encode a control frame as JSON."""
     return _encoder.encode(frame).decode()
 
 
 def decoder(union: object) -> "msgspec.json.Decoder[Frame]":
-    """A strict decoder for one direction of one socket, for `decode`."""
+    """Build a decoder that accepts only the frame types in `union`."""
     return msgspec.json.Decoder(union)
 
 
-def decode(using: "msgspec.json.Decoder[Frame]", text: str | bytes) -> Frame:
-    """Parse a control frame; raises FrameUnknownType, FrameInvalid."""
+def decode(frame_decoder: "msgspec.json.Decoder[Frame]", text: str | bytes) -> Frame:
+    """Decode a control frame, or raise FrameUnknownType or FrameInvalid."""
     try:
-        return using.decode(text)
+        return frame_decoder.decode(text)
     except msgspec.ValidationError as error:
         if "Invalid value" in str(error) and "$.type" in str(error):
             raise FrameUnknownType(problem=str(error)) from error

@@ -1,8 +1,7 @@
-"""Frames of the socket that delivers the segments that a consumer owns.
+"""Frames of the consume socket, which delivers the segments that a consumer owns.
 
-`bucket` is the index of an entry bucket on a key-shared subscription, else 0. What the server says of a
-segment names the `generation` of the ownership that it speaks of: a newer one, which the controller's socket
-told first, is not meant.
+`bucket` is the entry bucket index on a key-shared subscription, and 0 otherwise. Server frames carry the
+ownership `generation`, so a client that already has a newer assignment can discard them.
 """
 
 from typing import Annotated
@@ -15,9 +14,9 @@ MAX_ACK_RANGES = 1_000
 
 
 class Attach(Frame, frozen=True, tag="attach"):
-    """Client: deliver this segment to me, from the cursor's position, up to `permits` messages.
+    """Client request to deliver up to `permits` messages from a segment, starting at the cursor.
 
-    A member of a CHECKPOINT group names the `position` to begin at.
+    A member of a CHECKPOINT group sets the starting `position` itself.
     """
 
     segment_id: Number
@@ -28,14 +27,14 @@ class Attach(Frame, frozen=True, tag="attach"):
 
 
 class Detach(Frame, frozen=True, tag="detach"):
-    """Client: stop delivering this segment; answered by `detached` after the last delivery."""
+    """Client request to stop delivering a segment. The server sends `detached` after the last delivery."""
 
     segment_id: Number
     bucket: Number = 0
 
 
 class Detached(ServerSent, frozen=True, tag="detached"):
-    """Server: no delivery of this segment follows; without a generation when it was not attached."""
+    """Confirmation that delivery has stopped. `generation` is 0 if the segment was not attached."""
 
     segment_id: int
     bucket: int = 0
@@ -43,7 +42,7 @@ class Detached(ServerSent, frozen=True, tag="detached"):
 
 
 class Flow(Frame, frozen=True, tag="flow"):
-    """Client: `permits` more messages may be delivered for the segment."""
+    """Client grant of `permits` more messages for a segment."""
 
     segment_id: Number
     permits: Number
@@ -51,9 +50,9 @@ class Flow(Frame, frozen=True, tag="flow"):
 
 
 class Ack(Frame, frozen=True, tag="ack"):
-    """Client: everything below `position` is processed (cumulative), and the messages of `ranges`.
+    """Cumulative acknowledgement of all messages below `position`.
 
-    Ranges are [first offset, offset behind the last]; they are for key-shared subscriptions alone.
+    On a key-shared subscription, `ranges` also acknowledges individual [first, end) offset ranges.
     """
 
     segment_id: Number
@@ -64,10 +63,10 @@ class Ack(Frame, frozen=True, tag="ack"):
 
 
 class Acked(ServerSent, frozen=True, tag="acked"):
-    """Server: the cursor stands durably at `position`, and above it the messages of `ranges` are processed.
+    """Confirmation that all messages below `position` and within `ranges` are durably acknowledged.
 
-    On a key-shared subscription it also answers each attach, before the first delivery: what is processed
-    already is not for the application.
+    On a key-shared subscription, the server also sends this frame after each attach and before the first
+    delivery, so that the client can drop messages that were already processed.
     """
 
     segment_id: int
@@ -78,7 +77,7 @@ class Acked(ServerSent, frozen=True, tag="acked"):
 
 
 class Skipped(ServerSent, frozen=True, tag="skipped"):
-    """Server: up to `position`, nothing but what was delivered is for this entry bucket."""
+    """Notification that this entry bucket has no undelivered messages below `position`."""
 
     segment_id: int
     bucket: int
@@ -87,7 +86,7 @@ class Skipped(ServerSent, frozen=True, tag="skipped"):
 
 
 class EndOfSegment(ServerSent, frozen=True, tag="end_of_segment"):
-    """Server: the segment is sealed and everything below `end_offset` was delivered."""
+    """Notification that the segment is sealed and all messages below `end_offset` have been delivered."""
 
     segment_id: int
     end_offset: int

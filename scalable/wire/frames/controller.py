@@ -1,4 +1,4 @@
-"""Frames of a consumer's session with its topic's controller (PIP-468, Consumer Registration)."""
+"""Frames exchanged between a consumer and the topic controller (PIP-468, Consumer Registration)."""
 
 from collections.abc import Mapping
 from typing import Annotated, Literal
@@ -20,14 +20,15 @@ class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
 
 
 class HeldCheckpoint(CheckpointBody, forbid_unknown_fields=False, frozen=True, kw_only=True):
-    """The same as a server tells it."""
+    """A checkpoint sent by the server. Unknown fields are ignored."""
 
 
 class Register(Frame, frozen=True, tag="register"):
-    """Client: joins the subscription as the hello's `consumer`; only a new one starts where this says.
+    """Client request to join the subscription under the consumer name from `hello`.
 
-    At most one of `start_time_ms` and `checkpoint` goes before `initial_position`. `kind` and `key_shared`
-    must be those of an existing subscription. A CHECKPOINT group without members is restored to `checkpoint`.
+    The start position applies only to a new subscription. Either `start_time_ms` or `checkpoint` can
+    override `initial_position`. For an existing subscription, `kind` and `key_shared` must match. A
+    CHECKPOINT group with no members is restored to `checkpoint`.
     """
 
     initial_position: Literal["earliest", "latest"] = "earliest"
@@ -38,9 +39,9 @@ class Register(Frame, frozen=True, tag="register"):
 
 
 class Released(Frame, frozen=True, tag="released"):
-    """Client: the delivered messages of this segment are acknowledged; the next owner may start.
+    """Client notification that it has finished with a segment and the next owner can start.
 
-    A member of a CHECKPOINT group names the `position` at which the next owner goes on.
+    A member of a CHECKPOINT group sets `position` to the offset where the next owner resumes.
     """
 
     segment_id: Number
@@ -50,7 +51,7 @@ class Released(Frame, frozen=True, tag="released"):
 
 
 class SegmentEnded(Frame, frozen=True, tag="segment_ended"):
-    """Client of a CHECKPOINT group: the segment was read to its end, which opens its successors."""
+    """Notification that a CHECKPOINT consumer has read a segment to its end, which unblocks the children."""
 
     segment_id: Number
     generation: Number
@@ -58,10 +59,10 @@ class SegmentEnded(Frame, frozen=True, tag="segment_ended"):
 
 
 class Commit(Frame, frozen=True, tag="commit"):
-    """Client of a CHECKPOINT group: the application keeps this checkpoint; older data may be pruned.
+    """Request to commit a CHECKPOINT group's checkpoint, which allows older data to be pruned.
 
-    One that was taken before the group's last restore (`restored`) is refused. A `preview` moves nothing and
-    only tells what is skipped.
+    The server rejects a checkpoint taken before the group's last restore. With `preview`, it changes
+    nothing and only reports the data that would be skipped.
     """
 
     request_id: Number
@@ -70,18 +71,18 @@ class Commit(Frame, frozen=True, tag="commit"):
 
 
 class Restore(Frame, frozen=True, tag="restore"):
-    """Client of a CHECKPOINT group: the whole group goes on from this checkpoint, also backwards."""
+    """Request to move a whole CHECKPOINT group forwards or backwards to a checkpoint."""
 
     request_id: Number
     checkpoint: CheckpointBody
 
 
 class Committed(ServerSent, frozen=True, tag="committed"):
-    """Server: the commit or restore of `request_id` is durable, with the positions that are held now.
+    """Confirmation that a commit or restore is durable, with the resulting positions.
 
-    The `request_id` 0 answers a `register` whose checkpoint the group was restored to. `skipped` names what a
-    checkpoint pointed at and is pruned, as [segment id, its successors' ids]. An assignment of this
-    `generation` or a later one knows of it: after a restore, what was delivered under earlier ones is void.
+    `request_id` is 0 if a `register` frame caused the restore. `skipped` lists unread data that was
+    already pruned, as [segment ID, successor IDs]. Assignments from `generation` onwards reflect the
+    change. After a restore, the client must discard deliveries from earlier generations.
     """
 
     request_id: int
@@ -91,14 +92,14 @@ class Committed(ServerSent, frozen=True, tag="committed"):
 
 
 class Leave(Frame, frozen=True, tag="leave"):
-    """Client: leaves the subscription at once, without grace."""
+    """Client request to leave the subscription immediately, without a grace period."""
 
 
 class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment this consumer owns, or one entry bucket of it; acknowledgements carry `generation`.
+    """A segment or entry bucket that the consumer owns. Acknowledgements must carry its `generation`.
 
-    On a key-shared subscription `bucket` is the index of the entry bucket and `bucket_start` to `bucket_end`
-    its part of the low 16 bits of key hashes; else it is 0 and the whole.
+    On a key-shared subscription, `bucket` is the entry bucket index and `bucket_start`..`bucket_end` is
+    its range of bucket hashes. Otherwise there is a single bucket 0 that covers the full range.
     """
 
     segment_id: int
@@ -115,12 +116,16 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Assignment(ServerSent, frozen=True, tag="assignment"):
-    """Server: all that this consumer owns now. Ordered by (term, generation, epoch); an older one is ignored.
+    """The complete set of segments that a consumer owns.
 
-    `releasing`: [segment id, bucket] to give up: acknowledge what was delivered, then send `released`.
-    `shared_buckets`: by segment id, all entry buckets of a segment that has co-owners, as [start, end].
-    `restored`: the generation that the last restore of a CHECKPOINT group made, 0 for none; positions from
-    before it count no more. `subscription_id`: what the hello of each later socket names.
+    Assignments are ordered by (term, generation, epoch), and clients ignore outdated ones.
+
+    Attributes:
+        releasing: The [segment ID, bucket] pairs to hand over. The client acknowledges the delivered
+            messages and then sends `released`.
+        shared_buckets: The [start, end] of every entry bucket, for each segment that has several owners.
+        restored: The generation of a CHECKPOINT group's last restore, or 0. Earlier positions are invalid.
+        subscription_id: The ID to send in `hello` on later connections.
     """
 
     term: int

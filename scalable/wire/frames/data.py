@@ -1,4 +1,4 @@
-"""Data frames: one binary message each, big-endian."""
+"""Binary frames that carry record batches. All integers are big-endian."""
 
 import struct
 from collections.abc import Iterable
@@ -20,10 +20,10 @@ _DELIVERY = struct.Struct(">BHQQQQ")
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """Client to produce socket: one encoded batch for one segment.
+    """An encoded batch that a producer sends to one segment.
 
-    `parts` counts the batch's records by 1/32 of the segment's own range, for the map of load; without it the
-    records count as spread evenly between the least and the greatest hash of the batch.
+    `parts` is a histogram of the records over 32 equal parts of the segment's range, used for load
+    metrics. Without it, the server assumes an even spread between the batch's minimum and maximum hash.
     """
 
     request_id: int
@@ -34,9 +34,10 @@ class Publish(msgspec.Struct, frozen=True):
 
 
 class Delivery(msgspec.Struct, frozen=True):
-    """Consume socket to client: one encoded batch; its records below `first_offset` are to be skipped.
+    """An encoded batch that the server delivers to a consumer.
 
-    For an entry `bucket` of a key-shared subscription, records of other buckets are to be skipped too.
+    The client skips records below `first_offset` and, on a key-shared subscription, records outside
+    `bucket`.
     """
 
     segment_id: int
@@ -48,7 +49,7 @@ class Delivery(msgspec.Struct, frozen=True):
 
 
 def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[int, ...]:
-    """Count hashes of a segment's range by 1/32 of it, for `Publish.parts`."""
+    """Build the histogram for `Publish.parts`."""
     start, size, counts = hash_range.start, hash_range.size, [0] * PARTS
     for segment_hash in segment_hashes:
         counts[(segment_hash - start) * PARTS // size] += 1
@@ -56,42 +57,42 @@ def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[i
 
 
 def encode_publish(frame: Publish) -> bytes:
-    """Kind (u8), flags (u8), request id (u32), segment id (u64), parts if flagged (32 times u16), batch."""
+    """Encode kind (u8), flags (u8), request ID (u32), segment ID (u64), optional parts (32 u16), batch."""
     flags = (FLAG_RESTART if frame.restart else 0) | (FLAG_PARTS if frame.parts else 0)
-    head = _PUBLISH.pack(PUBLISH, flags, frame.request_id, frame.segment_id)
-    return b"".join((head, _PARTS.pack(*frame.parts) if frame.parts else b"", frame.batch))
+    header = _PUBLISH.pack(PUBLISH, flags, frame.request_id, frame.segment_id)
+    return b"".join((header, _PARTS.pack(*frame.parts) if frame.parts else b"", frame.batch))
 
 
 def decode_publish(data: bytes) -> Publish:
-    """Parse a publish frame; raises FrameInvalid, FrameUnknownType."""
+    """Decode a publish frame, or raise FrameInvalid or FrameUnknownType."""
     if len(data) < _PUBLISH.size:
-        raise FrameInvalid(problem=f"a publish frame has at least {_PUBLISH.size} bytes")
+        raise FrameInvalid(problem=f"a publish frame must have at least {_PUBLISH.size} bytes")
     kind, flags, request_id, segment_id = _PUBLISH.unpack_from(data)
     if kind != PUBLISH:
         raise FrameUnknownType(problem=f"binary frame kind {kind}")
     if flags & ~(FLAG_RESTART | FLAG_PARTS) or segment_id > MAX_BIGINT:
-        raise FrameInvalid(problem=f"flags {flags:#04x} or segment id {segment_id} are not possible")
+        raise FrameInvalid(problem=f"invalid flags ({flags:#04x}) or segment ID ({segment_id})")
     start, parts = _PUBLISH.size, None
     if flags & FLAG_PARTS:
         if len(data) < start + _PARTS.size:
-            raise FrameInvalid(problem="the parts are cut off")
+            raise FrameInvalid(problem="the parts histogram is truncated")
         parts = _PARTS.unpack_from(data, start)
         start += _PARTS.size
     return Publish(request_id, segment_id, bool(flags & FLAG_RESTART), data[start:], parts)
 
 
 def encode_delivery(frame: Delivery) -> bytes:
-    """Kind (u8), bucket (u16), segment id, generation, base offset, first offset (u64 each), batch."""
-    head = _DELIVERY.pack(
+    """Encode kind (u8), bucket (u16), segment ID, generation, base and first offset (u64 each), batch."""
+    header = _DELIVERY.pack(
         *(DELIVERY, frame.bucket, frame.segment_id, frame.generation, frame.base_offset, frame.first_offset)
     )
-    return head + frame.batch
+    return header + frame.batch
 
 
 def decode_delivery(data: bytes) -> Delivery:
-    """Parse a delivery frame; raises FrameInvalid, FrameUnknownType."""
+    """Decode a delivery frame, or raise FrameInvalid or FrameUnknownType."""
     if len(data) < _DELIVERY.size:
-        raise FrameInvalid(problem="a delivery frame has at least 35 bytes")
+        raise FrameInvalid(problem=f"a delivery frame must have at least {_DELIVERY.size} bytes")
     kind, bucket, segment_id, generation, base_offset, first_offset = _DELIVERY.unpack_from(data)
     if kind != DELIVERY:
         raise FrameUnknownType(problem=f"binary frame kind {kind}")

@@ -1,7 +1,7 @@
-"""Frames of the socket that shares the messages of every segment among the consumers of a QUEUE subscription.
+"""Frames of the queue socket, on which the consumers of a QUEUE subscription share every segment.
 
-Ranges are pairs of offsets, [first, behind the last]. A delivered message is *claimed* by the consumer until
-it is acknowledged, given back, or the claim's time runs out.
+Offset ranges are half-open: [first, end). A consumer holds a claim on each delivered message until it
+acknowledges the message, negatively acknowledges it, or the claim expires.
 """
 
 import struct
@@ -15,11 +15,11 @@ from scalable.wire.frames.base import MAX_BIGINT, Frame, Number, ServerSent
 QUEUE_DELIVERY = 0x03
 MAX_RANGES = 1_000
 MAX_ATTACHED = 4_096
-"""How many segments one socket delivers at a time."""
+"""The maximum number of segments attached to one socket."""
 MAX_DELAY_MS = 7 * 24 * 3_600_000
 MIN_ACK_TIMEOUT_MS = 100
 MAX_ACK_TIMEOUT_MS = 24 * 3_600_000
-_HEAD = struct.Struct(">BHQQQ")
+_HEADER = struct.Struct(">BHQQQ")
 _RANGE = struct.Struct(">QQI")
 _MAX_DELIVERIES = 2**32 - 1
 
@@ -28,10 +28,10 @@ Ranges = Annotated[list[Offsets], msgspec.Meta(min_length=1, max_length=MAX_RANG
 
 
 class QueueAttach(Frame, frozen=True, tag="attach"):
-    """Client: deliver messages of this segment to me, as long as I have permits.
+    """Client request to deliver up to `permits` messages from a segment.
 
-    `ack_timeout_ms`: how long each claim lasts before the message goes to another consumer; None leaves it to
-    the server.
+    `ack_timeout_ms` is how long a claim lasts before the message is redelivered. None uses the server
+    default.
     """
 
     segment_id: Number
@@ -40,20 +40,20 @@ class QueueAttach(Frame, frozen=True, tag="attach"):
 
 
 class QueueFlow(Frame, frozen=True, tag="flow"):
-    """Client: `permits` more messages of the segment may be in flight."""
+    """Client grant of `permits` more messages for a segment."""
 
     segment_id: Number
     permits: Number
 
 
 class QueueDetach(Frame, frozen=True, tag="detach"):
-    """Client: stop delivering this segment and take back what is claimed; answered by `detached`."""
+    """Client request to stop delivering a segment and release its claims. The response is `detached`."""
 
     segment_id: Number
 
 
 class QueueAck(Frame, frozen=True, tag="queue_ack"):
-    """Client: these messages, delivered under this incarnation of the cursor, are processed."""
+    """Acknowledgement of messages that were delivered under the cursor's `incarnation`."""
 
     segment_id: Number
     incarnation: Number
@@ -61,19 +61,19 @@ class QueueAck(Frame, frozen=True, tag="queue_ack"):
 
 
 class NegativeAck(Frame, frozen=True, tag="negative_ack"):
-    """Client: these messages were not processed; they are due again, for any consumer, after a delay."""
+    """Client request to redeliver messages, to any consumer, after `delay_ms`."""
 
     segment_id: Number
     ranges: Ranges
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS)] = 0
     count_delivery: bool = True
-    """False for messages that the application never saw: the delivery is not counted."""
+    """False if the application never saw the messages, so the delivery should not be counted."""
 
 
 class Renew(Frame, frozen=True, tag="renew"):
-    """Client: what of these ranges is still claimed stays so for another ack timeout.
+    """Client request to extend its claims within `ranges` by another acknowledgement timeout.
 
-    With a `request_id` it is answered by `renewed`.
+    The server responds with `renewed` if `request_id` is set.
     """
 
     segment_id: Number
@@ -82,7 +82,7 @@ class Renew(Frame, frozen=True, tag="renew"):
 
 
 class Renewed(ServerSent, frozen=True, tag="renewed"):
-    """Server: a renewal is durable; unless `complete`, some of its messages belong to others by now."""
+    """Confirmation of a renewal. `complete` is false if some of the claims had already been lost."""
 
     segment_id: int
     request_id: int
@@ -90,7 +90,7 @@ class Renewed(ServerSent, frozen=True, tag="renewed"):
 
 
 class QueueAcked(ServerSent, frozen=True, tag="queue_acked"):
-    """Server: these messages are durably acknowledged."""
+    """Confirmation that messages are durably acknowledged."""
 
     segment_id: int
     incarnation: int
@@ -98,19 +98,19 @@ class QueueAcked(ServerSent, frozen=True, tag="queue_acked"):
 
 
 class SegmentDone(ServerSent, frozen=True, tag="segment_done"):
-    """Server: the segment is sealed and everything in it is acknowledged; it needs no consumer any more."""
+    """Notification that a segment is sealed and fully acknowledged."""
 
     segment_id: int
 
 
 class SegmentReopened(ServerSent, frozen=True, tag="segment_reopened"):
-    """Server: a segment that was done has messages again, after a seek; attach it anew."""
+    """Notification that a seek has reopened a finished segment. The client should attach it again."""
 
     segment_id: int
 
 
 class DeliveredRange(NamedTuple):
-    """Offsets [first, end) that are for this consumer, and for the how manieth time they are delivered."""
+    """A claimed offset range [first, end) and its delivery count."""
 
     first: int
     end: int
@@ -118,9 +118,9 @@ class DeliveredRange(NamedTuple):
 
 
 class QueueDelivery(msgspec.Struct, frozen=True):
-    """Queue socket to client: one encoded batch; only the messages in `ranges` are for this consumer.
+    """An encoded batch for a queue consumer, which owns only the messages in `ranges`.
 
-    `incarnation` is the cursor's: a seek raises it, and what was delivered before is not acknowledged then.
+    A seek increments the cursor's `incarnation`, which invalidates acknowledgements of earlier deliveries.
     """
 
     segment_id: int
@@ -131,29 +131,33 @@ class QueueDelivery(msgspec.Struct, frozen=True):
 
 
 def encode_queue_delivery(frame: QueueDelivery) -> bytes:
-    """Kind (u8), count (u16), segment id, incarnation, base offset (u64), ranges (u64, u64, u32), batch."""
-    head = _HEAD.pack(
+    """Encode a queue delivery frame.
+
+    The fields are kind (u8), range count (u16), segment ID, incarnation and base offset (u64 each), the
+    ranges (u64, u64, u32 each) and the batch.
+    """
+    header = _HEADER.pack(
         *(QUEUE_DELIVERY, len(frame.ranges), frame.segment_id, frame.incarnation, frame.base_offset)
     )
     ranges = [
-        _RANGE.pack(each.first, each.end, min(each.deliveries, _MAX_DELIVERIES)) for each in frame.ranges
+        _RANGE.pack(claim.first, claim.end, min(claim.deliveries, _MAX_DELIVERIES)) for claim in frame.ranges
     ]
-    return b"".join((head, *ranges, frame.batch))
+    return b"".join((header, *ranges, frame.batch))
 
 
 def decode_queue_delivery(data: bytes) -> QueueDelivery:
-    """Parse a delivery frame; raises FrameInvalid, FrameUnknownType."""
-    if len(data) < _HEAD.size:
-        raise FrameInvalid(problem=f"a delivery frame has at least {_HEAD.size} bytes")
-    kind, count, segment_id, incarnation, base_offset = _HEAD.unpack_from(data)
+    """Decode a queue delivery frame, or raise FrameInvalid or FrameUnknownType."""
+    if len(data) < _HEADER.size:
+        raise FrameInvalid(problem=f"a delivery frame must have at least {_HEADER.size} bytes")
+    kind, count, segment_id, incarnation, base_offset = _HEADER.unpack_from(data)
     if kind != QUEUE_DELIVERY:
         raise FrameUnknownType(problem=f"binary frame kind {kind}")
-    end = _HEAD.size + count * _RANGE.size
+    end = _HEADER.size + count * _RANGE.size
     if not count or len(data) < end or max(segment_id, incarnation, base_offset) > MAX_BIGINT:
         raise FrameInvalid(
-            problem=f"{count} ranges, segment {segment_id} or offset {base_offset}: impossible"
+            problem=f"invalid range count ({count}), segment ID ({segment_id}) or offset ({base_offset})"
         )
-    ranges = tuple(DeliveredRange(*found) for found in _RANGE.iter_unpack(data[_HEAD.size : end]))
+    ranges = tuple(DeliveredRange(*values) for values in _RANGE.iter_unpack(data[_HEADER.size : end]))
     return QueueDelivery(segment_id, incarnation, base_offset, ranges, data[end:])
 
 

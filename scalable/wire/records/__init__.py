@@ -1,0 +1,1 @@
+"""The binary record batch format and producer deduplication."""

@@ -1,10 +1,8 @@
-"""Record batches: the unit in which messages are sent, stored and delivered (`docs/reference/batch-format.md`).
+"""Encode and decode record batches (see docs/reference/batch-format.md).
 
-A batch is a header with an index, then one sub-block per entry bucket. Inside a sub-block the fields of the
-records lie column by column, so that thousands of records cost few calls. Each sub-block is compressed and
-checked for itself and can be decoded alone.
-
-How long a key, or a name or value of a property, may be; asked before writing, and when writing failed.
+Messages are sent, stored and delivered in batches. A batch has a header with an index, followed by one
+sub-block per entry bucket. Sub-blocks are columnar, so a few calls can pack thousands of records. Each one
+is compressed and checksummed separately and can be decoded on its own.
 """
 
 import struct
@@ -37,34 +35,6 @@ from scalable.wire.records.header import (
     encode_header,
 )
 
-MAX_TEXT_BYTES = 65_535
-"""In UTF-8: the batch format has two bytes for the length (docs/reference/batch-format.md)."""
-
-NAMED_CHARACTERS = 100
-"""An error names a property by so much of its name, which may be as long as any text."""
-
-
-def first_problem(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -> str | None:
-    """Name the first text that is too long, of (key, properties) of each record; None when none is."""
-    for key, properties in texts:
-        if key is not None and (problem := too_long("a key", key)):
-            return problem
-        for name, value in properties.items():
-            what = f"the property {name[:NAMED_CHARACTERS]!r}"
-            problem = too_long("a property's name", name) or too_long(what, value)
-            if problem:
-                return problem
-    return None
-
-
-def too_long(what: str, text: str) -> str | None:
-    """Say of a text that it is longer than it may be; None when it is not."""
-    size = len(text.encode(errors="replace"))
-    if size <= MAX_TEXT_BYTES:
-        return None
-    return f"{what} has {size} bytes, and {MAX_TEXT_BYTES} are possible: what is longer belongs in the value"
-
-
 __all__ = [
     "MAX_BATCH_BYTES",
     "MAX_BUCKETS",
@@ -86,15 +56,20 @@ __all__ = [
     "encode_batch",
 ]
 
+MAX_TEXT_BYTES = 65_535
+"""The maximum UTF-8 size of a key, property name or property value. The length field has two bytes."""
+
+MAX_SHOWN_CHARACTERS = 100
+"""Property names are truncated to this length in error messages."""
 _COMPRESSION_LEVEL = 1
 Item = TypeVar("Item")
 _HAS_PROPERTIES = 0x01
 _FIXED_BYTES = 2 + 8 + 4
-"""Of each record, before sequences and lengths of keys: position, event time, length of the value."""
+"""The per-record size of the mandatory columns: position, event time and value length."""
 
 
 class Record(msgspec.Struct, frozen=True):
-    """One message; a `sequence` of -1 is not checked for duplicates, an `event_time_ms` of 0 is unset."""
+    """A single message. A `sequence` of -1 disables deduplication, and an `event_time_ms` of 0 is unset."""
 
     key: str | None
     value: bytes
@@ -104,7 +79,7 @@ class Record(msgspec.Struct, frozen=True):
 
     @property
     def key_hash(self) -> int | None:
-        """Hash the key, unsigned: the high 16 bits choose the segment, the low 16 bits the entry bucket."""
+        """The unsigned key hash. Its high 16 bits select the segment and its low 16 the entry bucket."""
         return None if self.key is None else key_hash(self.key)
 
 
@@ -117,17 +92,25 @@ def encode_batch(
     keyless_hash: int | None = None,
     deliver_at_ms: int = 0,
 ) -> bytes:
-    """Encode records in their order; raises BatchInvalid for what the format cannot hold.
+    """Encode records as a batch, preserving their order.
 
-    `bucket_starts`: the ascending first hashes of the entry buckets behind the first one; a bucket without
-    records takes no room. `keyless_hash`: the segment hash by which a batch of keyless records is routed, so
-    that it finds its segment's successor as keyed ones do; None fits any segment. `deliver_at_ms`: when
-    consumers of QUEUE subscriptions get the records at earliest (milliseconds since 1970, by the server's
-    clock); 0 is at once.
+    Args:
+        records: The records, either all keyed or all keyless.
+        published_at_ms: The publish time, in Unix milliseconds.
+        codec: The compression for each sub-block.
+        bucket_starts: The ascending start hashes of all entry buckets except the first. Empty buckets take
+            no space.
+        keyless_hash: The segment hash used to route a keyless batch, so that it follows splits and merges
+            like a keyed one. With None, any segment accepts the batch.
+        deliver_at_ms: The earliest delivery time for QUEUE subscriptions, in Unix milliseconds on the
+            server's clock. 0 means no delay.
+
+    Raises:
+        BatchInvalid: The records cannot be represented in the batch format.
     """
     mode = _check_records(records)
     if deliver_at_ms < 0:
-        raise BatchInvalid(problem=f"the time {deliver_at_ms} from which it is due is before 1970")
+        raise BatchInvalid(problem=f"the delivery time {deliver_at_ms} is before 1970")
     first, last = records[0].sequence, records[-1].sequence
     blocks, entries = [], []
     try:
@@ -150,14 +133,14 @@ def encode_batch(
         )
     except (struct.error, UnicodeEncodeError) as error:
         raise BatchInvalid(
-            problem=first_problem((each.key, each.properties) for each in records)
-            or f"a field cannot be written: {error}"
+            problem=find_oversized_text((record.key, record.properties) for record in records)
+            or f"a field cannot be encoded: {error}"
         ) from error
     return _check_size(b"".join([header, *blocks]), entries)
 
 
 def decode_batch(data: bytes | memoryview) -> list[Record]:
-    """Decode all records in the producer's order; raises BatchInvalid."""
+    """Decode all records in publish order, or raise BatchInvalid."""
     header = decode_header(data)
     if len(header.buckets) == 1:
         return _decode_block(header, 0, data)[1]
@@ -165,32 +148,52 @@ def decode_batch(data: bytes | memoryview) -> list[Record]:
     for index in range(len(header.buckets)):
         for position, record in zip(*_decode_block(header, index, data), strict=True):
             records[position] = record
-    whole = [record for record in records if record is not None]
-    if len(whole) != header.count:
+    decoded = [record for record in records if record is not None]
+    if len(decoded) != header.count:
         raise BatchInvalid(problem="two records have the same position")
-    return whole
+    return decoded
 
 
 def decode_bucket(data: bytes | memoryview, index: int) -> list[tuple[int, Record]]:
-    """Decode the sub-block at `index` of the header's index: (position in the batch, record), ascending."""
+    """Decode the sub-block at `index` into ascending (position in the batch, record) pairs."""
     positions, records = _decode_block(decode_header(data), index, data)
     return list(zip(positions, records, strict=True))
 
 
+def find_oversized_text(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -> str | None:
+    """Describe the first oversized key or property among (key, properties) pairs, or return None."""
+    for key, properties in texts:
+        if key is not None and (problem := describe_if_oversized("a key", key)):
+            return problem
+        for name, value in properties.items():
+            label = f"the property {name[:MAX_SHOWN_CHARACTERS]!r}"
+            problem = describe_if_oversized("a property name", name) or describe_if_oversized(label, value)
+            if problem:
+                return problem
+    return None
+
+
+def describe_if_oversized(label: str, text: str) -> str | None:
+    size = len(text.encode(errors="replace"))
+    if size <= MAX_TEXT_BYTES:
+        return None
+    return f"{label} has {size} bytes, but the limit is {MAX_TEXT_BYTES}; put large data in the message value"
+
+
 def _check_records(records: Sequence[Record]) -> Mode:
     if not 1 <= len(records) <= MAX_RECORDS:
-        raise BatchInvalid(problem=f"it holds {len(records)} records; 1 to {MAX_RECORDS} are possible")
+        raise BatchInvalid(problem=f"it has {len(records)} records, but must have 1 to {MAX_RECORDS}")
     keyless = sum(record.key is None for record in records)
     if keyless not in {0, len(records)}:
-        raise BatchInvalid(problem="keyed and keyless records do not share a batch")
+        raise BatchInvalid(problem="keyed and keyless records cannot share a batch")
     sequences = [record.sequence for record in records]
     if sequences[0] < NO_SEQUENCE:
         raise BatchInvalid(problem=f"the sequence {sequences[0]} is below {NO_SEQUENCE}")
     if sequences[0] == NO_SEQUENCE:
         if any(sequence != NO_SEQUENCE for sequence in sequences):
-            raise BatchInvalid(problem="either all records have a sequence or none has")
+            raise BatchInvalid(problem="either all records or none must have a sequence number")
     elif not all(map(lt, sequences, sequences[1:])):
-        raise BatchInvalid(problem="its sequences do not rise")
+        raise BatchInvalid(problem="sequence numbers must be strictly increasing")
     return Mode.KEYLESS if keyless else Mode.KEYED
 
 
@@ -207,7 +210,7 @@ def _check_size(batch: bytes, entries: Sequence[BucketEntry]) -> bytes:
     uncompressed = sum(entry.uncompressed_bytes for entry in entries)
     if len(batch) > MAX_BATCH_BYTES or uncompressed > MAX_UNCOMPRESSED_BYTES:
         raise BatchInvalid(
-            problem=f"{len(batch)} bytes ({uncompressed} uncompressed) are too many for one batch"
+            problem=f"{len(batch)} bytes ({uncompressed} uncompressed) exceed the batch size limit"
         )
     return batch
 
@@ -215,14 +218,14 @@ def _check_size(batch: bytes, entries: Sequence[BucketEntry]) -> bytes:
 def _group(
     hashes: Sequence[int] | None, count: int, starts: Sequence[int]
 ) -> list[tuple[int, int, Sequence[int]]]:
-    """Sort the positions into entry buckets: (first hash, last hash, positions) of each that has any."""
+    """Return (start hash, end hash, record positions) for each non-empty entry bucket."""
     if hashes is None or len(starts) == 1:
         return [(0, MAX_HASH, range(count))]
     ends = [*(start - 1 for start in starts[1:]), MAX_HASH]
     members: list[list[int]] = [[] for _ in starts]
     for position, key_hash32 in enumerate(hashes):
         members[bisect_right(starts, key_hash32 & 0xFFFF) - 1].append(position)
-    return [(start, end, found) for start, end, found in zip(starts, ends, members, strict=True) if found]
+    return [(start, end, group) for start, end, group in zip(starts, ends, members, strict=True) if group]
 
 
 def _pick(column: Sequence[Item], positions: Sequence[int]) -> Sequence[Item]:
@@ -235,7 +238,7 @@ def _hash_bounds(hashes: Sequence[int] | None, keyless_hash: int | None) -> tupl
     return (0, MAX_HASH) if keyless_hash is None else (keyless_hash, keyless_hash)
 
 
-# A sub-block: flags, then one column per field, then the bytes of keys, values and properties.
+# Sub-block layout: flags, one column per field, then the bytes of the keys, values and properties.
 
 
 def _pack_block(
@@ -283,15 +286,17 @@ def _decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
     if codec is Codec.NONE:
         plain = stored
     else:
-        # The frame's own claim is compared first: the decompressor allocates what the frame claims.
+        # Check the size declared in the zstd frame first, because the decompressor allocates that much.
         try:
             if zstandard.get_frame_parameters(stored).content_size != entry.uncompressed_bytes:
-                raise BatchInvalid(problem="a compressed sub-block claims another size than the index")
+                raise BatchInvalid(
+                    problem="the declared size of a compressed sub-block does not match the index"
+                )
             plain = zstandard.ZstdDecompressor().decompress(stored, allow_extra_data=False)
         except zstandard.ZstdError as error:
             raise BatchInvalid(problem=f"a sub-block cannot be decompressed: {error}") from error
     if len(plain) != entry.uncompressed_bytes:
-        raise BatchInvalid(problem="a sub-block has another size than the index says")
+        raise BatchInvalid(problem="the size of a sub-block does not match the index")
     return plain
 
 
@@ -303,27 +308,30 @@ def _decode_block(
 
 
 def decode_block(header: BatchHeader, index: int, stored: bytes) -> tuple[tuple[int, ...], list[Record]]:
-    """Decode one stored sub-block: the positions in the batch, and the records; raises BatchInvalid."""
+    """Decode a stored sub-block into its batch positions and records, or raise BatchInvalid."""
     entry = header.buckets[index]
     check_block(entry, stored)
     try:
         return _unpack_block(_decompress(stored, entry, header.codec), header, entry.count)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
-        raise BatchInvalid(problem=f"a sub-block cannot be read: {error}") from error
+        raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
 
 def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> list[str]:
-    """Decode only the keys of a sub-block of a keyed batch whose checksums hold; raises BatchInvalid."""
+    """Decode only the keys of a sub-block, or raise BatchInvalid.
+
+    The batch must be keyed, and the caller must have verified its checksums.
+    """
     start, end = header.block_bounds(index)
     entry = header.buckets[index]
     plain = _decompress(bytes(data[start:end]), entry, header.codec)
     fixed = _FIXED_BYTES + (0 if header.first_sequence == NO_SEQUENCE else 4)
     try:
-        columns = _Columns(plain, entry.count, at=1 + fixed * entry.count)
+        columns = _Columns(plain, entry.count, offset=1 + fixed * entry.count)
         lengths = columns.numbers("H", 2)
-        return columns.texts(lengths) if not plain[0] else columns.behind(4).texts(lengths)
+        return columns.texts(lengths) if not plain[0] else columns.skip(4).texts(lengths)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
-        raise BatchInvalid(problem=f"a sub-block cannot be read: {error}") from error
+        raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
 
 def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> tuple[tuple[int, ...], list[Record]]:
@@ -352,57 +360,57 @@ def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> tuple[tuple[
 
 def _check_order(positions: tuple[int, ...], header: BatchHeader) -> None:
     if positions[-1] >= header.count or not all(map(lt, positions, positions[1:])):
-        raise BatchInvalid(problem="the positions of a sub-block do not ascend within the batch")
+        raise BatchInvalid(problem="the record positions in a sub-block are out of order or out of range")
 
 
 def _unpack_properties(packed: bytes) -> dict[str, str]:
-    texts, at = [], 0
-    while at < len(packed):
-        (length,) = struct.unpack_from(">H", packed, at)
-        text = packed[at + 2 : at + 2 + length]
+    texts, offset = [], 0
+    while offset < len(packed):
+        (length,) = struct.unpack_from(">H", packed, offset)
+        text = packed[offset + 2 : offset + 2 + length]
         if len(text) != length:
-            raise BatchInvalid(problem="a property is cut off")
+            raise BatchInvalid(problem="a property is truncated")
         texts.append(text.decode())
-        at += 2 + length
+        offset += 2 + length
     if len(texts) % 2:
         raise BatchInvalid(problem="a property has no value")
     return dict(zip(texts[::2], texts[1::2], strict=True))
 
 
 class _Columns:
-    """Reads the columns of one sub-block in their order, and refuses to read past its end."""
+    """A sequential, bounds-checked reader for the columns of a sub-block."""
 
-    def __init__(self, plain: bytes, count: int, *, at: int = 1) -> None:
+    def __init__(self, plain: bytes, count: int, *, offset: int = 1) -> None:
         self._plain = plain
         self._count = count
-        self._at = at
+        self._offset = offset
 
-    def behind(self, width: int) -> Self:
-        """Pass over a column of numbers."""
-        self._at += self._count * width
+    def skip(self, width: int) -> Self:
+        """Skip a column of numbers that are `width` bytes each."""
+        self._offset += self._count * width
         return self
 
     def numbers(self, kind: str, width: int) -> tuple[int, ...]:
-        column = struct.unpack_from(f">{self._count}{kind}", self._plain, self._at)
-        self._at += self._count * width
+        column = struct.unpack_from(f">{self._count}{kind}", self._plain, self._offset)
+        self._offset += self._count * width
         return column
 
     def slices(self, lengths: Sequence[int]) -> list[bytes]:
-        plain, bounds = self._plain, list(accumulate(lengths, initial=self._at))
-        self._at = bounds[-1]
-        if self._at > len(plain):
-            raise BatchInvalid(problem="a sub-block is shorter than its lengths say")
+        plain, bounds = self._plain, list(accumulate(lengths, initial=self._offset))
+        self._offset = bounds[-1]
+        if self._offset > len(plain):
+            raise BatchInvalid(problem="a sub-block is shorter than its declared lengths")
         return [plain[start:end] for start, end in pairwise(bounds)]
 
     def texts(self, lengths: Sequence[int]) -> list[str]:
         total = sum(lengths)
-        raw = self._plain[self._at : self._at + total]
+        raw = self._plain[self._offset : self._offset + total]
         if not raw.isascii() or len(raw) < total:
             return [text.decode() for text in self.slices(lengths)]
-        self._at += total
-        text = raw.decode("ascii")  # one call for all keys: offsets in bytes and in characters agree
+        self._offset += total
+        text = raw.decode("ascii")  # Decode all keys at once: in ASCII, byte and character offsets match.
         return [text[start:end] for start, end in pairwise(accumulate(lengths, initial=0))]
 
     def check_end(self) -> None:
-        if self._at != len(self._plain):
-            raise BatchInvalid(problem="a sub-block is longer than its lengths say")
+        if self._offset != len(self._plain):
+            raise BatchInvalid(problem="a sub-block is longer than its declared lengths")

@@ -1,4 +1,4 @@
-"""Days that a job is told: one form, none before the first minute of a history, none that has not begun."""
+"""Validation of the date options of batch jobs."""
 
 from datetime import date, timedelta
 
@@ -14,13 +14,13 @@ WITH_DAYS = [(kind, name) for kind in JobKind for name in DAY_OPTIONS if name in
 
 
 def options(name: str, value: object) -> dict[str, object]:
-    """Give the option, and what it needs beside it."""
+    """Build options that contain `name`, adding the `day` that `lastDay` requires."""
     return {"day": "1970-01-01", name: value} if name == "lastDay" else {name: value}
 
 
 @pytest.mark.parametrize(("kind", "name"), WITH_DAYS)
 @given(day=st.dates(FIRST_DAY, TODAY))
-def test_each_day_up_to_today_is_taken_as_it_is_written(kind: JobKind, name: str, day: date) -> None:
+def test_dates_from_1970_to_today_are_accepted(kind: JobKind, name: str, day: date) -> None:
     assert check_options(kind, options(name, str(day)), today=TODAY)[name] == str(day)
     assert parse_day(str(day)) == day
 
@@ -34,9 +34,7 @@ def test_each_day_up_to_today_is_taken_as_it_is_written(kind: JobKind, name: str
         *("", "today", 20261127, None, TODAY, str(TODAY + timedelta(days=1)), "9999-12-31"),
     ],
 )
-def test_what_is_no_such_day_is_refused_by_its_name_and_value(
-    kind: JobKind, name: str, value: object
-) -> None:
-    with pytest.raises(InvalidParameter) as refused:
+def test_invalid_date_error_names_option_and_value(kind: JobKind, name: str, value: object) -> None:
+    with pytest.raises(InvalidParameter) as caught:
         check_options(kind, options(name, value), today=TODAY)
-    assert (refused.value.parameter, refused.value.value) == (name, str(value))
+    assert (caught.value.parameter, caught.value.value) == (name, str(value))

@@ -1,4 +1,4 @@
-"""Hash ranges and key hashing; numbers in the ids are those of the published test vectors of Pulsar 5.0."""
+"""Hash ranges and key hashing. Numbered cases are Pulsar 5.0 test vectors."""
 
 from itertools import pairwise
 
@@ -12,9 +12,9 @@ from scalable.domain.keyspace import (
     KEYSPACE_SIZE,
     HashRange,
     bucket_hash,
+    covers_keyspace,
     key_hash,
     segment_hash,
-    tiles,
 )
 
 hashes = st.integers(0, KEYSPACE_SIZE - 1)
@@ -34,15 +34,15 @@ def test_vector_2_contains(value: int, inside: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("whole", "low", "high"),
+    ("hash_range", "low", "high"),
     [
         pytest.param(FULL_RANGE, (0x0000, 0x7FFF), (0x8000, 0xFFFF), id="vector 3"),
         pytest.param(HashRange(100, 101), (100, 100), (101, 101), id="vector 4"),
         pytest.param(HashRange(100, 102), (100, 101), (102, 102), id="vector 6"),
     ],
 )
-def test_midpoint_split(whole: HashRange, low: tuple[int, int], high: tuple[int, int]) -> None:
-    assert whole.midpoint_split() == (HashRange(*low), HashRange(*high))
+def test_midpoint_split(hash_range: HashRange, low: tuple[int, int], high: tuple[int, int]) -> None:
+    assert hash_range.midpoint_split() == (HashRange(*low), HashRange(*high))
 
 
 def test_vector_5_one_hash_cannot_be_split() -> None:
@@ -55,7 +55,7 @@ def test_vector_7_union_of_neighbours_in_any_order() -> None:
     assert high.union(low) == low.union(high) == FULL_RANGE
 
 
-def test_vector_8_union_across_a_gap_is_refused() -> None:
+def test_vector_8_union_across_a_gap_is_rejected() -> None:
     with pytest.raises(InvalidRange):
         HashRange(0, 0x3FFF).union(HashRange(0x8000, 0xFFFF))
 
@@ -82,7 +82,7 @@ def test_vector_11_invalid_ranges(ends: tuple[int, int]) -> None:
 @pytest.mark.parametrize(
     "text", ["", "0-ffff", "0000_ffff", "0000-FFFF", "0000-ffff-1", "8000-7fff", "00000-ffff"]
 )
-def test_unreadable_hex_forms(text: str) -> None:
+def test_malformed_hex_range_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRange):
         HashRange.parse_hex(text)
 
@@ -101,23 +101,23 @@ def test_key_hash(key: str, raw: int, segment: int, bucket: int) -> None:
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
-def test_every_key_has_a_place(key: str) -> None:
+def test_key_hash_divides_into_segment_and_bucket_hash(key: str) -> None:
     hashed = key_hash(key)
     assert FULL_RANGE.contains(segment_hash(hashed))
     assert segment_hash(hashed) * KEYSPACE_SIZE + bucket_hash(hashed) == hashed
 
 
 @given(ranges, st.lists(hashes, max_size=6))
-def test_split_at_covers_the_range_or_is_refused(whole: HashRange, boundaries: list[int]) -> None:
+def test_split_at_partitions_the_range_or_raises(hash_range: HashRange, boundaries: list[int]) -> None:
     valid = bool(boundaries) and boundaries == sorted(set(boundaries))
-    valid = valid and whole.start < boundaries[0] and boundaries[-1] <= whole.end
+    valid = valid and hash_range.start < boundaries[0] and boundaries[-1] <= hash_range.end
     if not valid:
         with pytest.raises(InvalidBoundaries):
-            whole.split_at(boundaries)
+            hash_range.split_at(boundaries)
         return
-    parts = whole.split_at(boundaries)
-    assert [part.start for part in parts] == [whole.start, *boundaries]
-    assert sum(part.size for part in parts) == whole.size
+    parts = hash_range.split_at(boundaries)
+    assert [part.start for part in parts] == [hash_range.start, *boundaries]
+    assert sum(part.size for part in parts) == hash_range.size
     assert all(left.end + 1 == right.start for left, right in pairwise(parts))
 
 
@@ -132,13 +132,17 @@ def test_overlap_intersection_and_adjacency_agree(one: HashRange, other: HashRan
 
 
 @given(ranges, st.integers(1, 64))
-def test_part_of_divides_a_range_evenly(whole: HashRange, count: int) -> None:
-    assert whole.part_of(whole.start, count) == 0
-    assert whole.part_of(whole.end, count) == (whole.size - 1) * count // whole.size < count
+def test_part_index_divides_a_range_evenly(hash_range: HashRange, count: int) -> None:
+    assert hash_range.part_index(hash_range.start, count) == 0
+    assert (
+        hash_range.part_index(hash_range.end, count)
+        == (hash_range.size - 1) * count // hash_range.size
+        < count
+    )
 
 
-def test_tiling_notices_gaps_overlaps_and_missing_ends() -> None:
+def test_covers_keyspace_detects_gaps_and_overlaps() -> None:
     low, high = FULL_RANGE.midpoint_split()
-    assert tiles([low, high])
+    assert covers_keyspace([low, high])
     for broken in ([low], [high], [low, low, high], [low, HashRange(0x8001, 0xFFFF)], []):
-        assert not tiles(broken)
+        assert not covers_keyspace(broken)

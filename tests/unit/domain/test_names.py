@@ -1,4 +1,4 @@
-"""Names of topics and segments; numbers are those of the published test vectors of Pulsar 5.0."""
+"""Topic and segment names. Numbered cases are Pulsar 5.0 test vectors."""
 
 import pytest
 from hypothesis import given
@@ -58,14 +58,14 @@ def test_invalid_segment_names(text: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["", ".", "..", "a/b", "a\nb", "\x00", "a\x7f", "\u2028", "x" * 256])
-def test_invalid_parts_name_their_field(value: str) -> None:
+def test_invalid_part_error_names_the_field(value: str) -> None:
     with pytest.raises(InvalidName) as caught:
         validate_part(value, "namespace")
     assert caught.value.field == "namespace"
 
 
 @pytest.mark.parametrize("value", ["a", "...", "a b", "a:b", "%2F", "Grüße", "主题", "x" * 255])
-def test_valid_parts_come_back_unchanged(value: str) -> None:
+def test_valid_part_is_returned_unchanged(value: str) -> None:
     assert validate_part(value, "topic") == value
 
 
@@ -76,7 +76,7 @@ valid_parts = parts.filter(lambda text: text not in {".", ".."} and len(text) <=
 
 
 @given(valid_parts, valid_parts, valid_parts, st.integers(0, 10**12))
-def test_names_come_back_from_their_text(tenant: str, namespace: str, name: str, segment_id: int) -> None:
+def test_names_round_trip(tenant: str, namespace: str, name: str, segment_id: int) -> None:
     topic = TopicName(tenant, namespace, name)
     assert TopicName.parse(str(topic)) == topic
     segment = SegmentName(topic, FULL_RANGE, segment_id)

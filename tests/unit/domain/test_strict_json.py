@@ -1,4 +1,4 @@
-"""JSON of strangers is read or refused with a ValueError, however deep it nests."""
+"""Nesting limits for untrusted JSON."""
 
 import json
 
@@ -12,7 +12,7 @@ TOO_DEEP = 100_000
 
 
 @pytest.mark.parametrize("opening", ["[", '{"a":', '[{"a":'])
-def test_what_nests_too_deep_is_refused(opening: str) -> None:
+def test_excessive_nesting_is_rejected(opening: str) -> None:
     for load in (load_json, load_shallow_json):
         with pytest.raises(NestedTooDeep):
             load(opening * TOO_DEEP)
@@ -20,7 +20,7 @@ def test_what_nests_too_deep_is_refused(opening: str) -> None:
         checkpoint_from_text(opening * TOO_DEEP)
 
 
-def test_what_is_written_again_may_nest_a_hundred_times() -> None:
+def test_shallow_json_is_limited_to_max_depth() -> None:
     texts = ["[" * depth + "]" * depth for depth in (MAX_DEPTH, MAX_DEPTH + 1)]
     assert [load_json(text) for text in texts] == [json.loads(text) for text in texts]
     assert load_shallow_json(texts[0]) == json.loads(texts[0])

@@ -1,35 +1,38 @@
-"""The tables of the documents are made of the very replays that the command plays."""
+"""Study tables match the results of individual replays."""
 
 import pytest
 
 from scalable.domain.autoscale.policy import RECOMMENDED
 from scalable.replay import keys, studies
-from scalable.replay.config import Setup
+from scalable.replay.config import ReplayConfig
 from scalable.replay.run import load_named, replay
 
-SETUP = Setup(points=24, coarse_points=24, warm_up_seconds=0)
-PLAYS = [("nyc_taxi", keys.uniform()), ("nyc_taxi", keys.dominant(0.6))]
-VARIANTS = {"as it is": {}, "without several operations a tick": studies.OPTIONS["several operations a tick"]}
+CONFIG = ReplayConfig(points=24, coarse_points=24, warm_up_seconds=0)
+WORKLOADS = [("nyc_taxi", keys.uniform()), ("nyc_taxi", keys.dominant(0.6))]
+VARIANTS = {
+    "unchanged": {},
+    "without multiple actions per tick": studies.OPTIONS["multiple actions per tick"],
+}
 
 
-def test_a_line_for_each_variant_and_a_cell_for_each_play_as_they_end() -> None:
-    head, *lines = studies._by_variant(SETUP, VARIANTS, PLAYS)
+def test_table_has_a_row_per_variant_and_a_column_per_workload() -> None:
+    head, *lines = studies._by_variant(CONFIG, VARIANTS, WORKLOADS)
     assert head == "| | nyc_taxi | nyc_taxi, dominant:0.6 |\n|---|---|---|\n"
-    load = load_named("nyc_taxi", SETUP)
+    load = load_named("nyc_taxi", CONFIG)
     for line, (label, override) in zip(lines, VARIANTS.items(), strict=True):
-        found = [
-            replay(name, load, "recommended", setup=SETUP, keys=spread, override=override)[0]
-            for name, spread in PLAYS
+        results = [
+            replay(name, load, "recommended", config=CONFIG, keys=spread, override=override)[0]
+            for name, spread in WORKLOADS
         ]
         cells = [
-            f"{each.violation_percent:.2f} / {each.segments_over_clairvoyant:.2f}x / {each.actions}"
-            for each in found
+            f"{result.violation_percent:.2f} / {result.segments_over_clairvoyant:.2f}x / {result.actions}"
+            for result in results
         ]
         assert line == f"| {label} | " + " | ".join(cells) + " |\n"
-    assert lines[0] != lines[1].replace("without several operations a tick", "as it is")
+    assert lines[0] != lines[1].replace("without multiple actions per tick", "unchanged")
 
 
 @pytest.mark.parametrize("name", studies.OPTIONS)
-def test_each_option_is_one_of_the_recommended_profile_taken_away(name: str) -> None:
+def test_each_ablation_changes_a_recommended_field(name: str) -> None:
     for field, value in studies.OPTIONS[name].items():
         assert RECOMMENDED[field] != value

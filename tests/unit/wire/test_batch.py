@@ -1,4 +1,4 @@
-"""The batch format: what goes in comes out, one bucket is a filter, and nothing broken is accepted."""
+"""Encoding, decoding and validation of record batches."""
 
 import struct
 
@@ -33,7 +33,7 @@ FIXED_BYTES = 44
 
 @st.composite
 def record_lists(draw: st.DrawFn) -> list[Record]:
-    """One to thirty records, all keyed or all keyless, all with rising sequences or all without."""
+    """Generate 1 to 30 records that can share a batch."""
     count = draw(st.integers(1, 30))
     keyed, sequenced = draw(st.booleans()), draw(st.booleans())
     sequences = sorted(draw(st.sets(st.integers(0, 2**32 - 1), min_size=count, max_size=count)))
@@ -52,7 +52,7 @@ def record_lists(draw: st.DrawFn) -> list[Record]:
 
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, DELAYS)
 @example([Record("", b"")], Codec.ZSTD, [], 0)
-def test_records_come_back_in_order(
+def test_records_round_trip_in_order(
     records: list[Record], codec: Codec, starts: list[int], deliver_at_ms: int
 ) -> None:
     batch = encode_batch(
@@ -66,9 +66,7 @@ def test_records_come_back_in_order(
 
 
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS)
-def test_each_bucket_decodes_alone_and_is_the_filter_by_hash(
-    records: list[Record], codec: Codec, starts: list[int]
-) -> None:
+def test_each_bucket_decodes_independently(records: list[Record], codec: Codec, starts: list[int]) -> None:
     batch = encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=starts)
     header = decode_header(batch)
     for index, entry in enumerate(header.buckets):
@@ -84,7 +82,7 @@ def test_each_bucket_decodes_alone_and_is_the_filter_by_hash(
 
 
 @given(record_lists(), BUCKET_STARTS)
-def test_the_header_tells_the_batch_without_its_body(records: list[Record], starts: list[int]) -> None:
+def test_header_decodes_without_body(records: list[Record], starts: list[int]) -> None:
     batch = encode_batch(records, published_at_ms=99, bucket_starts=starts)
     size = decode_header(batch).size
     header = decode_header(batch[:size] + b"\xff" * (len(batch) - size))
@@ -96,7 +94,7 @@ def test_the_header_tells_the_batch_without_its_body(records: list[Record], star
 
 
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, DELAYS, st.data())
-def test_any_flipped_bit_is_refused(
+def test_any_flipped_bit_is_rejected(
     records: list[Record], codec: Codec, starts: list[int], deliver_at_ms: int, data: st.DataObject
 ) -> None:
     batch = bytearray(
@@ -112,27 +110,27 @@ def test_any_flipped_bit_is_refused(
 
 
 @given(record_lists(), st.sampled_from(Codec), BUCKET_STARTS, DELAYS, st.data())
-def test_any_other_length_is_refused(
+def test_truncated_or_padded_batch_is_rejected(
     records: list[Record], codec: Codec, starts: list[int], deliver_at_ms: int, data: st.DataObject
 ) -> None:
     batch = encode_batch(
         records, published_at_ms=7, codec=codec, bucket_starts=starts, deliver_at_ms=deliver_at_ms
     )
-    cut = batch[: data.draw(st.integers(0, len(batch) - 1))]
-    for wrong in (cut, batch + b"\0"):
+    truncated = batch[: data.draw(st.integers(0, len(batch) - 1))]
+    for wrong in (truncated, batch + b"\0"):
         with pytest.raises(BatchInvalid):
             decode_header(wrong)
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_refused(data: bytes) -> None:
+def test_garbage_is_rejected(data: bytes) -> None:
     for read in (decode_header, check_batch, decode_batch):
         with pytest.raises(BatchInvalid):
             read(data)
 
 
 def _reseal(batch: bytes, offset: int, replacement: bytes) -> bytes:
-    """Change bytes of the fixed header or the index and make the header's checksum right again."""
+    """Overwrite header bytes and recompute the header checksum."""
     size = decode_header(batch).size
     changed = bytearray(batch)
     changed[offset : offset + len(replacement)] = replacement
@@ -164,7 +162,7 @@ def _reseal(batch: bytes, offset: int, replacement: bytes) -> bytes:
         pytest.param(FIXED_BYTES + 8, struct.pack(">I", 1), id="stored size differs from the length"),
     ],
 )
-def test_headers_that_contradict_themselves_are_refused(offset: int, replacement: bytes) -> None:
+def test_inconsistent_header_is_rejected(offset: int, replacement: bytes) -> None:
     batch = encode_batch(
         [Record("a", b"1", 10), Record("b", b"2", 11), Record("c", b"3", 12)], published_at_ms=0
     )
@@ -173,22 +171,22 @@ def test_headers_that_contradict_themselves_are_refused(offset: int, replacement
 
 
 @pytest.mark.parametrize("deliver_at_ms", [0, -1])
-def test_a_delayed_batch_says_from_when_it_is_due(deliver_at_ms: int) -> None:
+def test_delivery_time_must_be_positive(deliver_at_ms: int) -> None:
     batch = encode_batch([Record("a", b"1")], published_at_ms=0, deliver_at_ms=5)
-    with pytest.raises(BatchInvalid, match="is due"):
+    with pytest.raises(BatchInvalid, match="delivery time"):
         decode_header(_reseal(batch, 40, struct.pack(">q", deliver_at_ms)))
     with pytest.raises(BatchInvalid):
         encode_batch([Record("a", b"1")], published_at_ms=0, deliver_at_ms=-1)
 
 
-def test_a_decompression_bomb_is_refused_before_it_is_unpacked() -> None:
+def test_decompression_bomb_is_rejected_before_decompressing() -> None:
     bomb = zstandard.ZstdCompressor(level=19).compress(b"\0" * (MAX_UNCOMPRESSED_BYTES * 8))
     batch = encode_batch([Record("a", b"1")], published_at_ms=0, codec=Codec.ZSTD)
     header_bytes = bytearray(batch[: decode_header(batch).size])
     claimed = decode_header(batch).uncompressed_bytes
     header_bytes[FIXED_BYTES + 8 : FIXED_BYTES + 20] = struct.pack(">III", len(bomb), claimed, crc32c(bomb))
     header_bytes[-4:] = struct.pack(">I", crc32c(bytes(header_bytes[:-4])))
-    with pytest.raises(BatchInvalid, match="claims another size"):
+    with pytest.raises(BatchInvalid, match="declared size"):
         decode_batch(bytes(header_bytes) + bomb)
 
 
@@ -198,8 +196,8 @@ def test_a_decompression_bomb_is_refused_before_it_is_unpacked() -> None:
         pytest.param([], id="none"),
         pytest.param([Record("k", b"")] * 65_536, id="too many"),
         pytest.param([Record("k", b"", 1), Record(None, b"", 2)], id="keyed and keyless"),
-        pytest.param([Record("k", b"", 2), Record("k", b"", 2)], id="sequence stands still"),
-        pytest.param([Record("k", b"", 2), Record("k", b"", 1)], id="sequence falls"),
+        pytest.param([Record("k", b"", 2), Record("k", b"", 2)], id="repeated sequence"),
+        pytest.param([Record("k", b"", 2), Record("k", b"", 1)], id="decreasing sequence"),
         pytest.param([Record("k", b"", -1), Record("k", b"", 1)], id="sequence on some"),
         pytest.param([Record("k", b"", 0), Record("k", b"", 2**32)], id="sequences too far apart"),
         pytest.param([Record("k", b"", 0, 2**63)], id="time out of range"),
@@ -209,22 +207,22 @@ def test_a_decompression_bomb_is_refused_before_it_is_unpacked() -> None:
         pytest.param([Record("k", bytes(MAX_BATCH_BYTES))], id="too large"),
     ],
 )
-def test_what_the_format_cannot_hold_is_refused_when_encoding(records: list[Record]) -> None:
+def test_unrepresentable_records_are_rejected(records: list[Record]) -> None:
     with pytest.raises(BatchInvalid):
         encode_batch(records, published_at_ms=0)
 
 
 @pytest.mark.parametrize(
-    ("record", "what"),
+    ("record", "message"),
     [
         (Record("\u00e9" * 32_768, b""), "a key has 65536 bytes"),
         (Record("k", b"", properties={"a": "", "b": "x" * 65_536}), "the property 'b' has 65536 bytes"),
-        (Record("k", b"", properties={"x" * 70_000: ""}), "a property's name has 70000 bytes"),
+        (Record("k", b"", properties={"x" * 70_000: ""}), "a property name has 70000 bytes"),
     ],
     ids=["key", "value", "name"],
 )
-def test_a_text_that_is_too_long_is_named(record: Record, what: str) -> None:
-    with pytest.raises(BatchInvalid, match=f"{what}, and 65535 are possible"):
+def test_oversized_text_error_names_the_field(record: Record, message: str) -> None:
+    with pytest.raises(BatchInvalid, match=f"{message}, but the limit is 65535"):
         encode_batch([Record("k", b""), record], published_at_ms=0)
 
 
@@ -234,13 +232,13 @@ def test_entry_buckets_must_ascend_within_the_bucket_space(starts: list[int]) ->
         encode_batch([Record("k", b"")], published_at_ms=0, bucket_starts=starts)
 
 
-def test_a_keyless_batch_carries_the_hash_that_routed_it() -> None:
+def test_keyless_batch_carries_routing_hash() -> None:
     header = decode_header(encode_batch([Record(None, b"x")], published_at_ms=0, keyless_hash=0x8000))
     assert (header.mode, header.hash_min, header.hash_max) == (Mode.KEYLESS, 0x8000, 0x8000)
     assert not header.unrouted
 
 
-def test_the_example_of_the_document_is_what_the_code_writes() -> None:
+def test_documented_example_matches_encoder() -> None:
     page = (ROOT / "docs" / "reference/batch-format.md").read_text()
     example = bytes.fromhex(page.split("```hex\n")[1].split("```")[0])
     records = [

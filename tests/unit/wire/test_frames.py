@@ -1,4 +1,4 @@
-"""Frames: what is written is read again, and what breaks the protocol is refused by name."""
+"""Encoding and validation of protocol frames."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from msgspec import inspect
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PARTS,
     Ack,
     Acked,
@@ -53,7 +53,7 @@ parts = st.one_of(st.none(), st.tuples(*[st.integers(0, 65_535)] * PARTS))
 
 
 @given(st.integers(0, 2**32 - 1), numbers, st.booleans(), st.binary(max_size=200), parts)
-def test_a_publish_frame_is_read_as_written(
+def test_publish_frame_round_trip(
     request_id: int, segment_id: int, restart: bool, batch: bytes, counted: tuple[int, ...] | None
 ) -> None:
     frame = Publish(request_id, segment_id, restart, batch, counted)
@@ -61,7 +61,7 @@ def test_a_publish_frame_is_read_as_written(
 
 
 @given(numbers, numbers, numbers, numbers, st.binary(max_size=200))
-def test_a_delivery_is_read_as_written(
+def test_delivery_frame_round_trip(
     segment_id: int, generation: int, base: int, first: int, batch: bytes
 ) -> None:
     frame = Delivery(segment_id, generation, base, first, batch)
@@ -69,7 +69,7 @@ def test_a_delivery_is_read_as_written(
 
 
 @given(st.binary(max_size=120))
-def test_noise_is_refused_by_name(data: bytes) -> None:
+def test_random_bytes_raise_only_frame_errors(data: bytes) -> None:
     for read in (decode_publish, decode_delivery):
         with suppress(FrameInvalid, FrameUnknownType):
             read(data)
@@ -84,7 +84,7 @@ def test_noise_is_refused_by_name(data: bytes) -> None:
         Close(),
     ],
 )
-def test_control_frames_of_a_client_are_read_as_written(frame: Frame) -> None:
+def test_controller_frames_round_trip(frame: Frame) -> None:
     assert decode(decoder(ControllerClientFrame), encode(frame)) == frame
 
 
@@ -97,11 +97,11 @@ def test_control_frames_of_a_client_are_read_as_written(frame: Frame) -> None:
         Ack(segment_id=1, generation=2, position=3),
     ],
 )
-def test_consume_frames_are_read_as_written(frame: Frame) -> None:
+def test_consume_frames_round_trip(frame: Frame) -> None:
     assert decode(decoder(ConsumeClientFrame), encode(frame)) == frame
 
 
-def test_server_frames_are_read_as_written() -> None:
+def test_server_frames_round_trip() -> None:
     owned = AssignedSegment(
         segment_id=1, start=0, end=9, name="n", state="ACTIVE", generation=2, position=3, url="u"
     )
@@ -131,7 +131,7 @@ def test_server_frames_are_read_as_written() -> None:
         ('{"more": ' + "[" * 100_000 + "]" * 100_000 + "}", FrameInvalid),
     ],
 )
-def test_a_broken_control_frame_is_refused_by_name(text: str, error: type[Exception]) -> None:
+def test_malformed_control_frame_is_rejected(text: str, error: type[Exception]) -> None:
     with pytest.raises(error):
         decode(decoder(ConsumeClientFrame), text)
 
@@ -147,36 +147,36 @@ def test_a_broken_control_frame_is_refused_by_name(text: str, error: type[Except
         {"type": "released", "segment_id": 1, "generation": 1},
     ],
 )
-def test_a_number_that_no_row_can_hold_is_refused(frame: dict[str, object], number: int) -> None:
-    using = decoder(ConsumeClientFrame | Released)
-    assert isinstance(decode(using, json.dumps(frame)), Frame)
+def test_out_of_range_number_is_rejected(frame: dict[str, object], number: int) -> None:
+    frame_decoder = decoder(ConsumeClientFrame | Released)
+    assert isinstance(decode(frame_decoder, json.dumps(frame)), Frame)
     for field in frame.keys() - {"type"}:
         with pytest.raises(FrameInvalid):
-            decode(using, json.dumps({**frame, field: number}))
+            decode(frame_decoder, json.dumps({**frame, field: number}))
 
 
-def test_a_batch_for_a_segment_that_no_row_can_hold_is_refused() -> None:
+def test_publish_with_out_of_range_segment_id_is_rejected() -> None:
     with pytest.raises(FrameInvalid):
         decode_publish(encode_publish(Publish(1, 2**63, False, b"")))
 
 
-def test_the_name_of_a_session_is_short_since_every_pushed_frame_repeats_it() -> None:
+def test_session_id_length_is_limited() -> None:
     with pytest.raises(FrameInvalid):
         decode(decoder(Hello), encode(Hello(protocol=1, session_id="x" * 256)))
 
 
 @given(st.data())
-def test_parts_count_every_hash_where_it_lies(data: st.DataObject) -> None:
+def test_count_parts_bins_every_hash(data: st.DataObject) -> None:
     start = data.draw(st.integers(0, 65_535))
     hash_range = HashRange(start, data.draw(st.integers(start, 65_535)))
     hashes = data.draw(st.lists(st.integers(hash_range.start, hash_range.end), max_size=50))
     counted = count_parts(hash_range, hashes)
     assert (len(counted), sum(counted)) == (PARTS, len(hashes))
     for part, count in enumerate(counted):
-        assert count == sum(hash_range.part_of(one, PARTS) == part for one in hashes)
+        assert count == sum(hash_range.part_index(hash16, PARTS) == part for hash16 in hashes)
 
 
-def test_parts_of_the_whole_space_are_even() -> None:
+def test_full_range_has_uniform_histogram() -> None:
     assert count_parts(FULL_RANGE, range(65_536)) == (2_048,) * PARTS
 
 
@@ -188,17 +188,17 @@ CLIENT_FRAMES = {
     "consume": ConsumeClientFrame,
     "queue": QueueClientFrame,
 }
-UNKNOWN = "told_by_a_later_version"
+UNKNOWN = "future_field"
 TEXTS = ("0", "00000000", "x")
 
 
-def sample(kind: inspect.Type, more_in: Collection[type] = ()) -> Any:
-    """A JSON value of a type, with every field; with an unknown one in the objects of some types."""
+def sample(kind: inspect.Type, extra_in: Collection[type] = ()) -> Any:
+    """Build a JSON value with every field set, adding an unknown field to the structs in `extra_in`."""
     match kind:
         case inspect.StructType():
-            body = {field.encode_name: sample(field.type, more_in) for field in kind.fields}
+            body = {field.encode_name: sample(field.type, extra_in) for field in kind.fields}
             tag = {} if kind.tag is None else {"type": kind.tag}
-            return {**tag, **body, **({UNKNOWN: {"more": [1]}} if kind.cls in more_in else {})}
+            return {**tag, **body, **({UNKNOWN: {"more": [1]}} if kind.cls in extra_in else {})}
         case inspect.IntType():
             return max(kind.ge or 0, 1)
         case inspect.StrType():
@@ -207,35 +207,35 @@ def sample(kind: inspect.Type, more_in: Collection[type] = ()) -> Any:
             return kind.values[0]
         case inspect.UnionType():
             return sample(
-                next(each for each in kind.types if not isinstance(each, inspect.NoneType)), more_in
+                next(each for each in kind.types if not isinstance(each, inspect.NoneType)), extra_in
             )
         case inspect.DictType():
-            return {sample(kind.key_type): sample(kind.value_type, more_in)}
+            return {sample(kind.key_type): sample(kind.value_type, extra_in)}
         case inspect.ListType():
-            return [sample(kind.item_type, more_in)]
+            return [sample(kind.item_type, extra_in)]
         case inspect.TupleType():
-            return [sample(each, more_in) for each in kind.item_types]
+            return [sample(each, extra_in) for each in kind.item_types]
     return True
 
 
 def structs_in(kind: inspect.Type) -> set[type]:
-    """The objects of which a frame consists, its own among them."""
-    found: set[type] = set()
+    """Return all struct types within a type, including itself."""
+    structs: set[type] = set()
     if isinstance(kind, inspect.StructType):
-        found = {kind.cls}.union(*(structs_in(field.type) for field in kind.fields))
+        structs = {kind.cls}.union(*(structs_in(field.type) for field in kind.fields))
     elif isinstance(kind, inspect.UnionType):
-        found = set().union(*(structs_in(each) for each in kind.types))
+        structs = set().union(*(structs_in(each) for each in kind.types))
     elif isinstance(kind, inspect.ListType):
-        found = structs_in(kind.item_type)
-    return found
+        structs = structs_in(kind.item_type)
+    return structs
 
 
 @pytest.mark.parametrize("kind", get_args(ServerFrame), ids=lambda kind: kind.__name__)
-def test_a_client_passes_over_what_a_later_server_tells(kind: type[Frame]) -> None:
+def test_client_ignores_unknown_fields(kind: type[Frame]) -> None:
     described = inspect.type_info(kind)
-    more = json.dumps(sample(described, structs_in(described)))
-    assert UNKNOWN in more
-    frame = decode(decoder(ServerFrame), more)
+    extended = json.dumps(sample(described, structs_in(described)))
+    assert UNKNOWN in extended
+    frame = decode(decoder(ServerFrame), extended)
     assert isinstance(frame, kind)
     assert frame == decode(decoder(ServerFrame), json.dumps(sample(described)))
 
@@ -243,9 +243,9 @@ def test_a_client_passes_over_what_a_later_server_tells(kind: type[Frame]) -> No
 @pytest.mark.parametrize(
     ("socket", "kind"), [(name, kind) for name, union in CLIENT_FRAMES.items() for kind in get_args(union)]
 )
-def test_a_server_refuses_what_it_does_not_know(socket: str, kind: type[Frame]) -> None:
-    using, described = decoder(CLIENT_FRAMES[socket]), inspect.type_info(kind)
-    assert isinstance(decode(using, json.dumps(sample(described))), kind)
+def test_server_rejects_unknown_fields(socket: str, kind: type[Frame]) -> None:
+    frame_decoder, described = decoder(CLIENT_FRAMES[socket]), inspect.type_info(kind)
+    assert isinstance(decode(frame_decoder, json.dumps(sample(described))), kind)
     for part in structs_in(described):
         with pytest.raises(FrameInvalid):
-            decode(using, json.dumps(sample(described, {part})))
+            decode(frame_decoder, json.dumps(sample(described, {part})))

@@ -1,4 +1,4 @@
-"""Frames of the queue socket: what is written is read again, lists are bounded, noise is refused by name."""
+"""Encoding and validation of queue socket frames."""
 
 import json
 from contextlib import suppress
@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     DeliveredRange,
     Frame,
     NegativeAck,
@@ -37,7 +37,7 @@ ranges = st.lists(
 
 
 @given(numbers, numbers, numbers, ranges, st.binary(max_size=200))
-def test_a_delivery_is_read_as_written(
+def test_delivery_frame_round_trip(
     segment_id: int, incarnation: int, base: int, delivered: list[DeliveredRange], batch: bytes
 ) -> None:
     frame = QueueDelivery(segment_id, incarnation, base, tuple(delivered), batch)
@@ -45,14 +45,14 @@ def test_a_delivery_is_read_as_written(
 
 
 @given(st.binary(max_size=120))
-def test_noise_is_refused_by_name(data: bytes) -> None:
+def test_random_bytes_raise_only_frame_errors(data: bytes) -> None:
     with suppress(FrameInvalid, FrameUnknownType):
         decode_queue_delivery(data)
     with suppress(FrameInvalid):
         decode_queue_delivery(b"\x03" + data)
 
 
-def test_a_delivery_without_ranges_is_refused() -> None:
+def test_delivery_without_ranges_is_rejected() -> None:
     with pytest.raises(FrameInvalid):
         decode_queue_delivery(encode_queue_delivery(QueueDelivery(1, 0, 0, (), b"")))
 
@@ -69,7 +69,7 @@ def test_a_delivery_without_ranges_is_refused() -> None:
         Renew(segment_id=1, ranges=[(0, 1)]),
     ],
 )
-def test_frames_of_a_client_are_read_as_written(frame: Frame) -> None:
+def test_client_frames_round_trip(frame: Frame) -> None:
     assert decode(decoder(QueueClientFrame), encode(frame)) == frame
 
 
@@ -81,7 +81,7 @@ def test_frames_of_a_client_are_read_as_written(frame: Frame) -> None:
         SegmentReopened(segment_id=4),
     ],
 )
-def test_frames_of_a_server_are_read_as_written(frame: Frame) -> None:
+def test_server_frames_round_trip(frame: Frame) -> None:
     assert decode(decoder(ServerFrame), encode(frame)) == frame
 
 
@@ -102,6 +102,6 @@ def test_frames_of_a_server_are_read_as_written(frame: Frame) -> None:
         {"type": "attach", "segment_id": 1, "permits": 1, "generation": 1},
     ],
 )
-def test_a_broken_frame_is_refused_by_name(frame: dict[str, object]) -> None:
+def test_malformed_frame_is_rejected(frame: dict[str, object]) -> None:
     with pytest.raises(FrameInvalid):
         decode(decoder(QueueClientFrame), json.dumps(frame))

@@ -1,4 +1,4 @@
-"""Short ways to write snapshots of the autoscaler; what a case does not name is a quiet default."""
+"""Factories for autoscaler snapshots."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +16,7 @@ OLD_MS = NOW_MS - 10 * MINUTE_MS
 def load(
     msg_in: float = 0, bytes_in: float = 0, msg_out: float = 0, bytes_out: float = 0, at_ms: int = OLD_MS
 ) -> LoadRecord:
-    """Give a record that was last modified ten minutes ago unless told."""
+    """Build a load record, last modified ten minutes ago by default."""
     return LoadRecord(SegmentRates(msg_in, bytes_in, msg_out, bytes_out), at_ms)
 
 
@@ -26,7 +26,7 @@ def snapshot(
     policy: Mapping[str, Any] | None = None,
     **rest: Any,
 ) -> Snapshot:
-    """Give a snapshot of a fresh topic with so many segments, all cold for ten minutes unless told."""
+    """Build a snapshot. By default, every segment has been idle for ten minutes."""
     layout = segments if isinstance(segments, Layout) else Layout.initial(segments, OLD_MS)
     if loads is None:
         loads = {segment.segment_id: load() for segment in layout.active}

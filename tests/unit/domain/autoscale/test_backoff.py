@@ -1,4 +1,4 @@
-"""What came to nothing lately holds back itself alone: what else would serve as well is done."""
+"""A failed operation delays only its own retry, not actions on other segments."""
 
 import pytest
 
@@ -14,12 +14,12 @@ CODES = {Outcome.FAILED: GuardCode.OPERATION_FAILED, Outcome.ABORTED: GuardCode.
 
 
 def backoffs(kind: str, segment_ids: set[int], outcome: Outcome = Outcome.FAILED) -> FailureBackoffs:
-    """Give what came to nothing a second ago."""
+    """Build backoffs for operations that ended one second ago."""
     return {(kind, segment_id): FailureBackoff(outcome, 1, NOW_MS - 1_000) for segment_id in segment_ids}
 
 
 def short_of_buckets(failed: FailureBackoffs) -> Snapshot:
-    """Give a topic at its cap whose consumers need more entry buckets in each segment."""
+    """Build a topic at maxSegments whose consumers need more entry buckets."""
     layout = Layout.initial(SEGMENTS, OLD_MS, bucket_budget=SEGMENTS)
     return snapshot(
         layout,
@@ -32,7 +32,7 @@ def short_of_buckets(failed: FailureBackoffs) -> Snapshot:
 
 @pytest.mark.parametrize("outcome", CODES)
 @pytest.mark.parametrize("failed", [{0}, {1, 2}, {0, 1, 3}], ids=str)
-def test_entry_buckets_are_added_where_that_did_not_fail(failed: set[int], outcome: Outcome) -> None:
+def test_rebucket_skips_segments_in_backoff(failed: set[int], outcome: Outcome) -> None:
     decision = decide(short_of_buckets(backoffs("REBUCKET", failed, outcome)), NOW_MS)
     others = tuple(key for key in range(SEGMENTS) if key not in failed)
     assert decision.actions == (Rebucket(others, 4),)
@@ -40,31 +40,31 @@ def test_entry_buckets_are_added_where_that_did_not_fail(failed: set[int], outco
 
 
 @pytest.mark.parametrize("outcome", CODES)
-def test_entry_buckets_wait_where_that_failed_everywhere(outcome: Outcome) -> None:
+def test_rebucket_waits_when_all_segments_are_in_backoff(outcome: Outcome) -> None:
     failed = backoffs("REBUCKET", set(range(SEGMENTS)), outcome)
     decision = decide(short_of_buckets(failed), NOW_MS)
     assert decision.actions == ()
-    told = [guard.segment_ids for guard in decision.held_by if guard.code is CODES[outcome]]
-    assert told == [(key,) for key in range(SEGMENTS)]
+    blocked = [guard.segment_ids for guard in decision.held_by if guard.code is CODES[outcome]]
+    assert blocked == [(key,) for key in range(SEGMENTS)]
     until_ms = NOW_MS - 1_000 + round(failed["REBUCKET", 0].wait_seconds * 1_000)
     assert decision.next_eligible_at_ms == until_ms
     assert decide(short_of_buckets(failed), until_ms).actions == (Rebucket(tuple(range(SEGMENTS)), 4),)
 
 
-def hot_at_the_cap(failed: FailureBackoffs, *, most: int) -> Snapshot:
-    """Give a topic at its cap with two hot segments and six cold ones; the coldest pair is the first."""
+def hot_at_the_cap(failed: FailureBackoffs, *, max_actions: int) -> Snapshot:
+    """Build a topic at maxSegments with two hot segments and three increasingly warm pairs."""
     rates = {0: 20_000.0, 1: 19_000.0, 2: 10.0, 3: 10.0, 4: 20.0, 5: 20.0, 6: 30.0, 7: 30.0}
     policy = {
         "maxSegments": 8,
         "mergeAtMaxSegments": True,
-        "maxActionsPerTick": most,
+        "maxActionsPerTick": max_actions,
         "mergeMsgRateInThreshold": 0,
     }
     return snapshot(8, {key: load(rate) for key, rate in rates.items()}, policy, backoffs=failed)
 
 
 @pytest.mark.parametrize(
-    ("failed", "most", "merged"),
+    ("failed", "max_actions", "merged"),
     [
         (set(), 1, [(2, 3)]),
         ({2, 3}, 1, [(4, 5)]),
@@ -77,17 +77,17 @@ def hot_at_the_cap(failed: FailureBackoffs, *, most: int) -> Snapshot:
     ids=str,
 )
 @pytest.mark.parametrize("outcome", CODES)
-def test_a_pair_that_failed_to_make_room_leaves_it_to_another(
-    failed: set[int], most: int, merged: list[tuple[int, int]], outcome: Outcome
+def test_capacity_merge_skips_pairs_in_backoff(
+    failed: set[int], max_actions: int, merged: list[tuple[int, int]], outcome: Outcome
 ) -> None:
-    decision = decide(hot_at_the_cap(backoffs("MERGE", failed, outcome), most=most), NOW_MS)
-    assert decision.rule == "makes-room"
+    decision = decide(hot_at_the_cap(backoffs("MERGE", failed, outcome), max_actions=max_actions), NOW_MS)
+    assert decision.rule == "free-capacity"
     assert decision.actions == tuple(Merge(pair) for pair in merged)
 
 
-def test_no_room_is_made_where_that_failed_everywhere() -> None:
-    decision = decide(hot_at_the_cap(backoffs("MERGE", set(range(8))), most=8), NOW_MS)
+def test_no_capacity_merge_when_all_pairs_are_in_backoff() -> None:
+    decision = decide(hot_at_the_cap(backoffs("MERGE", set(range(8))), max_actions=8), NOW_MS)
     assert decision.actions == ()
     held = [(guard.code, guard.rule, guard.segment_ids) for guard in decision.held_by]
-    assert (GuardCode.OPERATION_FAILED, "makes-room", (2,)) in held
+    assert (GuardCode.OPERATION_FAILED, "free-capacity", (2,)) in held
     assert len(held) == len(set(held))

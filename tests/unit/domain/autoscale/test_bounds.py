@@ -1,4 +1,4 @@
-"""What no decision of the autoscaler goes beyond, whichever rules and however many actions make it."""
+"""Limits that apply to the combined actions of a decision."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ RATES = st.sampled_from([0.0, 10.0, 900.0, 4_000.0, 15_000.0, 90_000.0])
 
 @st.composite
 def layouts(draw: st.DrawFn) -> Layout:
-    """Give segments some of which come from merges, with entry buckets."""
+    """Generate layouts with entry buckets and a history of merges."""
     count = draw(st.integers(2, 12))
     layout = Layout.initial(count, OLD_MS, bucket_budget=BUCKETS * count)
     for _ in range(draw(st.integers(0, 4))):
@@ -29,8 +29,8 @@ def layouts(draw: st.DrawFn) -> Layout:
 
 
 @st.composite
-def crowded(draw: st.DrawFn) -> Snapshot:
-    """Give a topic near its cap with hot and cold segments, and several actions at once."""
+def nearly_full_topics(draw: st.DrawFn) -> Snapshot:
+    """Generate topics near maxSegments, with mixed load and several actions per tick."""
     layout = draw(layouts())
     count = len(layout.active)
     policy: dict[str, Any] = {
@@ -63,8 +63,8 @@ def crowded(draw: st.DrawFn) -> Snapshot:
     )
 
 
-def after(case: Snapshot, decision: Decision) -> Layout:
-    """Give the layout that the actions make."""
+def apply_decision(case: Snapshot, decision: Decision) -> Layout:
+    """Return the layout after applying the decision."""
     layout = case.layout
     for action in decision.actions:
         if isinstance(action, Split):
@@ -75,20 +75,20 @@ def after(case: Snapshot, decision: Decision) -> Layout:
     return layout
 
 
-@given(crowded())
-def test_merges_of_one_decision_together_keep_to_what_each_keeps_to(case: Snapshot) -> None:
+@given(nearly_full_topics())
+def test_combined_merges_respect_policy_limits(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)
     merged = [action.segment_ids for action in decision.actions if isinstance(action, Merge)]
     assume(merged)
     event(f"{decision.rule}, {len(merged)} merges")
-    policy, made = case.policy, after(case, decision)
-    assert len(made.active) >= policy.min_segments
+    policy, result = case.policy, apply_decision(case, decision)
+    assert len(result.active) >= policy.min_segments
     if policy.merge_keeps_consumers:
-        assert len(made.active) >= max(case.stream_consumers.values(), default=0)
+        assert len(result.active) >= max(case.stream_consumers.values(), default=0)
     for segment_id in (key for ids in merged for key in ids):
         assert case.layout.merge_depth(segment_id) < policy.max_dag_depth
     if policy.entry_bucket_lane:
-        before, left = (sum(each.bucket_count for each in one.active) for one in (case.layout, made))
+        before, left = (sum(each.bucket_count for each in layout.active) for layout in (case.layout, result))
         assert case.bucket_consumers is not None
         assert left >= min(before, max(case.bucket_consumers.values(), default=0))
 
@@ -106,31 +106,31 @@ HOT_AND_COLD = {0: load(15_000), 1: load(14_000), **{key: load(10) for key in ra
         ({"maxDagDepth": 0}, 0),
     ],
 )
-def test_room_is_made_as_far_as_merges_may_go(policy: dict[str, Any], merges: int) -> None:
-    given = {"maxSegments": 8, "mergeAtMaxSegments": True, "maxActionsPerTick": 8, **policy}
-    case = snapshot(8, HOT_AND_COLD, given, stream_consumers={"s": 7})
+def test_capacity_merges_respect_policy_limits(policy: dict[str, Any], merges: int) -> None:
+    override = {"maxSegments": 8, "mergeAtMaxSegments": True, "maxActionsPerTick": 8, **policy}
+    case = snapshot(8, HOT_AND_COLD, override, stream_consumers={"s": 7})
     decision = decide(case, NOW_MS)
     assert len(decision.actions) == merges
     assert GuardCode.MAX_SEGMENTS in [guard.code for guard in decision.held_by]
     if "maxDagDepth" in policy:
-        told = [(guard.code, guard.rule) for guard in decision.held_by]
-        assert (GuardCode.MAX_DAG_DEPTH, "makes-room") in told
+        guards = [(guard.code, guard.rule) for guard in decision.held_by]
+        assert (GuardCode.MAX_DAG_DEPTH, "free-capacity") in guards
 
 
-def test_no_room_is_made_by_what_a_dominant_key_would_be_cut_out_of_again() -> None:
+def test_capacity_merge_preserves_dominant_key_isolation() -> None:
     layout = Layout.initial(1, OLD_MS)
     layout = layout.apply(layout.plan_split(0, (1, 2, 0x8000)), OLD_MS).prune(0)
     loads = {1: load(100), 2: load(6_500), 3: load(100), 4: load(10_500)}
     heat = {key: [record.rates.msg_rate_in / 32] * 32 for key, record in loads.items()}
     policy = {"maxSegments": 4, "mergeAtMaxSegments": True, "mergeMsgRateInThreshold": 0}
     assert decide(snapshot(layout, loads, policy, heat=heat), NOW_MS).action == Merge((1, 2))
-    alone = {**policy, "isolateDominantKey": True, "dominantKeyShare": 0.375}
-    decision = decide(snapshot(layout, loads, alone, heat=heat), NOW_MS)
+    isolating = {**policy, "isolateDominantKey": True, "dominantKeyShare": 0.375}
+    decision = decide(snapshot(layout, loads, isolating, heat=heat), NOW_MS)
     assert decision.action is None
-    assert (GuardCode.DOMINANT_KEY, "makes-room") in [(each.code, each.rule) for each in decision.held_by]
+    assert (GuardCode.DOMINANT_KEY, "free-capacity") in [(each.code, each.rule) for each in decision.held_by]
 
 
-def test_merges_of_one_decision_leave_each_consumer_an_entry_bucket() -> None:
+def test_combined_merges_leave_a_bucket_per_consumer() -> None:
     layout = Layout.initial(4, OLD_MS, bucket_budget=256)
     policy = {"entryBucketLane": True, "maxActionsPerTick": 2}
     for consumers, merges in ((128, 2), (129, 1), (150, 1), (193, 0)):

@@ -1,4 +1,4 @@
-"""The settings of PIP-483 by their names and in their units."""
+"""Parsing of PIP-483 broker settings."""
 
 from typing import Any
 
@@ -30,20 +30,18 @@ PIP_483 = {
 
 
 @pytest.mark.parametrize(("name", "written"), PIP_483.items())
-def test_each_setting_of_the_proposal_is_known_and_read_as_it_is_written(
-    name: str, written: tuple[str, str, Any]
-) -> None:
+def test_each_pip_483_setting_is_parsed(name: str, written: tuple[str, str, Any]) -> None:
     text, field, value = written
     assert SETTINGS[name] == field
     assert policy_defaults({name: text}) == {field: value}
 
 
-def test_the_defaults_of_the_proposal_are_those_without_any_setting() -> None:
+def test_built_in_defaults_match_pip_483() -> None:
     written = {name: text for name, (text, _, _) in PIP_483.items()}
     assert resolve(defaults=policy_defaults(written)).policy == resolve().policy
 
 
-def test_a_setting_is_a_default_and_gives_way_to_all_else() -> None:
+def test_overrides_and_profiles_take_precedence_over_settings() -> None:
     defaults = policy_defaults({"scalableTopicMaxSegments": "128", "scalableTopicSplitCooldown": "2m"})
     effective = resolve(namespace={"maxSegments": 9}, defaults=defaults)
     assert (effective.policy.max_segments, effective.policy.split_cooldown_seconds) == (9, 120)
@@ -55,23 +53,23 @@ def test_a_setting_is_a_default_and_gives_way_to_all_else() -> None:
 
 
 @pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "nan", "true"])
-def test_what_cannot_be_read_is_refused(text: str) -> None:
+def test_malformed_setting_is_rejected(text: str) -> None:
     with pytest.raises(MalformedPolicy, match="maxSegments"):
         policy_defaults({"scalableTopicMaxSegments": text})
 
 
-def test_what_contradicts_itself_is_refused() -> None:
+def test_contradictory_settings_are_rejected() -> None:
     with pytest.raises(PolicyInvalid, match="minSegments"):
         policy_defaults({"scalableTopicMaxSegments": "2", "scalableTopicMinSegments": "4"})
 
 
-def test_the_change_that_is_worth_a_write() -> None:
+def test_change_threshold_accepts_percentage_or_fraction() -> None:
     assert change_threshold({}) == 0.25
     assert change_threshold({"scalableTopicLoadReportRateChangeThreshold": "10%"}) == 0.1
     assert change_threshold({"scalableTopicLoadReportRateChangeThreshold": "0.5"}) == 0.5
 
 
 @pytest.mark.parametrize("text", ["a lot", "-5%", "true", "25 percent"])
-def test_a_change_that_cannot_be_read_is_refused(text: str) -> None:
+def test_malformed_change_threshold_is_rejected(text: str) -> None:
     with pytest.raises(MalformedPolicy, match="scalableTopicLoadReportRateChangeThreshold"):
         change_threshold({"scalableTopicLoadReportRateChangeThreshold": text})

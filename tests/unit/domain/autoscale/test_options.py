@@ -1,4 +1,4 @@
-"""The options beyond PIP-483: what each does alone, and what all of them never do."""
+"""Policy options that extend PIP-483, individually and in combination."""
 
 from dataclasses import replace
 from typing import Any
@@ -19,7 +19,6 @@ FULL = HashRange(0, 65_535)
 
 
 def peak(rate: float, until_ms: int = NOW_MS + 10 * MINUTE_MS) -> Peak:
-    """Give a peak of messages in."""
     return Peak(SegmentRates(rate), until_ms)
 
 
@@ -33,9 +32,7 @@ def peak(rate: float, until_ms: int = NOW_MS + 10 * MINUTE_MS) -> Peak:
         (1e9, {"maxSplitChildren": 16, "maxSegments": 5}, 5),
     ],
 )
-def test_a_hot_segment_is_cut_into_as_many_as_its_load_asks_for(
-    rate: float, policy: dict[str, Any], children: int
-) -> None:
+def test_child_count_scales_with_load(rate: float, policy: dict[str, Any], children: int) -> None:
     case = snapshot(1, {0: load(rate)}, policy)
     action = decide(case, NOW_MS).action
     assert isinstance(action, Split)
@@ -45,9 +42,7 @@ def test_a_hot_segment_is_cut_into_as_many_as_its_load_asks_for(
 
 
 @pytest.mark.parametrize(("actions", "expected"), [(1, (1,)), (2, (1, 3)), (9, (1, 3, 0))])
-def test_several_hot_segments_are_split_at_once_the_hottest_first(
-    actions: int, expected: tuple[int, ...]
-) -> None:
+def test_multiple_splits_are_ordered_by_load(actions: int, expected: tuple[int, ...]) -> None:
     loads = {0: load(11_000), 1: load(30_000), 2: load(9_000), 3: load(20_000)}
     decision = decide(snapshot(4, loads, {"maxActionsPerTick": actions}), NOW_MS)
     assert decision.segment_ids == expected
@@ -60,18 +55,18 @@ def test_consumers_get_their_segments_in_one_decision() -> None:
     assert [len(action.cuts) for action in decision.actions if isinstance(action, Split)] == [3, 3]
 
 
-def test_cuts_go_where_the_load_lies_and_say_when_that_is_not_known() -> None:
+def test_balanced_split_uses_heat_or_reports_fallback() -> None:
     heat = {0: [3.0, 1.0, 0.0, 0.0]}
     case = snapshot(1, {0: load(12_000)}, {"loadBalancedSplit": True}, heat=heat)
     assert decide(case, NOW_MS).action == Split(0, (10_923,))
     unknown = decide(snapshot(1, {0: load(12_000)}, {"loadBalancedSplit": True}), NOW_MS)
     assert unknown.action == Split(0)
     assert unknown.fired is not None
-    assert "not known" in unknown.fired.detail
+    assert "distribution is unknown" in unknown.fired.detail
 
 
 @given(st.lists(st.floats(0, 1e9), min_size=1, max_size=64), st.integers(2, 20), st.integers(2, 65_536))
-def test_balanced_cuts_are_legal(heat: list[float], children: int, size: int) -> None:
+def test_balanced_cuts_are_valid_boundaries(heat: list[float], children: int, size: int) -> None:
     hash_range = HashRange(65_536 - size, 65_535)
     if sum(heat) > 0:
         cuts = balanced_cuts(hash_range, heat, children)
@@ -80,7 +75,7 @@ def test_balanced_cuts_are_legal(heat: list[float], children: int, size: int) ->
 
 @pytest.mark.parametrize("segments", [1, 8])
 @pytest.mark.parametrize("hot", [0, 1, 777, 40_000, 65_535])
-def test_a_key_with_most_of_the_load_is_alone_within_three_actions(segments: int, hot: int) -> None:
+def test_dominant_key_is_isolated_within_three_splits(segments: int, hot: int) -> None:
     layout, actions = Layout.initial(segments, OLD_MS), 0
     while layout.find_active(hot).hash_range.size > 1:
         loads, heat = {}, {}
@@ -88,7 +83,7 @@ def test_a_key_with_most_of_the_load_is_alone_within_three_actions(segments: int
             even = 4_800 * each.hash_range.size / 65_536 / 32
             heat[each.segment_id] = [even] * 32
             if each.hash_range.contains(hot):
-                heat[each.segment_id][each.hash_range.part_of(hot, 32)] += 7_200
+                heat[each.segment_id][each.hash_range.part_index(hot, 32)] += 7_200
             loads[each.segment_id] = load(sum(heat[each.segment_id]))
         case = snapshot(layout, loads, {"profile": "recommended"}, heat=heat)
         (action,) = decide(case, NOW_MS).actions
@@ -99,11 +94,11 @@ def test_a_key_with_most_of_the_load_is_alone_within_three_actions(segments: int
 
 
 @given(st.integers(2, 65_536), st.integers(1, 64), st.data())
-def test_the_hottest_part_is_found_and_can_be_cut_out(size: int, parts: int, data: st.DataObject) -> None:
+def test_hottest_part_can_be_isolated(size: int, parts: int, data: st.DataObject) -> None:
     hash_range = HashRange(0, size - 1)
     hot = data.draw(st.integers(0, size - 1))
     heat = [0.0] * parts
-    heat[hash_range.part_of(hot, parts)] = 1.0
+    heat[hash_range.part_index(hot, parts)] = 1.0
     part, rate = hottest_part(hash_range, heat)
     assert part.contains(hot)
     assert rate == 1.0
@@ -112,7 +107,7 @@ def test_the_hottest_part_is_found_and_can_be_cut_out(size: int, parts: int, dat
     assert any(each.contains(hot) for each in hash_range.split_at(cuts))
 
 
-def test_a_rise_is_split_for_before_it_comes() -> None:
+def test_look_ahead_splits_before_the_threshold() -> None:
     trends = {0: Trend(SegmentRates(8_000), (50.0, 0.0, 0.0, 0.0))}
     assert decide(snapshot(1, {0: load(8_000)}, trends=trends), NOW_MS).action is None
     ahead = {"lookAheadSeconds": 60}
@@ -134,9 +129,7 @@ def test_a_rise_is_split_for_before_it_comes() -> None:
         ({"mergePeakSeconds": 600}, []),
     ],
 )
-def test_runs_of_neighbours_merge_as_far_as_they_fit(
-    policy: dict[str, Any], merged: list[tuple[int, ...]]
-) -> None:
+def test_merge_run_length_follows_policy(policy: dict[str, Any], merged: list[tuple[int, ...]]) -> None:
     case = snapshot(8, {each: load(900) for each in range(8)}, policy, stream_consumers={"s": 4})
     decision = decide(case, NOW_MS)
     assert [action.segment_ids for action in decision.actions] == merged
@@ -144,9 +137,7 @@ def test_runs_of_neighbours_merge_as_far_as_they_fit(
 
 
 @pytest.mark.parametrize(("share", "high", "low"), [(0.5, 4_000, 2_000), (0, 1_000, 999)])
-def test_peaks_hold_a_merge_back_until_so_many_have_passed_that_the_rest_allows_it(
-    share: float, high: float, low: float
-) -> None:
+def test_recent_peaks_block_merge_until_they_expire(share: float, high: float, low: float) -> None:
     policy = {"mergeTargetShare": share, "mergePeakSeconds": 600}
     later = NOW_MS + 7 * MINUTE_MS
     peaks = {
@@ -161,8 +152,8 @@ def test_peaks_hold_a_merge_back_until_so_many_have_passed_that_the_rest_allows_
     assert decide(case, later).action == Merge((0, 1))
 
 
-def test_a_split_provides_for_the_cooldown_that_it_begins() -> None:
-    """It is as wide as the load at its end asks for, and takes along what would be hot by then."""
+def test_split_is_sized_for_load_at_end_of_cooldown() -> None:
+    """Segments that will become hot during the cooldown are split in the same decision."""
     policy = {
         "lookAheadSeconds": 20,
         "splitCooldownSeconds": 100,
@@ -183,38 +174,44 @@ def test_a_split_provides_for_the_cooldown_that_it_begins() -> None:
 
 
 @pytest.mark.parametrize(
-    ("room", "children"), [(2, [2, 2, 2]), (3, [2, 2, 2]), (5, [4, 2, 2]), (7, [4, 4, 2]), (99, [8, 8, 8])]
+    ("headroom", "children"),
+    [(2, [2, 2, 2]), (3, [2, 2, 2]), (5, [4, 2, 2]), (7, [4, 4, 2]), (99, [8, 8, 8])],
 )
-def test_where_there_is_no_room_for_all_the_fullest_children_are_halved_first(
-    room: int, children: list[int]
-) -> None:
-    """A split too many is left out; it comes last."""
+def test_limited_segment_budget_goes_to_hottest_segments(headroom: int, children: list[int]) -> None:
     loads = {0: load(60_000), 1: load(50_000), 2: load(42_000)}
-    policy = {"maxSegments": 3 + room, "maxSplitChildren": 8, "splitTargetShare": 1, "maxActionsPerTick": 9}
+    policy = {
+        "maxSegments": 3 + headroom,
+        "maxSplitChildren": 8,
+        "splitTargetShare": 1,
+        "maxActionsPerTick": 9,
+    }
     decision = decide(snapshot(3, loads, policy), NOW_MS)
-    found = [max(2, len(each.cuts) + 1) for each in decision.actions if isinstance(each, Split)]
-    assert found == children[: 2 if room == 2 else 3]
+    counts = [max(2, len(each.cuts) + 1) for each in decision.actions if isinstance(each, Split)]
+    assert counts == children[: 2 if headroom == 2 else 3]
 
 
-ALONE = {"isolateDominantKey": True, "mergeTargetShare": 0.9, "mergeWindowSeconds": 0, "minSegments": 1}
+ISOLATION_POLICY = {
+    "isolateDominantKey": True,
+    "mergeTargetShare": 0.9,
+    "mergeWindowSeconds": 0,
+    "minSegments": 1,
+}
 
 
 @pytest.mark.parametrize(("rate", "merges"), [(6_000, False), (2_000, True)])
-def test_a_key_that_dominates_its_topic_is_not_merged_only_to_be_cut_out_again(
-    rate: float, merges: bool
-) -> None:
-    """Below half of a split threshold it would not be cut out, and may merge."""
+def test_isolated_dominant_key_is_not_merged(rate: float, merges: bool) -> None:
+    """Below half of the split threshold, the key would not be isolated again and can merge."""
     layout = Layout.initial(1, OLD_MS)
     layout = layout.apply(layout.plan_split(0, (0x4000, 0x4001)), OLD_MS).prune(0)
     loads = {1: load(500), 2: load(rate), 3: load(500)}
     heat = {key: [record.rates.msg_rate_in / 32] * 32 for key, record in loads.items()}
-    decision = decide(snapshot(layout, loads, ALONE, heat=heat), NOW_MS)
+    decision = decide(snapshot(layout, loads, ISOLATION_POLICY, heat=heat), NOW_MS)
     assert (decision.action is not None) == merges
     assert (GuardCode.DOMINANT_KEY in [guard.code for guard in decision.held_by]) != merges
 
 
-def test_room_is_made_for_what_can_be_split_and_only_when_nothing_else_holds_it_back() -> None:
-    """A segment of a single hash stays the hottest whatever is merged; it asks for no room."""
+def test_capacity_merge_requires_an_otherwise_eligible_split() -> None:
+    """A single-hash segment cannot split, so it never triggers a capacity merge."""
     layout = Layout.initial(1, OLD_MS)
     layout = layout.apply(layout.plan_split(0, (1, 0x4000, 0x8000)), OLD_MS).prune(0)
     policy = {"maxSegments": 4, "mergeAtMaxSegments": True, "maxActionsPerTick": 4}
@@ -227,18 +224,18 @@ def test_room_is_made_for_what_can_be_split_and_only_when_nothing_else_holds_it_
     assert decide(replace(case, last_split_at_ms=NOW_MS - 1_000), NOW_MS).action is None
 
 
-def test_at_the_cap_cold_neighbours_make_room_for_a_hot_segment() -> None:
+def test_cold_pair_merges_to_free_capacity_at_max_segments() -> None:
     loads = {0: load(30_000), 1: load(2_000), 2: load(2_500), 3: load(9_000)}
     policy = {"maxSegments": 4, "mergeAtMaxSegments": True}
     decision = decide(snapshot(4, loads, policy, last_merge_at_ms=NOW_MS), NOW_MS)
-    assert (decision.action, decision.rule) == (Merge((1, 2)), "makes-room")
+    assert (decision.action, decision.rule) == (Merge((1, 2)), "free-capacity")
     even = {each: load(11_000) for each in range(4)}
     assert decide(snapshot(4, even, policy), NOW_MS).action is None
 
 
 rates = st.floats(0, 1e6)
 records = st.builds(load, rates, rates, rates, rates, st.integers(OLD_MS, NOW_MS))
-instants = st.integers(NOW_MS - MINUTE_MS, NOW_MS + 30 * MINUTE_MS)
+timestamps = st.integers(NOW_MS - MINUTE_MS, NOW_MS + 30 * MINUTE_MS)
 FRACTIONS = st.sampled_from([0.1, 0.5, 0.75, 1.0])
 
 
@@ -279,14 +276,14 @@ def snapshots(draw: st.DrawFn) -> Snapshot:
         draw(policies()),
         heat=draw(st.dictionaries(ids, heats, max_size=4)),
         trends=draw(st.dictionaries(ids, trends, max_size=4)),
-        peaks=draw(st.dictionaries(ids, st.lists(st.builds(peak, rates, instants), max_size=3))),
+        peaks=draw(st.dictionaries(ids, st.lists(st.builds(peak, rates, timestamps), max_size=3))),
         stream_consumers=draw(st.dictionaries(st.sampled_from("ab"), st.integers(0, 40))),
         load_known=draw(st.booleans()),
     )
 
 
 @given(snapshots())
-def test_actions_are_disjoint_legal_bounded_and_the_same_each_time(case: Snapshot) -> None:
+def test_actions_are_disjoint_valid_bounded_and_deterministic(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)
     assert decision == decide(case, NOW_MS)
     assert len(decision.actions) == len(decision.fired_by) <= case.policy.max_actions_per_tick
@@ -306,7 +303,7 @@ def test_actions_are_disjoint_legal_bounded_and_the_same_each_time(case: Snapsho
     assert decision.explanation["key"] == decision.key
 
 
-def test_heat_is_summed_once_however_many_runs_may_merge() -> None:
+def test_heat_lookups_are_linear_in_segment_count() -> None:
     reads: list[int] = []
 
     class Heat(dict[int, tuple[float, ...]]):

@@ -1,4 +1,4 @@
-"""What holds for every decision of the autoscaler, whatever the snapshot."""
+"""Properties of autoscaler decisions for arbitrary snapshots."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,7 +9,7 @@ from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, OLD_MS, load, s
 
 rates = st.floats(0, 1e9)
 records = st.builds(load, rates, rates, rates, rates, st.integers(OLD_MS, NOW_MS))
-instants = st.none() | st.integers(OLD_MS, NOW_MS + MINUTE_MS)
+timestamps = st.none() | st.integers(OLD_MS, NOW_MS + MINUTE_MS)
 
 
 @st.composite
@@ -21,15 +21,15 @@ def snapshots(draw: st.DrawFn) -> Snapshot:
         draw(st.dictionaries(st.integers(0, segments - 1), records)),
         policy,
         stream_consumers=draw(st.dictionaries(st.sampled_from("abc"), st.integers(0, 20))),
-        last_split_at_ms=draw(instants),
-        last_merge_at_ms=draw(instants),
+        last_split_at_ms=draw(timestamps),
+        last_merge_at_ms=draw(timestamps),
         operations_in_flight=draw(st.integers(0, 1)),
         load_known=draw(st.booleans()),
     )
 
 
 @given(snapshots())
-def test_a_decision_is_total_deterministic_explained_and_within_bounds(case: Snapshot) -> None:
+def test_decision_is_deterministic_explained_and_within_limits(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)
     assert decision == decide(case, NOW_MS)
     active = {segment.segment_id for segment in case.layout.active}
@@ -47,7 +47,7 @@ def test_a_decision_is_total_deterministic_explained_and_within_bounds(case: Sna
 
 
 @given(snapshots())
-def test_what_time_alone_lifts_is_lifted_at_the_named_instant(case: Snapshot) -> None:
+def test_action_fires_at_next_eligible_time(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)
     if decision.next_eligible_at_ms is not None and not case.operations_in_flight:
         assert decide(case, decision.next_eligible_at_ms).action is not None

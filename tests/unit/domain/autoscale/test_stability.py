@@ -1,4 +1,4 @@
-"""What the clock alone brings about: nothing happens between a look and the next instant that it names."""
+"""With unchanged inputs, no action can fire before a reported guard expires."""
 
 from dataclasses import replace
 from typing import Any
@@ -13,17 +13,17 @@ from scalable.domain.load.rates import Peak, SegmentRates, Trend
 from scalable.domain.topics.layout import Layout
 from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, load, snapshot
 
-LOOKS = 60
+MAX_EVALUATIONS = 60
 LATEST_MS = NOW_MS + 60 * MINUTE_MS
 RATES = st.sampled_from([0.0, 0.0, 300.0, 500.0, 900.0, 2_500.0, 6_000.0])
 HOT = st.sampled_from([0.0] * 20 + [12_000.0])
 
 
-def instants(first_minute: int, last_minute: int) -> st.SearchStrategy[int]:
+def timestamps(first_minute: int, last_minute: int) -> st.SearchStrategy[int]:
     return st.integers(first_minute, last_minute).map(lambda minute: NOW_MS + minute * MINUTE_MS)
 
 
-PEAKS = st.lists(st.builds(Peak, st.builds(SegmentRates, RATES), instants(-1, 25)), max_size=3)
+PEAKS = st.lists(st.builds(Peak, st.builds(SegmentRates, RATES), timestamps(-1, 25)), max_size=3)
 
 
 @st.composite
@@ -47,72 +47,71 @@ def policies(draw: st.DrawFn) -> dict[str, Any]:
 
 
 @st.composite
-def waiting(draw: st.DrawFn) -> Snapshot:
-    """Give a topic of which much is young, lately changed, lately busy, or just after a change."""
+def guarded_topics(draw: st.DrawFn) -> Snapshot:
+    """Generate topics that are likely to have time-based guards."""
     count = draw(st.integers(2, 8))
     layout = Layout.initial(count, NOW_MS)
     segments = {
-        key: replace(segment, created_at_ms=draw(instants(-20, 0)))
+        key: replace(segment, created_at_ms=draw(timestamps(-20, 0)))
         for key, segment in layout.segments.items()
     }
     rates = {key: draw(RATES) + draw(HOT) for key in range(count)}
     return snapshot(
         replace(layout, segments=segments),
-        {key: load(rate, at_ms=draw(instants(-10, 0))) for key, rate in rates.items()},
+        {key: load(rate, at_ms=draw(timestamps(-10, 0))) for key, rate in rates.items()},
         draw(policies()),
         heat={key: [rate / 32] * 32 for key, rate in rates.items()},
         trends={key: Trend(SegmentRates(rate)) for key, rate in rates.items()},
         peaks=draw(st.dictionaries(st.integers(0, count - 1), PEAKS, min_size=count - 1)),
         stream_consumers=draw(st.dictionaries(st.sampled_from("ab"), st.integers(0, count + 1))),
-        last_split_at_ms=draw(st.none() | instants(-10, 0)),
-        last_merge_at_ms=draw(st.none() | instants(-10, 0)),
-        last_rebucket_at_ms=draw(st.none() | instants(-10, 0)),
+        last_split_at_ms=draw(st.none() | timestamps(-10, 0)),
+        last_merge_at_ms=draw(st.none() | timestamps(-10, 0)),
+        last_rebucket_at_ms=draw(st.none() | timestamps(-10, 0)),
         operations_in_flight=int(draw(st.integers(0, 9)) == 0),
     )
 
 
-def next_look_ms(decision: Decision) -> int:
-    """Give the first instant at which a guard lets go."""
-    named = (guard.next_eligible_at_ms for guard in decision.held_by)
-    return min((at_ms for at_ms in named if at_ms is not None), default=LATEST_MS)
+def next_expiry_ms(decision: Decision) -> int:
+    """Return the earliest guard expiry."""
+    expiries = (guard.next_eligible_at_ms for guard in decision.held_by)
+    return min((at_ms for at_ms in expiries if at_ms is not None), default=LATEST_MS)
 
 
-@given(waiting(), st.floats(0, 1, exclude_max=True))
-def test_nothing_is_done_between_a_look_and_the_instant_that_it_names(case: Snapshot, part: float) -> None:
-    """Followed from look to look until something is done, or nothing will be without a change."""
+@given(guarded_topics(), st.floats(0, 1, exclude_max=True))
+def test_no_action_fires_before_next_guard_expiry(case: Snapshot, part: float) -> None:
     at_ms = NOW_MS
-    for look in range(LOOKS):
+    for evaluation in range(MAX_EVALUATIONS):
         decision = decide(case, at_ms)
         if decision.action or at_ms >= LATEST_MS:
-            event(f"{decision.rule} at look {look}")
+            event(f"{decision.rule} at evaluation {evaluation}")
             return
-        following_ms = next_look_ms(decision)
+        following_ms = next_expiry_ms(decision)
         assert following_ms > at_ms
         between_ms = at_ms + int(part * (following_ms - at_ms))
         assert decide(case, between_ms).action is None
         assert decide(case, following_ms - 1).action is None
         at_ms = following_ms
-    raise AssertionError("the looks come to no end")
+    raise AssertionError("the evaluations did not converge")
 
 
-@given(waiting())
-def test_what_is_told_to_be_eligible_at_an_instant_is(case: Snapshot) -> None:
+@given(guarded_topics())
+def test_action_fires_at_next_eligible_time(case: Snapshot) -> None:
     decision = decide(case, NOW_MS)
     if decision.next_eligible_at_ms is not None:
         event(decision.rule)
         assert decide(case, decision.next_eligible_at_ms).action is not None
 
 
-@pytest.mark.parametrize("held", [{"policy": {"enabled": False}}, {"operations_in_flight": 1}])
-def test_no_instant_is_told_while_the_whole_topic_is_held(held: dict[str, Any]) -> None:
+@pytest.mark.parametrize("blocker", [{"policy": {"enabled": False}}, {"operations_in_flight": 1}])
+def test_topic_wide_guard_has_no_next_eligible_time(blocker: dict[str, Any]) -> None:
     hot = {0: load(20_000)}
     assert decide(snapshot(1, hot, last_split_at_ms=NOW_MS), NOW_MS).next_eligible_at_ms is not None
-    decision = decide(snapshot(1, hot, last_split_at_ms=NOW_MS, **held), NOW_MS)
+    decision = decide(snapshot(1, hot, last_split_at_ms=NOW_MS, **blocker), NOW_MS)
     assert GuardCode.SPLIT_COOLDOWN in [guard.code for guard in decision.held_by]
     assert decision.next_eligible_at_ms is None
 
 
-def test_a_pair_that_waits_for_its_young_neighbours_tells_when_they_are_old_enough() -> None:
+def test_run_is_eligible_when_its_youngest_segment_is_old_enough() -> None:
     layout = Layout.initial(4, NOW_MS - 3_600_000)
     young = {key: replace(layout.segments[key], created_at_ms=NOW_MS - key * 1_000) for key in (2, 3)}
     layout = replace(layout, segments={**layout.segments, **young})
@@ -126,14 +125,14 @@ def test_a_pair_that_waits_for_its_young_neighbours_tells_when_they_are_old_enou
     assert decide(case, decision.next_eligible_at_ms).action == Merge((0, 1, 2, 3))
 
 
-def test_a_run_that_no_time_makes_long_enough_says_so() -> None:
+def test_short_run_is_reported() -> None:
     loads = {0: load(10), 1: load(10), 2: load(9_000), 3: load(10), 4: load(10)}
     policy = {"minMergeSegments": 4, "maxMergeSegments": 4}
     decision = decide(snapshot(5, loads, policy), NOW_MS)
     assert [(guard.code, guard.current, guard.threshold) for guard in decision.held_by] == [
         (GuardCode.RUN_TOO_SHORT, 2, 4)
     ]
-    policy = {"minMergeSegments": 5, "maxMergeSegments": 3}  # of two levels: runs of three would do
-    (held,) = decide(snapshot(5, loads, policy), NOW_MS).held_by
-    assert (held.code, held.current, held.threshold) == (GuardCode.RUN_TOO_SHORT, 2, 3)
+    policy = {"minMergeSegments": 5, "maxMergeSegments": 3}  # The minimum is clamped to 3.
+    (blocker,) = decide(snapshot(5, loads, policy), NOW_MS).held_by
+    assert (blocker.code, blocker.current, blocker.threshold) == (GuardCode.RUN_TOO_SHORT, 2, 3)
     assert decision.next_eligible_at_ms is None

@@ -1,4 +1,4 @@
-"""Pulsar 5.0's test vectors of its evaluator, by number, in the profile `pulsar-5.0`."""
+"""Pulsar 5.0 evaluator test vectors, run with the `pulsar-5.0` profile."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -22,7 +22,7 @@ def pulsar(
     budget: int = 4,
     **rest: Any,
 ) -> Snapshot:
-    """Give a snapshot in Pulsar's profile; the segments share a budget of entry buckets."""
+    """Build a `pulsar-5.0` snapshot whose segments share `budget` entry buckets."""
     layout = (
         segments if isinstance(segments, Layout) else Layout.initial(segments, OLD_MS, bucket_budget=budget)
     )
@@ -97,7 +97,7 @@ CASES: list[tuple[str, Snapshot, Action | None, str | None]] = [
 @pytest.mark.parametrize(
     ("case", "action", "rule"), [pytest.param(*case, id=f"vector {n}") for n, *case in CASES]
 )
-def test_vector_of_the_evaluator(case: Snapshot, action: Action | None, rule: str | None) -> None:
+def test_evaluator_vector(case: Snapshot, action: Action | None, rule: str | None) -> None:
     decision = decide(case, NOW_MS)
     assert decision.action == action
     if rule:
@@ -116,12 +116,11 @@ def test_vector_of_the_evaluator(case: Snapshot, action: Action | None, rule: st
         (71, 1_000, 1_250, False),
     ],
 )
-def test_vector_of_the_reporter(number: int, before: float, after: float, written: bool) -> None:
+def test_reporter_vector(number: int, before: float, after: float, written: bool) -> None:
     assert is_material(SegmentRates(before), SegmentRates(after)) is written, number
 
 
-def test_groups_that_share_no_buckets_drive_splits_alone() -> None:
-    """Consumers of CHECKPOINT groups count for the split lane, not for entry buckets."""
+def test_non_key_shared_consumers_trigger_splits_but_not_rebuckets() -> None:
     cold = pulsar(1, stream_consumers=consumers(5), bucket_consumers={})
     assert decide(cold, NOW_MS).action is None
     busy = pulsar(1, {0: load(1_500)}, stream_consumers=consumers(5), bucket_consumers={})
@@ -129,16 +128,16 @@ def test_groups_that_share_no_buckets_drive_splits_alone() -> None:
 
 
 @pytest.mark.parametrize(
-    ("segments", "wanting", "each"), [(5, 2_600, 512), (8, 4_097, 512), (100, 3_300, 32)]
+    ("segments", "consumer_count", "bucket_count"), [(5, 2_600, 512), (8, 4_097, 512), (100, 3_300, 32)]
 )
-def test_as_many_entry_buckets_as_a_topic_may_have_are_better_than_none(
-    segments: int, wanting: int, each: int
+def test_rebucket_is_capped_by_topic_bucket_limit(
+    segments: int, consumer_count: int, bucket_count: int
 ) -> None:
-    case = pulsar(segments, stream_consumers=consumers(wanting))
-    assert decide(case, NOW_MS).action == Rebucket(tuple(range(segments)), each)
+    case = pulsar(segments, stream_consumers=consumers(consumer_count))
+    assert decide(case, NOW_MS).action == Rebucket(tuple(range(segments)), bucket_count)
 
 
-def test_a_rebucket_held_by_its_cooldown_names_the_instant() -> None:
+def test_rebucket_cooldown_reports_next_eligible_time() -> None:
     case = pulsar(1, stream_consumers=consumers(5), last_rebucket_at_ms=HALF_A_MINUTE_AGO)
     decision: Decision = decide(case, NOW_MS)
     assert decision.next_eligible_at_ms == NOW_MS + MINUTE_MS // 2

@@ -1,4 +1,4 @@
-"""Loads: what is readable, and which change is worth a report; numbers are those of Pulsar's test vectors."""
+"""Rate validation and material changes. Numbered cases are Pulsar test vectors."""
 
 import pytest
 from hypothesis import given
@@ -32,14 +32,14 @@ def test_material_changes(before: float, after: float, written: bool, metric: in
 
 
 @given(rates)
-def test_the_first_report_is_written_and_a_repeat_is_not(current: SegmentRates) -> None:
+def test_first_report_is_material_and_repeat_is_not(current: SegmentRates) -> None:
     assert is_material(None, current)
     assert not is_material(current, current)
 
 
 @pytest.mark.parametrize("rate", [float("nan"), float("inf"), -float("inf"), -1.0, -1e-9])
 @pytest.mark.parametrize("metric", range(4))
-def test_impossible_rates_are_refused(rate: float, metric: int) -> None:
+def test_negative_and_non_finite_rates_are_rejected(rate: float, metric: int) -> None:
     with pytest.raises(MalformedLoadReport) as caught:
         SegmentRates(*(rate if position == metric else 0.0 for position in range(4)))
     assert METRICS[metric] in caught.value.problem

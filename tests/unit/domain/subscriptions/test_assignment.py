@@ -1,4 +1,4 @@
-"""Which segments are open, and who reads them; numbers are those of Pulsar's test vectors."""
+"""Segment readability and consumer assignment. Numbered cases are Pulsar test vectors."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -15,8 +15,8 @@ from scalable.domain.subscriptions.assignment import (
     KeyT,
     assign,
     assignable,
-    parents_owners,
-    units_of,
+    assignment_units,
+    parent_owners,
     waits_for,
 )
 from scalable.domain.topics.layout import Layout
@@ -33,20 +33,20 @@ def spread(owners: Mapping[int, str], consumers: Sequence[str]) -> int:
 
 
 def moves(before: Mapping[int, str], after: Mapping[int, str], consumers: Sequence[str]) -> int:
-    living = set(consumers)
-    return sum(before.get(key) in living and before[key] != owner for key, owner in after.items())
+    live = set(consumers)
+    return sum(before.get(key) in live and before[key] != owner for key, owner in after.items())
 
 
 def fewest_moves(segment_ids: Sequence[KeyT], consumers: Sequence[str], before: Mapping[KeyT, str]) -> int:
-    """Count the changes of owner that no even assignment can avoid: what each may keep at most is kept."""
-    base, odd = divmod(len(segment_ids), len(consumers))
+    """Return the minimum number of ownership changes that a balanced assignment needs."""
+    base, remainder = divmod(len(segment_ids), len(consumers))
     held = Counter(before[key] for key in segment_ids if before.get(key) in consumers)
-    most_first = sorted(held.values(), reverse=True)
-    kept = sum(min(count, base + (rank < odd)) for rank, count in enumerate(most_first))
-    return sum(most_first) - kept
+    descending = sorted(held.values(), reverse=True)
+    kept = sum(min(count, base + (rank < remainder)) for rank, count in enumerate(descending))
+    return sum(descending) - kept
 
 
-# Open segments.
+# Assignable segments.
 
 
 def test_vector_76_children_wait_until_their_parent_is_drained() -> None:
@@ -55,7 +55,7 @@ def test_vector_76_children_wait_until_their_parent_is_drained() -> None:
     assert set(assignable(layout, [0])) == {1, 2, 3, 4, 5}
 
 
-def test_open_segments_stand_in_the_order_of_start_end_and_id() -> None:
+def test_assignable_segments_are_in_range_order() -> None:
     layout = split(initial(2), 0)
     assert assignable(layout, [0]) == (2, 3, 1)
     assert assignable(split(layout, 1), []) == (0, 1)
@@ -68,13 +68,13 @@ def test_no_generation_is_skipped() -> None:
         assert assignable(layout, drained) == expected
 
 
-def test_a_drained_middle_generation_does_not_open_the_way_around_an_undrained_ancestor() -> None:
+def test_undrained_grandparent_blocks_descendants() -> None:
     layout = split(split(initial(1), 0), 1)
     assert assignable(layout, [1]) == (0,)
     assert waits_for(layout, [1], 3) == (0,)
 
 
-def test_the_child_of_a_merge_waits_for_every_parent() -> None:
+def test_merged_child_waits_for_all_parents() -> None:
     layout = merge(initial(2), 0, 1)
     assert assignable(layout, []) == (0, 1)
     assert assignable(layout, [0]) == (1,)
@@ -82,7 +82,7 @@ def test_the_child_of_a_merge_waits_for_every_parent() -> None:
     assert assignable(layout, [0, 1]) == (2,)
 
 
-def test_a_new_subscription_at_earliest_sees_the_whole_history_in_order() -> None:
+def test_earliest_subscription_reads_history_in_order() -> None:
     layout = merge(split(split(initial(1), 0), 2), 1, 3)
     read: list[int] = []
     while sealed := [key for key in assignable(layout, read) if not layout.get(key).is_active]:
@@ -101,19 +101,19 @@ def test_an_active_segment_cannot_be_drained() -> None:
     assert assignable(initial(2), [0, 1, 99]) == (0, 1)
 
 
-def test_a_seek_back_shuts_descendants_again() -> None:
+def test_seeking_back_blocks_descendants_again() -> None:
     layout = split(split(initial(1), 0), 1)
     assert assignable(layout, [0, 1]) == (3, 4, 2)
     assert assignable(layout, []) == (0,)
 
 
-def test_waiting_for_an_unknown_segment_is_refused() -> None:
+def test_waits_for_rejects_unknown_segment() -> None:
     with pytest.raises(SegmentNotFound):
         waits_for(initial(1), [], 7)
 
 
 @given(st.integers(0, 2**32), st.integers(1, 40), st.data())
-def test_open_means_exactly_that_every_kept_ancestor_is_drained(
+def test_segment_is_assignable_only_when_ancestors_are_drained(
     seed: int, steps: int, data: st.DataObject
 ) -> None:
     random, layout = Random(seed), Layout.initial(2, 0)
@@ -140,16 +140,16 @@ def test_vector_73_two_consumers_take_turns() -> None:
     assert owners == {0: "consumer-1", 1: "consumer-2", 2: "consumer-1", 3: "consumer-2"}
 
 
-def test_without_consumers_nobody_reads() -> None:
+def test_no_consumers_means_no_assignments() -> None:
     assert assign([0, 1], [], {0: "gone"}) == {}
 
 
-def test_consumers_without_a_segment_stand_by() -> None:
+def test_surplus_consumers_get_no_segment() -> None:
     assert assign([7, 3], ["c", "a", "b"], {}) == {7: "a", 3: "b"}
 
 
 @given(st.lists(st.integers(0, 500), unique=True), st.sets(st.sampled_from(NAMES), min_size=1))
-def test_without_history_the_assignment_is_round_robin(segment_ids: list[int], consumers: set[str]) -> None:
+def test_initial_assignment_is_round_robin(segment_ids: list[int], consumers: set[str]) -> None:
     names = sorted(consumers)
     expected = {key: names[turn % len(names)] for turn, key in enumerate(segment_ids)}
     assert assign(segment_ids, consumers, {}) == expected
@@ -160,10 +160,8 @@ def test_without_history_the_assignment_is_round_robin(segment_ids: list[int], c
     st.sets(st.sampled_from("abc"), min_size=1),
     st.dictionaries(st.integers(0, 7), st.sampled_from("abcd")),
 )
-def test_no_even_assignment_moves_fewer_segments(
-    count: int, consumers: set[str], before: dict[int, str]
-) -> None:
-    """Compare with every even assignment there is."""
+def test_assignment_minimizes_moves(count: int, consumers: set[str], before: dict[int, str]) -> None:
+    """Compare against a brute-force search of all balanced assignments."""
     segment_ids, names = list(range(count)), sorted(consumers)
     even = (
         dict(zip(segment_ids, choice, strict=True))
@@ -181,7 +179,7 @@ owner_maps = st.dictionaries(st.integers(0, 60), st.sampled_from([*NAMES, "gone"
 
 
 @given(segment_lists, consumer_sets, owner_maps, owner_maps)
-def test_every_assignment_is_complete_even_minimal_and_settled(
+def test_assignment_is_complete_balanced_minimal_and_stable(
     segment_ids: list[int], consumers: set[str], before: dict[int, str], preferred: dict[int, str]
 ) -> None:
     names = sorted(consumers)
@@ -195,11 +193,11 @@ def test_every_assignment_is_complete_even_minimal_and_settled(
 
 
 def reversed_twice(names: list[str]) -> list[str]:
-    """Give the same consumers in another order and named twice."""
+    """Return the same consumers, reordered and duplicated."""
     return [*reversed(names), *names]
 
 
-def test_the_spread_and_the_moves_while_consumers_come_and_go() -> None:
+def test_joins_and_leaves_keep_balance_with_minimal_moves() -> None:
     segment_ids, owners = list(range(8)), dict[int, str]()
     for count in (1, 2, 3, 4, 5, 6, 7, 6, 5, 4, 3, 2, 1):
         consumers, before = NAMES[:count], owners
@@ -208,7 +206,7 @@ def test_the_spread_and_the_moves_while_consumers_come_and_go() -> None:
         assert moves(before, owners, consumers) == fewest_moves(segment_ids, consumers, before)
 
 
-def test_a_consumer_that_returns_gets_its_fair_share_and_no_more_moves() -> None:
+def test_returning_consumer_gets_its_share_with_minimal_moves() -> None:
     before = assign(list(range(8)), ["a", "b", "c"], {})
     without = assign(list(range(8)), ["b", "c"], before)
     back = assign(list(range(8)), ["a", "b", "c"], without)
@@ -216,7 +214,7 @@ def test_a_consumer_that_returns_gets_its_fair_share_and_no_more_moves() -> None
     assert moves(without, back, ["a", "b", "c"]) == 2
 
 
-def test_drained_parents_weigh_nothing_in_the_balance() -> None:
+def test_drained_parents_do_not_affect_balance() -> None:
     layout = split(split(split(initial(1), 0), 1), 2)
     open_ids = assignable(layout, [0, 1, 2])
     consumers = ["a", "b", "c", "d", "e"]
@@ -225,38 +223,38 @@ def test_drained_parents_weigh_nothing_in_the_balance() -> None:
     assert sorted(owners.values()) == ["a", "b", "c", "d"]
 
 
-def test_a_child_stays_with_the_consumer_of_its_parent_where_that_costs_nothing() -> None:
+def test_children_stay_with_parent_owner() -> None:
     layout = split(initial(2), 1)
     before = {0: "a", 1: "b"}
     open_ids = assignable(layout, [1])
-    keys = units_of(layout, open_ids, key_shared=False)
+    keys = assignment_units(layout, open_ids, key_shared=False)
     held = {BucketKey(segment_id): name for segment_id, name in before.items()}
-    preferred = parents_owners(layout, keys, held)
+    preferred = parent_owners(layout, keys, held)
     assert preferred == {BucketKey(2): "b", BucketKey(3): "b"}
     owners = assign(keys, ["a", "b"], held, preferred)
     assert owners == {BucketKey(0): "a", BucketKey(2): "b", BucketKey(3): "b"}
 
 
-def test_a_consumer_that_must_give_something_up_gives_what_another_is_preferred_for() -> None:
+def test_segments_that_prefer_another_owner_move_first() -> None:
     owners = assign([0, 1, 2, 3], ["a", "b"], dict.fromkeys(range(4), "a"), {0: "b", 1: "b"})
     assert owners == {0: "b", 1: "b", 2: "a", 3: "a"}
 
 
-def test_a_preference_never_costs_balance_or_a_move() -> None:
+def test_balance_and_stickiness_override_preferences() -> None:
     before = {0: "a", 1: "b"}
     owners = assign([0, 1, 2, 3], ["a", "b"], before, {0: "b", 2: "b", 3: "b"})
     assert owners == {0: "a", 1: "b", 2: "b", 3: "a"}
 
 
-def test_the_child_of_a_merge_prefers_the_first_parent_that_had_a_consumer() -> None:
+def test_merged_child_prefers_first_owned_parent() -> None:
     layout = merge(initial(3), 1, 0, 2)
     held = {BucketKey(0): "a", BucketKey(2): "c"}
-    assert parents_owners(layout, [BucketKey(3)], held) == {BucketKey(3): "a"}
-    assert parents_owners(layout, [BucketKey(0), BucketKey(3)], {}) == {}
+    assert parent_owners(layout, [BucketKey(3)], held) == {BucketKey(3): "a"}
+    assert parent_owners(layout, [BucketKey(0), BucketKey(3)], {}) == {}
 
 
-def test_sixty_five_thousand_segments_and_ten_thousand_consumers_are_assigned_at_once() -> None:
-    """Guards the complexity: the time limit is far above n log n and far below n times the consumers."""
+def test_assignment_scales_to_65536_segments_and_10000_consumers() -> None:
+    """A quadratic algorithm would exceed the test timeout."""
     consumers = [f"c{number}" for number in range(10_000)]
     owners = assign(range(65_536), consumers, {})
     after = assign(range(65_536), consumers[1:], owners)

@@ -1,4 +1,4 @@
-"""Ten thousand random steps in a subscription's life, with a book of its own on who may acknowledge what."""
+"""Randomized simulation of a subscription, checking ownership invariants after every step."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from scalable.domain.subscriptions.assignment import BucketKey, assignable, parents_owners, units_of
+from scalable.domain.subscriptions.assignment import BucketKey, assignable, assignment_units, parent_owners
 from scalable.domain.subscriptions.ownership import Ownership, rebalance
 from scalable.domain.topics.layout import Layout
 from tests.unit.domain.subscriptions.test_assignment import fewest_moves
@@ -17,10 +17,10 @@ GRACE_MS = 60_000
 Ownerships = dict[BucketKey, Ownership]
 
 
-class World:
-    """A topic with one subscription whose consumers join, leave, drop, come back, release, drain and seek.
+class SubscriptionModel:
+    """A subscription with random membership changes, layout changes, drains and seeks.
 
-    It keeps its own book on who may acknowledge what, from generations alone, as a segment store does.
+    The model independently records which consumer may acknowledge under each generation.
     """
 
     def __init__(self, seed: int) -> None:
@@ -30,7 +30,7 @@ class World:
         self.layout = Layout.initial(3, 0, bucket_budget=8)
         self.drained: set[int] = set()
         self.consumers: list[str] = []
-        self.gone_at_ms: dict[str, int] = {}
+        self.disconnected_at_ms: dict[str, int] = {}
         self.joined = 0
         self.ownerships: Ownerships = {}
         self.granted: dict[tuple[BucketKey, int], str] = {}
@@ -43,7 +43,7 @@ class World:
                 self.join,
                 self.leave,
                 self.drop,
-                self.come_back,
+                self.reconnect,
                 self.release,
                 self.release,
                 self.split,
@@ -58,7 +58,7 @@ class World:
             ]
         )()
         self.expire()
-        self.settle()
+        self.reconcile()
 
     # Consumers.
 
@@ -74,38 +74,38 @@ class World:
             self.done["leave"] += 1
 
     def drop(self) -> None:
-        """Lose a connection; until the grace is over that changes nothing for anybody."""
-        there = [name for name in self.consumers if name not in self.gone_at_ms]
-        if there:
-            self.gone_at_ms[self.random.choice(there)] = self.now_ms
+        """Disconnect a consumer. It keeps its segments until the grace period ends."""
+        connected = [name for name in self.consumers if name not in self.disconnected_at_ms]
+        if connected:
+            self.disconnected_at_ms[self.random.choice(connected)] = self.now_ms
             self.done["drop"] += 1
 
-    def come_back(self) -> None:
-        if self.gone_at_ms and self.random.random() < 0.3:
-            del self.gone_at_ms[self.random.choice(sorted(self.gone_at_ms))]
-            self.done["come back"] += 1
+    def reconnect(self) -> None:
+        if self.disconnected_at_ms and self.random.random() < 0.3:
+            del self.disconnected_at_ms[self.random.choice(sorted(self.disconnected_at_ms))]
+            self.done["reconnect"] += 1
 
     def expire(self) -> None:
-        for name, at_ms in list(self.gone_at_ms.items()):
+        for name, at_ms in list(self.disconnected_at_ms.items()):
             if self.now_ms - at_ms >= GRACE_MS:
                 self.end(name)
                 self.done["expire"] += 1
 
     def end(self, name: str) -> None:
         self.consumers.remove(name)
-        self.gone_at_ms.pop(name, None)
+        self.disconnected_at_ms.pop(name, None)
 
     def wait(self) -> None:
         self.now_ms += HAND_OVER_MS
 
     def release(self) -> None:
-        asked = sorted(key for key, known in self.ownerships.items() if known.in_hand_over)
-        if asked:
-            key = self.random.choice(asked)
-            known = self.ownerships[key]
-            assert known.owner is not None
-            after = known.released(
-                segment_id=key.segment_id, consumer=known.owner, generation=known.generation
+        releasing = sorted(key for key, state in self.ownerships.items() if state.in_hand_over)
+        if releasing:
+            key = self.random.choice(releasing)
+            state = self.ownerships[key]
+            assert state.owner is not None
+            after = state.released(
+                segment_id=key.segment_id, consumer=state.owner, generation=state.generation
             )
             self.write(key, after)
             self.done["release"] += 1
@@ -134,7 +134,7 @@ class World:
         if oldest:
             self.layout = self.layout.prune(oldest[0])
             self.ownerships = {
-                key: known for key, known in self.ownerships.items() if key.segment_id != oldest[0]
+                key: state for key, state in self.ownerships.items() if key.segment_id != oldest[0]
             }
             self.done["prune"] += 1
 
@@ -148,53 +148,55 @@ class World:
             self.done["drain"] += 1
 
     def seek(self) -> None:
-        """Go back in some segments: what was delivered of them before must not be acknowledged any more."""
+        """Rewind some segments, which must fence acknowledgements of earlier deliveries."""
         if self.random.random() < 0.5:
             return
         moved = set(self.random.sample(sorted(self.layout.segments), min(3, len(self.layout.segments))))
         self.drained -= moved
-        for key, known in list(self.ownerships.items()):
+        for key, state in list(self.ownerships.items()):
             if key.segment_id in moved:
-                self.write(key, known.sought())
-                assert self.ownerships[key].generation > known.generation
+                self.write(key, state.after_seek())
+                assert self.ownerships[key].generation > state.generation
         self.done["seek"] += 1
 
     # Assignment.
 
     def keys(self) -> tuple[BucketKey, ...]:
-        return units_of(self.layout, assignable(self.layout, self.drained), key_shared=self.key_shared)
+        return assignment_units(
+            self.layout, assignable(self.layout, self.drained), key_shared=self.key_shared
+        )
 
-    def settle(self) -> None:
+    def reconcile(self) -> None:
         before, keys = dict(self.ownerships), self.keys()
-        held = {key: known.owner for key, known in before.items() if known.owner is not None}
-        preferred = parents_owners(self.layout, keys, held, key_shared=self.key_shared)
+        held = {key: state.owner for key, state in before.items() if state.owner is not None}
+        preferred = parent_owners(self.layout, keys, held, key_shared=self.key_shared)
         after = self.rebalanced(keys, preferred)
         self.check(before, after, keys, preferred)
-        for key, known in after.items():
-            self.write(key, known)
+        for key, state in after.items():
+            self.write(key, state)
         assert self.rebalanced(keys, preferred) == self.ownerships
 
     def rebalanced(self, keys: Sequence[BucketKey], preferred: Mapping[BucketKey, str]) -> Ownerships:
-        shut = {key for key in self.ownerships if key.segment_id not in self.drained} - set(keys)
+        blocked = {key for key in self.ownerships if key.segment_id not in self.drained} - set(keys)
         return rebalance(
             self.ownerships,
             keys,
             self.consumers,
-            shut=shut,
+            blocked=blocked,
             preferred=preferred,
             now_ms=self.now_ms,
             hand_over_ms=HAND_OVER_MS,
         )
 
-    def write(self, key: BucketKey, known: Ownership) -> None:
-        """Note who may acknowledge under a generation: never two, and a generation never goes back."""
-        if known.owner is not None:
-            holder = self.granted.setdefault((key, known.generation), known.owner)
-            assert holder == known.owner, "two owners under one generation"
-        assert known.generation >= self.ownerships.get(key, Ownership()).generation
-        self.ownerships[key] = known
+    def write(self, key: BucketKey, state: Ownership) -> None:
+        """Record an ownership, asserting that generations never decrease and each has one owner."""
+        if state.owner is not None:
+            holder = self.granted.setdefault((key, state.generation), state.owner)
+            assert holder == state.owner, "two owners under one generation"
+        assert state.generation >= self.ownerships.get(key, Ownership()).generation
+        self.ownerships[key] = state
 
-    # The checker.
+    # Invariants.
 
     def check(
         self,
@@ -203,31 +205,31 @@ class World:
         keys: Sequence[BucketKey],
         preferred: Mapping[BucketKey, str],
     ) -> None:
-        due = {key: self.when_due(known) for key, known in before.items()}
+        due = {key: self.when_due(state) for key, state in before.items()}
         held = {
-            key: known.owner for key, known in due.items() if known.owner in self.consumers and known.owner
+            key: state.owner for key, state in due.items() if state.owner in self.consumers and state.owner
         }
         self.check_closed(before, after, keys)
         for key in set(keys) & set(held):
-            had_its_time = (before[key].release_deadline_ms or self.now_ms + 1) <= self.now_ms
-            assert after[key].owner == held[key] or had_its_time, "a living holder lost a segment unasked"
+            overdue = (before[key].release_deadline_ms or self.now_ms + 1) <= self.now_ms
+            assert after[key].owner == held[key] or overdue, "a live owner lost a segment early"
         if self.consumers:
             goal = {key: after[key].next_owner or after[key].owner or "" for key in keys}
             self.check_balance(held, goal)
             self.check_preferences(held, goal, preferred)
-            promised = {known.next_owner for known in before.values()} | set(preferred.values())
+            promised = {state.next_owner for state in before.values()} | set(preferred.values())
             if not set(held) & set(keys) and not promised & set(self.consumers):
                 self.done["no history"] += 1
                 names = sorted(self.consumers)
                 assert goal == {key: names[turn % len(names)] for turn, key in enumerate(keys)}
 
     def check_closed(self, before: Ownerships, after: Ownerships, keys: Sequence[BucketKey]) -> None:
-        """What may not be read has no owner, and what was shut again refuses its former one's late acks."""
-        for key, known in after.items():
+        """Assert that unreadable units have no owner and that blocked ones fence their previous owner."""
+        for key, state in after.items():
             if key not in keys or not self.consumers:
-                assert known.owner is None
+                assert state.owner is None
             if key not in keys and key.segment_id not in self.drained and before[key].owner is not None:
-                assert known.generation > before[key].generation
+                assert state.generation > before[key].generation
 
     def check_balance(self, held: Mapping[BucketKey, str], goal: Mapping[BucketKey, str]) -> None:
         counts = Counter(goal.values())
@@ -244,31 +246,31 @@ class World:
         goal: Mapping[BucketKey, str],
         preferred: Mapping[BucketKey, str],
     ) -> None:
-        """Who is refused a child of what it read got nothing else instead that it was not preferred for."""
-        refused = {
-            wish
-            for key, wish in preferred.items()
-            if key not in held and wish in self.consumers and goal[key] != wish
+        """Assert that a consumer denied a preferred unit did not get a non-preferred one instead."""
+        denied = {
+            consumer
+            for key, consumer in preferred.items()
+            if key not in held and consumer in self.consumers and goal[key] != consumer
         }
-        on_the_way = {key for key, known in self.ownerships.items() if known.next_owner is not None}
+        in_transfer = {key for key, state in self.ownerships.items() if state.next_owner is not None}
         for key, owner in goal.items():
-            if owner in refused and key not in held and key not in on_the_way:
+            if owner in denied and key not in held and key not in in_transfer:
                 assert preferred.get(key) == owner
 
-    def when_due(self, known: Ownership) -> Ownership:
-        return known.past_deadline(self.now_ms) if known.next_owner in self.consumers else known
+    def when_due(self, state: Ownership) -> Ownership:
+        return state.past_deadline(self.now_ms) if state.next_owner in self.consumers else state
 
 
-STEPS = {"join", "leave", "drop", "come back", "expire", "release", "drain", "seek", "prune", "no history"}
+STEPS = {"join", "leave", "drop", "reconnect", "expire", "release", "drain", "seek", "prune", "no history"}
 CHANGES = {"SPLIT", "MERGE", "REBUCKET"}
 
 
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 20))]
 )
-def test_ten_thousand_random_steps_never_give_a_segment_two_owners(seed: int) -> None:
-    world = World(seed)
+def test_segment_never_has_two_owners(seed: int) -> None:
+    model = SubscriptionModel(seed)
     for _ in range(500):
-        world.step()
-    assert set(world.done) >= STEPS | CHANGES
-    assert max(known.generation for known in world.ownerships.values()) > 3
+        model.step()
+    assert set(model.done) >= STEPS | CHANGES
+    assert max(state.generation for state in model.ownerships.values()) > 3

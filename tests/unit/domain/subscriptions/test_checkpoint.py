@@ -1,4 +1,4 @@
-"""Checkpoints of readers: children after their parents, bounded steps, JSON."""
+"""Checkpoint ordering, advancing and serialization."""
 
 import json
 from typing import Any
@@ -18,7 +18,7 @@ def extent(end: int, *, start: int = 0, ended: bool = False, parents: tuple[int,
 
 
 def checkpoint(**positions: int) -> Checkpoint:
-    """Make a checkpoint by `s0=3`."""
+    """Build a checkpoint. `s0=3` means offset 3 in segment 0."""
     return Checkpoint(INCARNATION, {int(name[1:]): offset for name, offset in positions.items()})
 
 
@@ -40,34 +40,34 @@ class TestReadable:
         assert checkpoint(s1=2).readable(merged) == (1, 2)
         assert checkpoint(s1=2, s2=5).readable(merged) == (1, 2, 3)
 
-    def test_an_active_parent_has_not_ended_whatever_was_read(self) -> None:
+    def test_unsealed_parent_blocks_children(self) -> None:
         assert checkpoint(s0=3).readable({0: extent(3), 1: extent(1, parents=(0,))}) == (0,)
 
-    def test_a_pruned_parent_holds_nobody_back(self) -> None:
+    def test_pruned_parent_does_not_block_children(self) -> None:
         assert Checkpoint.earliest(INCARNATION).readable({1: extent(2, parents=(0,))}) == (1,)
 
-    def test_an_empty_parent_has_ended(self) -> None:
+    def test_empty_sealed_parent_does_not_block_children(self) -> None:
         assert Checkpoint.earliest(INCARNATION).readable(
             {0: extent(0, ended=True), 1: extent(2, parents=(0,))}
         ) == (0, 1)
 
 
 class TestAdvance:
-    def test_the_step_that_ends_a_parent_reads_no_child(self) -> None:
+    def test_parent_and_child_never_advance_in_one_step(self) -> None:
         first = Checkpoint.earliest(INCARNATION).advance(SPLIT)
         assert first == checkpoint(s0=3)
         assert first.advance(SPLIT) == checkpoint(s0=3, s1=2, s2=5)
 
-    def test_at_most_so_many_messages_of_each_segment(self) -> None:
+    def test_max_messages_applies_per_segment(self) -> None:
         assert checkpoint(s0=3).advance(SPLIT, max_messages=3) == checkpoint(s0=3, s1=2, s2=3)
 
-    def test_what_was_trimmed_is_skipped_and_what_was_pruned_is_dropped(self) -> None:
+    def test_trimmed_offsets_and_pruned_segments_are_skipped(self) -> None:
         assert checkpoint(s0=3, s1=1).advance({1: extent(9, start=5)}, max_messages=2) == checkpoint(s1=7)
 
-    def test_it_never_moves_back(self) -> None:
+    def test_position_never_decreases(self) -> None:
         assert checkpoint(s0=9).advance({0: extent(3)}) == checkpoint(s0=9)
 
-    def test_latest_reads_only_what_comes(self) -> None:
+    def test_latest_reads_only_new_messages(self) -> None:
         latest = Checkpoint.latest(INCARNATION, {0: extent(3)})
         assert latest.advance({0: extent(3)}) == latest
         assert latest.advance({0: extent(4, ended=True), 1: extent(1, parents=(0,))}) == checkpoint(s0=4)
@@ -77,9 +77,7 @@ class TestAdvance:
     chain=st.lists(st.integers(0, 5), min_size=1, max_size=6),
     max_messages=st.integers(1, 4),
 )
-def test_a_chain_of_segments_is_read_whole_and_one_after_the_other(
-    chain: list[int], max_messages: int
-) -> None:
+def test_segment_chain_is_read_completely_in_order(chain: list[int], max_messages: int) -> None:
     last = len(chain) - 1
     extents = {
         number: extent(end, ended=number < last, parents=(number - 1,) if number else ())
@@ -99,7 +97,7 @@ def test_a_chain_of_segments_is_read_whole_and_one_after_the_other(
     assert read == [(segment, offset) for segment, end in enumerate(chain) for offset in range(end)]
 
 
-def test_json_and_back() -> None:
+def test_json_round_trip() -> None:
     before = checkpoint(s10=3, s2=0)
     body = json.loads(json.dumps(before.to_json()))
     assert body == {"incarnation": INCARNATION, "positions": {"2": 0, "10": 3}}
@@ -126,6 +124,6 @@ def test_json_and_back() -> None:
     ],
     ids=str,
 )
-def test_what_is_no_checkpoint_is_refused(body: Any) -> None:
+def test_malformed_checkpoint_is_rejected(body: Any) -> None:
     with pytest.raises(InvalidParameter):
         checkpoint_from_json(body)

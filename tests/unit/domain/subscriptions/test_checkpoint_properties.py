@@ -1,4 +1,4 @@
-"""A reader that falls back to its last checkpoint again and again reads everything once, parents first."""
+"""A reader that repeatedly crashes and restores its checkpoint reads each message once, in order."""
 
 from random import Random
 
@@ -13,11 +13,11 @@ from scalable.domain.subscriptions.checkpoint import (
     resume,
 )
 
-Place = tuple[int, int]
+MessageId = tuple[int, int]
 
 
 class History:
-    """A topic that is written, split, merged and pruned, and one reader of it that crashes."""
+    """A randomly changing topic with one reader that can crash."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -25,71 +25,75 @@ class History:
         self.pruned: dict[int, PrunedExtent] = {}
         self.children: dict[int, tuple[int, ...]] = {}
         self.next_id = 1
-        self.written: set[Place] = set()
+        self.written: set[MessageId] = set()
         self.checkpoint = Checkpoint.earliest(7)
-        self.read: list[Place] = []
-        self.kept, self.kept_read = self.checkpoint.to_text(), list(self.read)
+        self.read: list[MessageId] = []
+        self.saved, self.saved_read = self.checkpoint.to_text(), list(self.read)
 
     @property
     def active(self) -> list[int]:
-        return [key for key, one in self.extents.items() if not one.terminated]
+        return [key for key, extent in self.extents.items() if not extent.terminated]
 
     def append(self) -> None:
         key = self.random.choice(self.active)
-        one = self.extents[key]
-        self.written.add((key, one.end_offset))
-        self.extents[key] = SegmentExtent(0, one.end_offset + 1, terminated=False, parent_ids=one.parent_ids)
+        extent = self.extents[key]
+        self.written.add((key, extent.end_offset))
+        self.extents[key] = SegmentExtent(
+            0, extent.end_offset + 1, terminated=False, parent_ids=extent.parent_ids
+        )
 
     def split(self) -> None:
-        self._reshape([self.random.choice(self.active)], 2)
+        self._replace_segments([self.random.choice(self.active)], 2)
 
     def merge(self) -> None:
         if len(self.active) > 1:
-            self._reshape(self.random.sample(self.active, 2), 1)
+            self._replace_segments(self.random.sample(self.active, 2), 1)
 
-    def _reshape(self, parents: list[int], count: int) -> None:
-        born = tuple(range(self.next_id, self.next_id + count))
+    def _replace_segments(self, parents: list[int], count: int) -> None:
+        child_ids = tuple(range(self.next_id, self.next_id + count))
         self.next_id += count
         for key in parents:
-            one = self.extents[key]
-            self.extents[key] = SegmentExtent(0, one.end_offset, terminated=True, parent_ids=one.parent_ids)
-            self.children[key] = born
-        for key in born:
+            extent = self.extents[key]
+            self.extents[key] = SegmentExtent(
+                0, extent.end_offset, terminated=True, parent_ids=extent.parent_ids
+            )
+            self.children[key] = child_ids
+        for key in child_ids:
             self.extents[key] = SegmentExtent(0, 0, terminated=False, parent_ids=tuple(parents))
 
     def read_one(self) -> bool:
-        """Hand out one message as a member does; False when there is none."""
+        """Read one message. Return False if none is available."""
         for key in self.checkpoint.readable(self.extents):
-            at = self.checkpoint.positions.get(key, 0)
-            if at < self.extents[key].end_offset:
-                self.read.append((key, at))
-                positions = {**self.checkpoint.positions, key: at + 1}
+            offset = self.checkpoint.positions.get(key, 0)
+            if offset < self.extents[key].end_offset:
+                self.read.append((key, offset))
+                positions = {**self.checkpoint.positions, key: offset + 1}
                 self.checkpoint = Checkpoint(7, positions)
                 return True
         return False
 
-    def keep(self) -> None:
-        self.kept, self.kept_read = self.checkpoint.to_text(), list(self.read)
+    def save(self) -> None:
+        self.saved, self.saved_read = self.checkpoint.to_text(), list(self.read)
 
     def crash(self) -> None:
-        """Go on from the last checkpoint that was kept."""
-        kept = checkpoint_from_text(self.kept)
-        found = resume(kept, self.extents, self.pruned, next_segment_id=self.next_id)
-        assert not found.skipped
-        self.checkpoint, self.read = Checkpoint(7, found.positions), list(self.kept_read)
+        """Resume from the last saved checkpoint."""
+        saved = checkpoint_from_text(self.saved)
+        resumption = resume(saved, self.extents, self.pruned, next_segment_id=self.next_id)
+        assert not resumption.skipped
+        self.checkpoint, self.read = Checkpoint(7, resumption.positions), list(self.saved_read)
 
     def prune(self) -> None:
-        """Let go of the oldest sealed segment that the kept checkpoint has behind it."""
-        kept = checkpoint_from_text(self.kept).positions
-        for key, one in sorted(self.extents.items()):
-            oldest = not self.extents.keys() & set(one.parent_ids)
-            if one.terminated and oldest and kept.get(key, 0) >= one.end_offset:
-                self.pruned[key] = PrunedExtent(one.end_offset, self.children[key])
+        """Prune the oldest sealed segment that the saved checkpoint has fully read."""
+        saved = checkpoint_from_text(self.saved).positions
+        for key, extent in sorted(self.extents.items()):
+            oldest = not self.extents.keys() & set(extent.parent_ids)
+            if extent.terminated and oldest and saved.get(key, 0) >= extent.end_offset:
+                self.pruned[key] = PrunedExtent(extent.end_offset, self.children[key])
                 del self.extents[key]
                 return
 
     def step(self) -> None:
-        moves = [self.append, self.read_one, self.split, self.merge, self.keep, self.crash, self.prune]
+        moves = [self.append, self.read_one, self.split, self.merge, self.save, self.crash, self.prune]
         self.random.choices(moves, weights=[8, 8, 1, 1, 2, 1, 1])[0]()
 
 
@@ -105,5 +109,5 @@ def test_everything_is_read_once_and_parents_first(seed: int, steps: int) -> Non
     assert sorted(history.read) == sorted(history.written)
     last = {key: index for index, (key, _) in enumerate(history.read)}
     first = {key: index for index, (key, offset) in enumerate(history.read) if offset == 0}
-    for parent, born in history.children.items():
-        assert all(last.get(parent, -1) < first.get(child, len(history.read)) for child in born)
+    for parent, child_ids in history.children.items():
+        assert all(last.get(parent, -1) < first.get(child, len(history.read)) for child in child_ids)

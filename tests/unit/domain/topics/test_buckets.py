@@ -1,4 +1,4 @@
-"""Entry buckets of layouts by example; numbers are those of the published test vectors of Pulsar 5.0."""
+"""Entry buckets across layout changes. Numbered cases are Pulsar 5.0 test vectors."""
 
 from dataclasses import replace
 
@@ -48,7 +48,7 @@ def test_there_are_no_more_buckets_than_hashes() -> None:
 
 
 @pytest.mark.parametrize(("segments", "buckets"), [(1, 4), (2, 2), (3, 1), (4, 1), (8, 1)])
-def test_the_first_segments_share_the_budget(segments: int, buckets: int) -> None:
+def test_initial_segments_share_bucket_budget(segments: int, buckets: int) -> None:
     """Vector 31."""
     assert len(initial_splits(4, segments)) + 1 == buckets
     assert counts(layout(segments, 4)) == [buckets] * segments
@@ -58,33 +58,31 @@ def test_the_first_segments_share_the_budget(segments: int, buckets: int) -> Non
     ("buckets", "boundaries", "expected"),
     [(4, None, 2), (1, None, 1), (12, [100, 200], 4), (3, [1, 2, 3], 1)],
 )
-def test_children_of_a_split_share_their_parents_buckets(
+def test_split_divides_buckets_among_children(
     buckets: int, boundaries: list[int] | None, expected: int
 ) -> None:
     """Vector 32."""
-    whole = layout(1, buckets)
-    after = whole.apply(whole.plan_split(0, boundaries), NOW_MS)
+    base = layout(1, buckets)
+    after = base.apply(base.plan_split(0, boundaries), NOW_MS)
     assert set(counts(after)) == {expected}
     after.check()
 
 
 @pytest.mark.parametrize(("segments", "budget", "limit", "expected"), [(4, 4, 1024, 2), (2, 8, 6, 6)])
-def test_a_merged_segment_has_its_parents_buckets_up_to_the_limit(
-    segments: int, budget: int, limit: int, expected: int
-) -> None:
+def test_merge_sums_buckets_up_to_limit(segments: int, budget: int, limit: int, expected: int) -> None:
     """Vector 33."""
     before = layout(segments, budget)
     after = before.apply(before.plan_merge([0, 1], max_buckets=limit), NOW_MS)
     assert after.get(segments).bucket_count == expected
 
 
-def test_ranges_of_buckets() -> None:
+def test_bucket_ranges() -> None:
     """Vector 34."""
     ranges = [hash_range.hex for hash_range in bucket_ranges([16384, 32768, 49152])]
     assert ranges == ["0000-3fff", "4000-7fff", "8000-bfff", "c000-ffff"]
 
 
-def test_a_rebucket_replaces_a_segment_by_one_of_the_same_range() -> None:
+def test_rebucket_creates_child_with_same_range() -> None:
     """Vector 27."""
     before = layout(1, 4)
     plan = before.plan_rebucket(0, 8)
@@ -99,7 +97,7 @@ def test_a_rebucket_replaces_a_segment_by_one_of_the_same_range() -> None:
     assert LayoutChange.from_json(plan.to_json()) == plan
 
 
-def test_a_rebucket_that_cannot_be_is_refused() -> None:
+def test_invalid_rebucket_is_rejected() -> None:
     """Vector 28."""
     before = layout(1, 4)
     with pytest.raises(SegmentNotFound):
@@ -112,16 +110,16 @@ def test_a_rebucket_that_cannot_be_is_refused() -> None:
 
 
 @pytest.mark.parametrize("count", [-1, 0, 7])
-def test_a_number_of_buckets_outside_the_limits_is_refused(count: int) -> None:
+def test_out_of_range_bucket_count_is_rejected(count: int) -> None:
     with pytest.raises(InvalidBucketCount):
         layout(1, 4).plan_rebucket(0, count, max_buckets=6)
 
 
-def test_a_topic_has_a_limited_number_of_buckets_in_all() -> None:
-    whole = layout(MAX_PER_TOPIC // MAX_PER_SEGMENT, 1)
-    for segment in whole.active:
-        whole = whole.apply(whole.plan_rebucket(segment.segment_id, MAX_PER_SEGMENT), NOW_MS)
-    halved = whole.apply(whole.plan_split(whole.active[0].segment_id), NOW_MS)
+def test_total_buckets_per_topic_are_limited() -> None:
+    base = layout(MAX_PER_TOPIC // MAX_PER_SEGMENT, 1)
+    for segment in base.active:
+        base = base.apply(base.plan_rebucket(segment.segment_id, MAX_PER_SEGMENT), NOW_MS)
+    halved = base.apply(base.plan_split(base.active[0].segment_id), NOW_MS)
     low, high, *_ = halved.active
     assert (low.bucket_count, high.bucket_count) == (512, 512)
     with pytest.raises(TooManyBuckets, match=str(MAX_PER_TOPIC + 1)):
@@ -130,15 +128,15 @@ def test_a_topic_has_a_limited_number_of_buckets_in_all() -> None:
     halved.apply(halved.plan_rebucket(high.segment_id, 513), NOW_MS).check()
 
 
-def test_rebuckets_to_different_numbers_are_different_requests() -> None:
-    whole = layout(1, 4)
-    assert whole.plan_rebucket(0, 8).same_request_as(replace(whole, next_segment_id=9).plan_rebucket(0, 8))
-    assert not whole.plan_rebucket(0, 8).same_request_as(whole.plan_rebucket(0, 2))
+def test_bucket_count_distinguishes_requests() -> None:
+    base = layout(1, 4)
+    assert base.plan_rebucket(0, 8).same_request_as(replace(base, next_segment_id=9).plan_rebucket(0, 8))
+    assert not base.plan_rebucket(0, 8).same_request_as(base.plan_rebucket(0, 2))
 
 
 @pytest.mark.parametrize("splits", [(0,), (5, 5), (9, 3), (70_000,)])
-def test_check_notices_buckets_that_do_not_ascend(splits: tuple[int, ...]) -> None:
-    sound = layout(1, 4)
-    broken = replace(sound.get(0), entry_bucket_splits=splits)
+def test_check_detects_invalid_bucket_splits(splits: tuple[int, ...]) -> None:
+    valid = layout(1, 4)
+    broken = replace(valid.get(0), entry_bucket_splits=splits)
     with pytest.raises(LayoutCorrupt):
-        replace(sound, segments={0: broken}).check()
+        replace(valid, segments={0: broken}).check()

@@ -1,4 +1,4 @@
-"""Layouts by example; numbers are those of the published test vectors of Pulsar 5.0."""
+"""Layout operations and invariants. Numbered cases are Pulsar 5.0 test vectors."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -64,12 +64,12 @@ def test_initial_layout(count: int, expected: list[str]) -> None:
 
 
 @pytest.mark.parametrize("count", [pytest.param(0, id="vector 17"), -1, 65537])
-def test_impossible_initial_counts(count: int) -> None:
+def test_invalid_initial_count_is_rejected(count: int) -> None:
     with pytest.raises(InvalidInitialSegments):
         initial(count)
 
 
-def test_the_finest_layout_has_one_hash_a_segment() -> None:
+def test_largest_layout_has_one_hash_per_segment() -> None:
     layout = initial(65536)
     layout.check()
     assert layout.find_active(0x1234).segment_id == 0x1234
@@ -100,7 +100,7 @@ def test_vector_19_split() -> None:
     layout.check()
 
 
-def test_vector_20_ids_rise_over_splits() -> None:
+def test_vector_20_splits_allocate_increasing_ids() -> None:
     assert split(split(initial(2), 0), 1).next_segment_id == 6
 
 
@@ -122,12 +122,12 @@ def test_vector_22_merge() -> None:
 @pytest.mark.parametrize(
     "segment_ids", [pytest.param((0, 2), id="vector 23"), (0, 0), (1,), (), (0, 1, 3), (0, 1, 1), (3, 0)]
 )
-def test_segments_that_are_not_neighbours_do_not_merge(segment_ids: tuple[int, ...]) -> None:
+def test_non_adjacent_segments_cannot_merge(segment_ids: tuple[int, ...]) -> None:
     with pytest.raises(SegmentsNotAdjacent):
         initial(4).plan_merge(segment_ids)
 
 
-def test_vector_24_one_time_stamp_for_parent_and_children() -> None:
+def test_vector_24_parent_and_children_share_a_timestamp() -> None:
     layout = Layout.initial(1, 5)
     layout = layout.apply(layout.plan_split(0), NOW_MS)
     assert layout.get(0).sealed_at_ms == layout.get(1).created_at_ms == layout.get(2).created_at_ms == NOW_MS
@@ -135,7 +135,7 @@ def test_vector_24_one_time_stamp_for_parent_and_children() -> None:
     assert layout.get(1).sealed_epoch == 0
 
 
-def test_time_may_begin_at_zero() -> None:
+def test_zero_timestamp_is_valid() -> None:
     layout = Layout.initial(1, 0)
     layout.apply(layout.plan_split(0), 0).check()
 
@@ -161,12 +161,12 @@ def test_split_at_boundaries() -> None:
 @pytest.mark.parametrize(
     "boundaries", [[], [0x8000], [0x7FFF], [0x10000], [0x9000, 0x9000], [0xA000, 0x9000], [-1]]
 )
-def test_boundaries_that_do_not_divide_the_segment(boundaries: list[int]) -> None:
+def test_invalid_split_boundaries_are_rejected(boundaries: list[int]) -> None:
     with pytest.raises(InvalidBoundaries):
         initial(2).plan_split(1, boundaries)
 
 
-def test_so_many_parts_and_no_more() -> None:
+def test_split_and_merge_are_limited_to_max_parts() -> None:
     layout = split(initial(1), 0, range(1, MAX_PARTS))
     assert len(layout.active) == MAX_PARTS
     merged = [each.segment_id for each in layout.active]
@@ -179,7 +179,7 @@ def test_so_many_parts_and_no_more() -> None:
         wider.plan_merge([each.segment_id for each in wider.active])
 
 
-def test_one_hash_cannot_be_split_in_any_way() -> None:
+def test_single_hash_segment_cannot_split() -> None:
     layout = split(initial(2), 1, [0xFFFF])
     narrow = layout.find_active(0xFFFF).segment_id
     for boundaries in (None, [0xFFFF]):
@@ -187,7 +187,7 @@ def test_one_hash_cannot_be_split_in_any_way() -> None:
             layout.plan_split(narrow, boundaries)
 
 
-QUESTIONS: dict[str, Callable[[Layout], object]] = {
+CALLS: dict[str, Callable[[Layout], object]] = {
     "get": lambda layout: layout.get(9),
     "split": lambda layout: layout.plan_split(9),
     "merge": lambda layout: layout.plan_merge([0, 9]),
@@ -198,14 +198,14 @@ QUESTIONS: dict[str, Callable[[Layout], object]] = {
 }
 
 
-@pytest.mark.parametrize("question", QUESTIONS.values(), ids=QUESTIONS.keys())
-def test_unknown_segments_are_named(question: Callable[[Layout], object]) -> None:
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS.keys())
+def test_unknown_segment_raises_segment_not_found(call: Callable[[Layout], object]) -> None:
     with pytest.raises(SegmentNotFound) as caught:
-        question(initial(2))
+        call(initial(2))
     assert caught.value.segment_id == 9
 
 
-def test_a_plan_survives_a_disjoint_change_and_burns_its_ids() -> None:
+def test_plan_applies_after_a_disjoint_change() -> None:
     layout = initial(2)
     first = layout.plan_split(0)
     layout = layout.reserve(first)
@@ -218,7 +218,7 @@ def test_a_plan_survives_a_disjoint_change_and_burns_its_ids() -> None:
     layout.check()
 
 
-def test_an_abandoned_plan_leaves_a_gap_and_no_id_twice() -> None:
+def test_ids_of_abandoned_plan_are_not_reused() -> None:
     layout = initial(1)
     abandoned = layout.plan_split(0)
     layout = layout.reserve(abandoned)
@@ -228,7 +228,7 @@ def test_an_abandoned_plan_leaves_a_gap_and_no_id_twice() -> None:
     layout.apply(later, NOW_MS).check()
 
 
-def test_a_plan_is_refused_once_its_parent_is_gone() -> None:
+def test_plan_is_rejected_after_parent_is_sealed() -> None:
     layout = initial(2)
     plan = layout.plan_split(0)
     with pytest.raises(SegmentNotActive):
@@ -249,20 +249,20 @@ def _plan(layout: Layout, *child_ranges: HashRange, parents: tuple[int, ...] = (
         [HashRange(0x8000, 0xFFFF)],
     ],
 )
-def test_children_that_do_not_cover_their_parents_are_refused(child_ranges: list[HashRange]) -> None:
+def test_children_must_cover_their_parents(child_ranges: list[HashRange]) -> None:
     layout = initial(2)
     with pytest.raises(LayoutCorrupt):
         layout.apply(_plan(layout, *child_ranges), NOW_MS)
 
 
-def test_children_under_ids_in_use_are_refused() -> None:
+def test_children_cannot_reuse_ids() -> None:
     layout = initial(2)
     plan = LayoutChange(OperationKind.SPLIT, (0,), (PlannedSegment(1, HashRange(0, 0x7FFF)),))
     with pytest.raises(LayoutCorrupt):
         layout.apply(plan, NOW_MS)
 
 
-def test_equal_requests_are_recognised_whatever_order_and_ids() -> None:
+def test_same_request_compares_effects() -> None:
     layout = initial(4)
     assert layout.plan_merge([0, 1]).same_request_as(layout.plan_merge([1, 0]))
     assert not layout.plan_merge([0, 1]).same_request_as(layout.plan_merge([0, 1, 2]))
@@ -270,7 +270,7 @@ def test_equal_requests_are_recognised_whatever_order_and_ids() -> None:
     assert not layout.plan_split(0).same_request_as(layout.plan_split(0, [0x2001]))
 
 
-def test_manual_and_automatic_split_compute_the_same_point() -> None:
+def test_default_split_equals_explicit_midpoint_split() -> None:
     layout = split(initial(1), 0, [0x0003])
     middle = layout.get(1).hash_range.midpoint_split()[1].start
     assert layout.plan_split(1).same_request_as(layout.plan_split(1, [middle]))
@@ -287,7 +287,7 @@ def test_lineage_and_merge_depth() -> None:
     assert [layout.merge_depth(child.segment_id) for child in layout.active] == [2, 2]
 
 
-def test_pruning_goes_oldest_first_so_that_descendants_keep_waiting_for_what_is_kept() -> None:
+def test_parents_must_be_pruned_before_children() -> None:
     layout = split(split(initial(1), 0), 1)
     with pytest.raises(SegmentNotPrunable):
         layout.prune(1)
@@ -299,7 +299,7 @@ def test_pruning_goes_oldest_first_so_that_descendants_keep_waiting_for_what_is_
     assert pruned.prune(1).ancestors(3) == frozenset()
 
 
-def test_json_has_the_documented_names_and_comes_back() -> None:
+def test_json_field_names_and_round_trip() -> None:
     layout = split(initial(1), 0)
     body = layout.to_json()
     assert body["segments"]["0"] == {
@@ -324,8 +324,8 @@ CORRUPTIONS: dict[str, Callable[[Segment], Segment]] = {
     "unsealed parent": lambda parent: replace(
         parent, state=SegmentState.ACTIVE, sealed_epoch=0, sealed_at_ms=-1, child_ids=()
     ),
-    "forgotten child": lambda parent: replace(parent, child_ids=(2,)),
-    "invented child": lambda parent: replace(parent, child_ids=(2, 3, 9)),
+    "missing child": lambda parent: replace(parent, child_ids=(2,)),
+    "unknown child": lambda parent: replace(parent, child_ids=(2, 3, 9)),
     "no child": lambda parent: replace(parent, child_ids=()),
     "sealed in another epoch": lambda parent: replace(parent, created_epoch=0, sealed_epoch=2),
     "sealed before its creation": lambda parent: replace(parent, created_epoch=1),
@@ -336,7 +336,7 @@ CORRUPTIONS: dict[str, Callable[[Segment], Segment]] = {
 
 
 @pytest.mark.parametrize("corrupt", CORRUPTIONS.values(), ids=CORRUPTIONS.keys())
-def test_check_notices_a_corrupt_parent(corrupt: Callable[[Segment], Segment]) -> None:
+def test_check_detects_corrupt_parent(corrupt: Callable[[Segment], Segment]) -> None:
     layout = split(initial(2), 0)
     broken = replace(layout, epoch=2, segments={**layout.segments, 0: corrupt(layout.get(0))})
     with pytest.raises(LayoutCorrupt):
@@ -355,19 +355,19 @@ def test_check_notices_a_corrupt_parent(corrupt: Callable[[Segment], Segment]) -
         {"created_epoch": 9},
     ],
 )
-def test_check_notices_a_corrupt_child(change: dict[str, object]) -> None:
+def test_check_detects_corrupt_child(change: dict[str, object]) -> None:
     layout = split(initial(2), 0)
     broken = replace(layout, segments={**layout.segments, 2: replace(layout.get(2), **change)})  # type: ignore[arg-type]
     with pytest.raises(LayoutCorrupt):
         broken.check()
 
 
-def test_check_notices_an_id_that_was_never_given_out() -> None:
+def test_check_detects_unallocated_id() -> None:
     with pytest.raises(LayoutCorrupt):
         replace(initial(2), next_segment_id=1).check()
 
 
-def test_a_refused_change_changes_nothing() -> None:
+def test_rejected_change_leaves_layout_unchanged() -> None:
     layout = split(initial(2), 0)
     before = layout.to_json()
     with pytest.raises(SegmentNotPrunable):

@@ -1,4 +1,4 @@
-"""Whatever is split, merged and pruned in whatever order, a layout stays whole (integer arithmetic alone)."""
+"""Layout invariants hold after any sequence of splits, merges and prunes."""
 
 import json
 from random import Random
@@ -13,8 +13,8 @@ from scalable.domain.topics.layout import Layout, LayoutChange, Segment
 STEPS = 1_000
 
 
-def check_whole(layout: Layout) -> None:
-    """Check by counting hashes one by one, without the code under test."""
+def check_coverage(layout: Layout) -> None:
+    """Assert that each hash has exactly one active segment, independently of `Layout.check`."""
     covered = bytearray(KEYSPACE_SIZE)
     for segment in layout.segments.values():
         if segment.is_active:
@@ -46,7 +46,9 @@ def random_step(layout: Layout, random: Random, now_ms: int) -> Layout:
 
 def random_prune(layout: Layout, random: Random) -> Layout:
     prunable = [
-        each.segment_id for each in layout.segments.values() if not each.is_active and not each.parent_ids
+        segment.segment_id
+        for segment in layout.segments.values()
+        if not segment.is_active and not segment.parent_ids
     ]
     return layout.prune(random.choice(sorted(prunable))) if prunable else layout
 
@@ -73,12 +75,12 @@ def random_merge(layout: Layout, random: Random) -> LayoutChange | None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_thousand_random_changes_keep_the_layout_whole(seed: int) -> None:
+def test_long_random_history_preserves_invariants(seed: int) -> None:
     random, layout = Random(seed), Layout.initial(1 + seed, 0)
     for step in range(1, STEPS + 1):
         before = layout
         layout = random_step(layout, random, step)
-        check_whole(layout)
+        check_coverage(layout)
         assert layout.epoch - before.epoch == (layout.segments != before.segments)
         assert layout.next_segment_id >= before.next_segment_id
     check_parents_sealed_before_children(layout)
@@ -87,17 +89,17 @@ def test_a_thousand_random_changes_keep_the_layout_whole(seed: int) -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(1, 25))
-def test_any_short_history_is_whole(seed: int, initial_segments: int, steps: int) -> None:
+def test_short_random_histories_preserve_invariants(seed: int, initial_segments: int, steps: int) -> None:
     random, layout = Random(seed), Layout.initial(initial_segments, 0)
     for step in range(1, steps + 1):
         layout = random_step(layout, random, step)
         layout.check()
-    check_whole(layout)
+    check_coverage(layout)
     check_parents_sealed_before_children(layout)
 
 
 @given(st.integers(0, 2**32), st.integers(0, KEYSPACE_SIZE - 1))
-def test_every_hash_finds_the_one_segment_that_contains_it(seed: int, hash16: int) -> None:
+def test_find_active_returns_the_containing_segment(seed: int, hash16: int) -> None:
     random, layout = Random(seed), Layout.initial(3, 0)
     for step in range(1, 20):
         layout = random_step(layout, random, step)
@@ -106,7 +108,7 @@ def test_every_hash_finds_the_one_segment_that_contains_it(seed: int, hash16: in
 
 
 @given(st.integers(0, 2**32))
-def test_splits_and_merges_alone_never_forget_a_segment(seed: int) -> None:
+def test_splits_and_merges_never_remove_segments(seed: int) -> None:
     random, layout = Random(seed), Layout.initial(2, 0)
     for step in range(1, 15):
         plan = random_split(layout, random) if random.random() < 0.6 else random_merge(layout, random)
@@ -118,14 +120,13 @@ def test_splits_and_merges_alone_never_forget_a_segment(seed: int) -> None:
     assert oldest == {0, 1}
 
 
-def test_ten_thousand_changes_do_not_make_a_layout_larger() -> None:
-    """What is pruned leaves no trace in it: nothing grows but the numbers."""
+def test_pruned_layout_size_stays_bounded() -> None:
     layout, sizes = Layout.initial(1, 0), []
     for step in range(5_000):
         (active,) = layout.active
         layout = layout.apply(layout.plan_split(active.segment_id), step)
-        layout = layout.apply(layout.plan_merge([each.segment_id for each in layout.active]), step)
-        while not all(each.is_active for each in layout.segments.values()):
+        layout = layout.apply(layout.plan_merge([segment.segment_id for segment in layout.active]), step)
+        while not all(segment.is_active for segment in layout.segments.values()):
             layout = random_prune(layout, Random(step))
         sizes.append(len(json.dumps(layout.to_json())))
     assert (layout.epoch >= 10_000, len(layout.segments)) == (True, 1)

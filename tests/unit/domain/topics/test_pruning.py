@@ -1,4 +1,4 @@
-"""Which segments leave a layout, and in which order."""
+"""Pruning order and sweep scheduling."""
 
 from random import Random
 
@@ -14,8 +14,8 @@ from scalable.domain.topics.segment import Segment
 LIMIT = 10_000
 
 
-def grown(random: Random, steps: int) -> Layout:
-    """A layout after random splits and merges."""
+def random_layout(random: Random, steps: int) -> Layout:
+    """Build a layout with random splits and merges."""
     layout = Layout.initial(2, now_ms=0)
     for step in range(steps):
         index = random.randrange(len(layout.active))
@@ -29,26 +29,26 @@ def grown(random: Random, steps: int) -> Layout:
 
 
 @given(st.randoms(use_true_random=False), st.integers(0, 40))
-def test_what_leaves_is_sealed_willing_and_without_kept_ancestors(random: Random, steps: int) -> None:
-    layout = grown(random, steps)
-    willing = {key for key in layout.segments if random.random() < 0.8}
-    pruning = prune_oldest(layout, lambda segment: segment.segment_id in willing, limit=LIMIT)
+def test_eligible_sealed_segments_are_pruned_parents_first(random: Random, steps: int) -> None:
+    layout = random_layout(random, steps)
+    eligible = {key for key in layout.segments if random.random() < 0.8}
+    pruning = prune_oldest(layout, lambda segment: segment.segment_id in eligible, limit=LIMIT)
     pruning.layout.check()
-    gone = [segment.segment_id for segment in pruning.segments]
-    assert set(gone) == layout.segments.keys() - pruning.layout.segments.keys()
-    assert pruning.layout.epoch == layout.epoch + len(gone)
+    pruned = [segment.segment_id for segment in pruning.segments]
+    assert set(pruned) == layout.segments.keys() - pruning.layout.segments.keys()
+    assert pruning.layout.epoch == layout.epoch + len(pruned)
     assert pruning.layout.next_segment_id == layout.next_segment_id
-    for place, segment_id in enumerate(gone):
+    for index, segment_id in enumerate(pruned):
         assert not layout.segments[segment_id].is_active
-        assert segment_id in willing
-        assert layout.ancestors(segment_id) <= set(gone[:place])
-    for segment in pruning.layout.segments.values():  # and everything that could go went
-        stays = segment.is_active or segment.segment_id not in willing or segment.parent_ids
+        assert segment_id in eligible
+        assert layout.ancestors(segment_id) <= set(pruned[:index])
+    for segment in pruning.layout.segments.values():  # No prunable segment remains.
+        stays = segment.is_active or segment.segment_id not in eligible or segment.parent_ids
         assert stays, segment
 
 
 @pytest.mark.parametrize("limit", [0, 1, 2, 3])
-def test_the_limit_holds(limit: int) -> None:
+def test_limit_caps_pruned_segments(limit: int) -> None:
     layout = Layout.initial(1, now_ms=0)
     for segment_id in (0, 1, 3):
         layout = layout.apply(layout.plan_split(segment_id), now_ms=1)
@@ -56,19 +56,19 @@ def test_the_limit_holds(limit: int) -> None:
     assert [segment.segment_id for segment in pruning.segments] == [0, 1, 3][:limit]
 
 
-def test_each_is_asked_about_once() -> None:
+def test_predicate_is_called_once_per_segment() -> None:
     layout = Layout.initial(1, now_ms=0)
     for segment_id in (0, 1):
         layout = layout.apply(layout.plan_split(segment_id), now_ms=1)
     layout = layout.apply(layout.plan_merge([3, 4, 2]), now_ms=2)
-    asked: list[int] = []
+    checked: list[int] = []
 
-    def may_go(segment: Segment) -> bool:
-        asked.append(segment.segment_id)
+    def can_prune(segment: Segment) -> bool:
+        checked.append(segment.segment_id)
         return True
 
-    pruning = prune_oldest(layout, may_go, limit=LIMIT)
-    assert sorted(asked) == [0, 1, 2, 3, 4]
+    pruning = prune_oldest(layout, can_prune, limit=LIMIT)
+    assert sorted(checked) == [0, 1, 2, 3, 4]
     assert sorted(pruning.layout.segments) == [5]
 
 
@@ -79,12 +79,12 @@ def test_each_is_asked_about_once() -> None:
         (1, 30, 0, 60),
         (4, 30, -1, 480),
         (5, 30, 0, 480),
-        (32_767, 30, 0, 480),  # as much as the row can hold
+        (32_767, 30, 0, 480),  # the column's maximum value
         (4, 30, 600, 60),  # a tenth of the retention
         (4, 30, 100, 30),  # never below the interval
         (3, 0.01, 3_600, 0.08),
     ],
 )
 def test_pauses_double_within_bounds(quiet: int, interval: float, retention: int, pause: float) -> None:
-    found = pause_seconds(idle_sweeps=quiet, interval_seconds=interval, retention_seconds=retention)
-    assert found == pytest.approx(pause)
+    actual = pause_seconds(idle_sweeps=quiet, interval_seconds=interval, retention_seconds=retention)
+    assert actual == pytest.approx(pause)

@@ -1,8 +1,13 @@
-"""Settings of topic, namespace and instance, and what a retention lets go."""
+"""Setting inheritance and retention expiry."""
 
 import pytest
 
-from scalable.domain.topics.retention import FOR_EVER_SECONDS, SettingSource, is_past_retention, resolve
+from scalable.domain.topics.retention import (
+    INFINITE_RETENTION_SECONDS,
+    SettingSource,
+    is_past_retention,
+    resolve,
+)
 
 
 @pytest.mark.parametrize(
@@ -13,18 +18,18 @@ from scalable.domain.topics.retention import FOR_EVER_SECONDS, SettingSource, is
         (7, 5, 7, SettingSource.TOPIC),
         (0, 5, 0, SettingSource.TOPIC),
         (None, 0, 0, SettingSource.NAMESPACE),
-        (None, FOR_EVER_SECONDS, -1, SettingSource.NAMESPACE),
+        (None, INFINITE_RETENTION_SECONDS, -1, SettingSource.NAMESPACE),
     ],
 )
-def test_the_nearest_setting_holds_and_zero_is_one(
+def test_most_specific_setting_wins_even_if_zero(
     topic: int | None, namespace: int | None, value: int, source: SettingSource
 ) -> None:
     resolved = resolve(topic, namespace, 60)
     assert (resolved.value, resolved.source) == (value, source)
 
 
-def test_retention_counts_from_the_end_zero_is_at_once_and_minus_one_never() -> None:
+def test_retention_expiry_boundaries() -> None:
     assert is_past_retention(0, since_ms=1_000, now_ms=1_000)
     assert not is_past_retention(60, since_ms=0, now_ms=59_999)
     assert is_past_retention(60, since_ms=0, now_ms=60_000)
-    assert not is_past_retention(FOR_EVER_SECONDS, since_ms=0, now_ms=10**15)
+    assert not is_past_retention(INFINITE_RETENTION_SECONDS, since_ms=0, now_ms=10**15)

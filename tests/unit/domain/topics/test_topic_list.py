@@ -1,8 +1,8 @@
-"""The hash of a topic list, and what differs between two."""
+"""Topic list hashes, diffs and filters."""
 
 import pytest
 
-from scalable.domain.topics.topic_list import difference, hash_of, matches
+from scalable.domain.topics.topic_list import difference, hash_topic_list, matches
 
 
 @pytest.mark.parametrize(
@@ -12,36 +12,40 @@ from scalable.domain.topics.topic_list import difference, hash_of, matches
         (["topic://tenant/ns/t1"], "195271ae"),
     ],
 )
-def test_the_hash_is_pulsar_s(names: list[str], expected: str) -> None:
-    assert hash_of(names) == expected
+def test_hash_matches_pulsar(names: list[str], expected: str) -> None:
+    assert hash_topic_list(names) == expected
 
 
 def test_the_hash_does_not_depend_on_the_order() -> None:
-    assert hash_of(["b", "a", "c"]) == hash_of(iter(("c", "b", "a"))) != hash_of(["a", "b"])
+    assert (
+        hash_topic_list(["b", "a", "c"])
+        == hash_topic_list(iter(("c", "b", "a")))
+        != hash_topic_list(["a", "b"])
+    )
 
 
-def test_names_are_sorted_as_java_does() -> None:
-    """By UTF-16, a character beyond the first plane comes before one at the end of it."""
+def test_names_are_sorted_in_utf16_order() -> None:
+    """As in Java, a surrogate pair sorts before the last characters of the Basic Multilingual Plane."""
     beyond, last = "topic://t/n/\U0001f600", "topic://t/n/\uffee"
     assert beyond > last
-    assert hash_of([last, beyond]) == hash_of_sorted(beyond, last) != hash_of_sorted(last, beyond)
+    assert hash_topic_list([last, beyond]) == hash_in_order(beyond, last) != hash_in_order(last, beyond)
 
 
-def hash_of_sorted(*names: str) -> str:
-    """The hash of names that are not sorted any more, for they come as one."""
-    return hash_of([",".join(names)])
+def hash_in_order(*names: str) -> str:
+    """Hash names in this exact order by joining them first."""
+    return hash_topic_list([",".join(names)])
 
 
-def test_a_topic_made_again_is_removed_and_added() -> None:
-    found = difference({"a": 1, "c": 3, "b": 2}, {"d": 4, "a": 1, "b": 7})
-    assert (found.removed, found.added) == (("b", "c"), ("b", "d")), "in order of names, whatever the lists'"
+def test_recreated_topic_is_removed_and_added() -> None:
+    diff = difference({"a": 1, "c": 3, "b": 2}, {"d": 4, "a": 1, "b": 7})
+    assert (diff.removed, diff.added) == (("b", "c"), ("b", "d")), "names must be sorted"
 
 
 def test_equal_lists_do_not_differ() -> None:
     assert not difference({"a": 1}, {"a": 1})
 
 
-def test_filters_are_exact_and_all_must_hold() -> None:
+def test_all_filters_must_match_exactly() -> None:
     topic = {"team": "red", "tier": "1"}
     assert matches(topic, {})
     assert matches(topic, {"team": "red", "tier": "1"})

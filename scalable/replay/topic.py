@@ -1,4 +1,4 @@
-"""The topic of a replay: its layout, and what each segment's share of the load is."""
+"""The simulated topic."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ import numpy as np
 
 from scalable.domain.autoscale.decision import Action, Merge, Rebucket, Split
 from scalable.domain.topics.layout import Layout, LayoutChange
-from scalable.replay.config import Setup
-from scalable.replay.keys import KeySpread
+from scalable.replay.config import ReplayConfig
+from scalable.replay.keys import KeyDistribution
 
 MILLISECONDS = 1_000
 
 
-class World:
-    """A topic under a virtual clock. Operations are instantaneous; sealed segments are pruned at once."""
+class SimulatedTopic:
+    """A layout and each segment's share of the load. Operations and pruning are instantaneous."""
 
-    def __init__(self, setup: Setup, keys: KeySpread) -> None:
-        self.setup = setup
+    def __init__(self, config: ReplayConfig, keys: KeyDistribution) -> None:
+        self.config = config
         self.keys = keys
-        self.layout = Layout.initial(setup.initial_segments, 0)
+        self.layout = Layout.initial(config.initial_segments, 0)
         self.merged_for_ms: dict[int, int] = {}
         self._merged_at_ms: dict[int, int] = {}
-        self._look()
+        self._refresh_shares()
 
-    def _look(self) -> None:
+    def _refresh_shares(self) -> None:
         active = self.layout.active
         starts = np.array([segment.hash_range.start for segment in active] + [len(self.keys.below) - 1])
         self.shares = np.diff(self.keys.below[starts])
@@ -31,24 +31,24 @@ class World:
         self.largest_share, self.smallest_share = float(self.shares.max()), float(self.shares.min())
 
     @property
-    def room(self) -> int:
-        """Count the segments that may still be added."""
-        return self.setup.max_segments - len(self.layout.active)
+    def headroom(self) -> int:
+        """The number of segments that can still be added."""
+        return self.config.max_segments - len(self.layout.active)
 
     def act(self, action: Action, now_ms: int) -> int:
-        """Carry out an action and give the number of new segments."""
+        """Execute an action and return the number of segments created."""
         added = 0
         for plan in self._plans(action):
             self.layout = self.layout.apply(plan, now_ms)
-            self._remember(plan, now_ms)
+            self._track_merge_lifetimes(plan, now_ms)
             for parent_id in plan.parent_ids:
                 self.layout = self.layout.prune(parent_id)
             added += len(plan.children)
-        self._look()
+        self._refresh_shares()
         return added
 
-    def _remember(self, plan: LayoutChange, now_ms: int) -> None:
-        """Keep what `scalable.domain.autoscale.flapping.merged_for_ms` works out where sealed segments are remembered."""
+    def _track_merge_lifetimes(self, plan: LayoutChange, now_ms: int) -> None:
+        """Maintain the values that `flapping.merged_for_ms` computes in production."""
         merged_at_ms = [self._merged_at_ms.pop(parent_id, None) for parent_id in plan.parent_ids]
         for parent_id in plan.parent_ids:
             self.merged_for_ms.pop(parent_id, None)

@@ -1,0 +1,78 @@
+"""Handshake and error frames used on every socket."""
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from scalable.wire.frames.base import Frame, Number, ServerSent
+
+PROTOCOL_VERSION = 1
+SUBPROTOCOL = "scalable.v1"
+TOKEN_SUBPROTOCOL_PREFIX = "bearer."
+
+
+class Hello(Frame, frozen=True, tag="hello"):
+    """The client's first frame, which opens the session.
+
+    The client chooses `session_id`, and the server echoes it in watch frames. A reconnecting client sends
+    the topic `incarnation` and, for a consumer, the `subscription_id` from its previous session. The
+    server then rejects the session if that topic or subscription was deleted, even if its name has been
+    reused.
+    """
+
+    protocol: int
+    client: str = ""
+    session_id: Annotated[str, msgspec.Meta(max_length=255)] = ""
+    detail: Literal["layout", "full"] = "layout"
+    producer: str | None = None
+    consumer: str | None = None
+    incarnation: Number | None = None
+    subscription_id: Number | None = None
+
+    @property
+    def joined_subscription_id(self) -> int | None:
+        """The ID of the previously joined subscription, or None. On the wire, 0 also means none."""
+        return self.subscription_id or None
+
+
+class Close(Frame, frozen=True, tag="close"):
+    """Client request to end the session. The server closes the socket with code 1000."""
+
+
+class Welcome(ServerSent, frozen=True, tag="welcome"):
+    """The server's response to `hello`, with the limits of the session."""
+
+    protocol: int
+    node: str
+    max_frame_bytes: int
+    max_message_bytes: int
+    permits: int = 0
+    ack_timeout_ms: int = 0
+    producer: str | None = None
+    last_sequence: int = -1
+    incarnation: int = 0
+    subscription_id: int = 0
+
+
+class ErrorFrame(ServerSent, frozen=True, tag="error"):
+    """An error from the server, which may close the socket afterwards.
+
+    `segment_id`, `bucket` and `generation` limit the error to one ownership of a segment. `request_id`
+    identifies the commit or restore that failed.
+    """
+
+    code: str
+    reason: str
+    fields: dict[str, object] = {}
+    hint: str = ""
+    segment_id: int | None = None
+    bucket: int = 0
+    request_id: int | None = None
+    generation: int | None = None
+
+
+class TopicDeletedFrame(ServerSent, frozen=True, tag="topic_deleted"):
+    """Notification that the topic was deleted. The socket closes with 4410; the client must not reconnect."""
+
+    topic: str
+    incarnation: int
