@@ -1,0 +1,1 @@
+"""Spark jobs that process load data, and a Spark data source for topics."""

@@ -1,11 +1,11 @@
-"""What no process of this package has in its environment: they speak to nodes alone, by REST and a token."""
+"""Environment variables to remove before starting a Spark process, which needs only the public API."""
 
 WITHHELD = frozenset(
     {
-        *("DATABASE_URL", "SCALABLE_SEGMENTS_DATABASE_URL", "REDIS_URL"),
+        *("DATABASE_URL", "REDIS_URL"),
         *("PGPASSWORD", "PGPASSFILE", "PGSERVICE", "PGSERVICEFILE"),
         *("SCALABLE_SECRET_KEY", "SCALABLE_SECRET_KEY_FILE"),
         *("SCALABLE_TOKEN_SECRET", "SCALABLE_TOKEN_SECRET_FILE"),
     }
 )
-"""Addresses of servers, which hold passwords, and secrets."""
+"""Secrets, and connection settings that may contain passwords."""

@@ -1,4 +1,4 @@
-"""Makes the Spark session of the product's jobs, on any master, with all its files below one directory."""
+"""Create Spark sessions that keep all their local files in one directory."""
 
 import logging
 import os
@@ -17,8 +17,8 @@ from spark.connector.source import ScalableTopicSource
 ROOT = Path(__file__).resolve().parent.parent
 LOOPBACK = "127.0.0.1"
 
-# A short micro-batch runs code that never gets hot: the first compiler alone and one thread of garbage
-# collection leave the cores to the work. One shuffle partition: the rows of a trigger are few.
+# Micro-batches are short and small. The optimizing JIT compiler, parallel garbage collection and additional
+# shuffle partitions would cost more CPU than they save.
 _SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 _DEFAULTS = {
     "spark.sql.shuffle.partitions": "1",
@@ -38,73 +38,78 @@ _DEFAULTS = {
 def make_session(
     *, name: str, master: str, directory: Path, configuration: Mapping[str, str] | None = None
 ) -> SparkSession:
-    """Start Spark's driver in this process; `configuration` overrides what is chosen here.
+    """Start a Spark session and register the topic data source. `configuration` overrides the defaults.
 
-    Python workers, here and on the executors of a cluster, run this interpreter and import this source tree;
-    see `docs/concepts/load-pipeline.md` for clusters where neither is at the same place.
+    Executors must have this interpreter and source tree at the same paths as the driver. See
+    docs/how-to/spark-jobs.md for clusters where they do not.
     """
     directory.mkdir(parents=True, exist_ok=True)
     _prepare_environment(master)
-    settings = {**_DEFAULTS, **_places(directory, name), **_local(master), **(configuration or {})}
+    settings = {
+        **_DEFAULTS,
+        **_path_settings(directory, name),
+        **_local_settings(master),
+        **(configuration or {}),
+    }
     builder = SparkSession.builder.appName(name).master(master)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
-    with _own_interrupts():
+    with _preserve_sigint_handler():
         session = builder.getOrCreate()
-    session.sparkContext.setLogLevel("FATAL")  # jobs tell why they fail themselves, in fewer lines
+    session.sparkContext.setLogLevel("FATAL")  # Jobs log their own, shorter error messages.
     logging.getLogger("py4j").setLevel(logging.WARNING)
     session.dataSource.register(ScalableTopicSource)
     return session
 
 
 @contextmanager
-def _own_interrupts() -> Iterator[None]:
-    """Keep what the process does at SIGINT: PySpark puts a handler of its own there when a context begins."""
-    kept = signal.getsignal(signal.SIGINT)
+def _preserve_sigint_handler() -> Iterator[None]:
+    """Restore the SIGINT handler, which PySpark replaces when it creates a context."""
+    handler = signal.getsignal(signal.SIGINT)
     try:
         yield
     finally:
-        if kept is not None and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGINT, kept)
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGINT, handler)
 
 
 def _prepare_environment(master: str) -> None:
-    """Tell the JVM, which inherits it, where Python and this source tree are."""
+    """Set the variables that the JVM needs to start Python workers."""
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
-    known = os.environ.get("PYTHONPATH", "")
-    if str(ROOT) not in known.split(os.pathsep):
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), known]))
+    python_path = os.environ.get("PYTHONPATH", "")
+    if str(ROOT) not in python_path.split(os.pathsep):
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), python_path]))
     if master.startswith("local"):
         os.environ.setdefault("SPARK_LOCAL_IP", LOOPBACK)
 
 
-def _places(directory: Path, name: str) -> dict[str, str]:
-    temporary = _emptied(directory / "temporary" / name)
-    homes = {"derby.system.home": directory / "derby", "java.io.tmpdir": temporary}
-    in_java = " ".join(f"-D{option}={_quoted(home)}" for option, home in homes.items())
+def _path_settings(directory: Path, name: str) -> dict[str, str]:
+    temporary = _reset_directory(directory / "temporary" / name)
+    properties = {"derby.system.home": directory / "derby", "java.io.tmpdir": temporary}
+    java_options = " ".join(f"-D{option}={_quoted(path)}" for option, path in properties.items())
     return {
         "spark.local.dir": str(directory / "local"),
         "spark.sql.warehouse.dir": str(directory / "warehouse"),
-        "spark.driver.extraJavaOptions": f"{_SMALL_JVM} {in_java}",
+        "spark.driver.extraJavaOptions": f"{_SMALL_JVM} {java_options}",
         "spark.executor.extraJavaOptions": _SMALL_JVM,
         "spark.executorEnv.PYTHONPATH": str(ROOT),
     }
 
 
 def _quoted(path: Path) -> str:
-    """Write a path as Spark reads it in options for Java."""
+    """Quote a path for `extraJavaOptions`."""
     escaped = str(path).replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
 
-def _emptied(place: Path) -> Path:
-    """Make a directory for what the JVM leaves behind; of each name one session runs at once."""
-    shutil.rmtree(place, ignore_errors=True)
-    place.mkdir(parents=True)
-    return place
+def _reset_directory(directory: Path) -> Path:
+    """Create an empty directory. Clearing it is safe because only one session per name runs at a time."""
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    return directory
 
 
-def _local(master: str) -> dict[str, str]:
+def _local_settings(master: str) -> dict[str, str]:
     if not master.startswith("local"):
         return {}
     return {"spark.driver.host": LOOPBACK, "spark.driver.bindAddress": LOOPBACK}

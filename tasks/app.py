@@ -1,4 +1,4 @@
-"""The Celery application: settings and schedule come from Django's settings, tasks from this package."""
+"""The Celery application and its beat schedule."""
 
 import logging
 import os
@@ -9,7 +9,7 @@ from celery.schedules import crontab
 from celery.signals import beat_init, worker_init
 from django.conf import settings
 
-from tasks.broker import use_lasting_transport
+from tasks.broker import install_patched_transport
 
 logger = logging.getLogger(__name__)
 
@@ -22,11 +22,11 @@ AUDIT_SWEEP_SECONDS = 600
 KEYS_SWEEP_SECONDS = 600.0
 SPARK_SWEEP_SECONDS = 15.0
 RETENTION_TICK_SECONDS = min(5.0, settings.SCALABLE_RETENTION_SWEEP_SECONDS)
-"""Ticks are more frequent than the sweeps of one topic, so that many topics are spread over them."""
+"""Shorter than the per-topic sweep interval, so that the topics are spread over several ticks."""
 RETENTION_WORK_SECONDS = 0.8 * RETENTION_TICK_SECONDS
-"""So long one tick sweeps at most, a bit less than the time between two."""
+"""Time budget of one tick, chosen so that it ends before the next one starts."""
 
-use_lasting_transport()
+install_patched_transport()
 app = Celery("scalable")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.conf.imports = ["tasks.jobs"]
@@ -34,16 +34,15 @@ app.conf.imports = ["tasks.jobs"]
 
 @worker_init.connect
 @beat_init.connect
-def _tell_of_ignored_names(**_: Any) -> None:
-    for said in settings.SCALABLE_IGNORED_NAMES:
-        logger.warning(said)
+def _warn_about_unknown_settings(**_: Any) -> None:
+    for warning in settings.SCALABLE_IGNORED_NAMES:
+        logger.warning(warning)
 
 
 def _every(seconds: float, task: str) -> dict[str, Any]:
-    """Ask for a task again and again.
+    """Build a periodic schedule entry.
 
-    A tick that waited for longer than the next one is due is dropped: ticks must not pile up behind a stopped
-    worker.
+    Each message expires after one interval, so messages do not pile up while the workers are down.
     """
     return {"task": f"tasks.jobs.{task}", "schedule": seconds, "options": {"expires": seconds}}
 
@@ -54,8 +53,8 @@ app.conf.beat_schedule = {
     "sweep-retention": _every(RETENTION_TICK_SECONDS, "sweep_retention"),
     "finish-namespace-deletions": _every(NAMESPACE_SWEEP_SECONDS, "finish_namespace_deletions"),
     "trim-topic-changes": _every(CHANGES_TRIM_SECONDS, "trim_topic_changes"),
-    "forget-old-audit": _every(AUDIT_SWEEP_SECONDS, "forget_old_audit"),
-    "forget-old-keys": _every(KEYS_SWEEP_SECONDS, "forget_old_keys"),
+    "delete-expired-audit-events": _every(AUDIT_SWEEP_SECONDS, "delete_expired_audit_events"),
+    "delete-expired-idempotency-keys": _every(KEYS_SWEEP_SECONDS, "delete_expired_idempotency_keys"),
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),
     "daily-load-report": {
         "task": "tasks.jobs.daily_load_report",

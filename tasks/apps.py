@@ -1,31 +1,29 @@
-"""Joins the queue to the notices: what was committed and waits for a worker is sent to one."""
+"""The Django app that turns committed events into Celery tasks."""
 
 from django.apps import AppConfig
 
 from scalable import events
 from scalable.events import ConsumersChanged, Event, JobRequested, OperationRequested
 from tasks.app import app
-from tasks.enqueue import nudges
+from tasks.enqueue import task_sender
 
 
 class TasksConfig(AppConfig):
-    """The Django application of the Celery tasks."""
-
     name = "tasks"
 
     def ready(self) -> None:
         app.set_current()
-        events.listen(enqueue)
+        events.add_listener(enqueue)
 
 
-def enqueue(notice: Event) -> None:
-    """Send the task that a notice calls for, soon."""
-    match notice:
+def enqueue(event: Event) -> None:
+    """Enqueue the task that handles the event, if there is one. Does not block."""
+    match event:
         case OperationRequested(operation_id):
-            nudges.offer([("tasks.jobs.drive", operation_id)])
+            task_sender.offer([("tasks.jobs.drive", operation_id)])
         case JobRequested(job_id):
-            nudges.offer([("tasks.jobs.run_spark_job", job_id)])
+            task_sender.offer([("tasks.jobs.run_spark_job", job_id)])
         case ConsumersChanged(incarnation):
-            nudges.offer([("tasks.jobs.evaluate", incarnation)])
+            task_sender.offer([("tasks.jobs.evaluate", incarnation)])
         case _:
             pass

@@ -1,8 +1,7 @@
-"""The broker's transport, less a fault by which a worker ends when its broker dies under a task.
+"""Work around a kombu 5.7 bug that kills a worker when Redis disconnects during a task.
 
-When the connection is lost, kombu (5.7) takes a channel's address from it before the channel gives back, or
-acknowledges, what it holds. That is then no error of the connection, which is survived, but an
-AttributeError, by which the worker ends.
+Kombu clears the channel's client before the channel restores or acknowledges its messages. That raises
+AttributeError, which is fatal, instead of a connection error, from which the worker recovers.
 """
 
 from typing import Any
@@ -12,26 +11,25 @@ from kombu.transport import TRANSPORT_ALIASES
 from kombu.transport.redis import Channel, Transport
 
 
-class LastingChannel(Channel):
-    """A channel that says that its connection is closed when it is.
+class PatchedChannel(Channel):
+    """Raises ConnectionError after the connection is closed.
 
-    What it held comes again after the visibility time-out; until then the sweeps ask for what waits.
+    Unacknowledged messages are redelivered after the visibility timeout. The periodic sweeps enqueue
+    pending work sooner than that.
     """
 
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:
         if getattr(self.connection, "client", None) is None:
-            raise redis.ConnectionError("the connection to the broker is closed")
+            raise redis.ConnectionError("The broker connection is closed.")
         parameters: dict[str, Any] = super()._connparams(asynchronous)  # type: ignore[misc]
         return parameters
 
 
-class LastingTransport(Transport):
-    """Redis, with such channels."""
-
-    Channel = LastingChannel
+class PatchedTransport(Transport):
+    Channel = PatchedChannel
 
 
-def use_lasting_transport() -> None:
-    """Make this the transport of Redis' addresses."""
+def install_patched_transport() -> None:
+    """Use the patched transport for `redis://` and `rediss://` URLs."""
     for scheme in ("redis", "rediss"):
-        TRANSPORT_ALIASES[scheme] = f"{__name__}:{LastingTransport.__name__}"
+        TRANSPORT_ALIASES[scheme] = f"{__name__}:{PatchedTransport.__name__}"

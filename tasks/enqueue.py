@@ -1,43 +1,44 @@
-"""Asks workers for tasks: a nudge may be lost, and the sweeps make up for it."""
+"""Enqueue Celery tasks on a best-effort basis. Periodic sweeps recover any that are lost."""
 
 import logging
 from collections.abc import Sequence
 
-from scalable.utils.background_sender import Sender
+from scalable.utils.background_sender import BackgroundSender
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
 
 EXPIRES_SECONDS = 120
-"""A nudge that waited for so long was repeated by the sweep meanwhile."""
-MOST = 10_000
-ANSWER_SECONDS = 2.0
-"""A broker that hangs is given up for one nudge after so long."""
+"""By this time a sweep has enqueued the task again."""
+MAX_PENDING = 10_000
+BROKER_TIMEOUT_SECONDS = 2.0
 
-Nudge = tuple[str, str | int]
-"""The task, and what it is about."""
+TaskCall = tuple[str, str | int]
+"""A task name and its argument."""
 
 
-class Nudges(Sender[Nudge]):
-    """Queues tasks; a request whose change was committed does not wait for the broker."""
+class TaskSender(BackgroundSender[TaskCall]):
+    """Sends tasks from a background thread, so that requests never wait for the broker."""
 
     def __init__(self) -> None:
-        super().__init__("nudges", most=MOST, goodbye_seconds=2 * ANSWER_SECONDS)
+        super().__init__(
+            "task-sender", max_pending=MAX_PENDING, close_timeout_seconds=2 * BROKER_TIMEOUT_SECONDS
+        )
 
     def reset(self) -> None:
-        """Begin anew, over a connection of its own."""
+        """Reset the sender and create a new broker connection."""
         super().reset()
-        options = {**app.conf.broker_transport_options, "socket_timeout": ANSWER_SECONDS}
+        options = {**app.conf.broker_transport_options, "socket_timeout": BROKER_TIMEOUT_SECONDS}
         self._connection = app.connection_for_write(transport_options=options)
 
-    def send(self, things: Sequence[Nudge]) -> None:
-        """Queue what waits, until the broker fails, which is logged."""
+    def send(self, things: Sequence[TaskCall]) -> None:
+        """Enqueue the tasks. On a broker error, log it and drop the rest."""
         for done, (task, argument) in enumerate(things):
             try:
                 self._queue(task, argument)
             except Exception as error:
                 rest = len(things) - done - 1
-                more = f", nor {rest} more" if rest else ""
+                more = f" (and {rest} more)" if rest else ""
                 logger.warning("%s(%s) was not queued%s: %s", task, argument, more, error)
                 return
 
@@ -51,5 +52,5 @@ class Nudges(Sender[Nudge]):
         )
 
 
-nudges = Nudges()
-nudges.at_home()
+task_sender = TaskSender()
+task_sender.register_process_hooks()

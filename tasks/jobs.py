@@ -1,4 +1,4 @@
-"""Tasks: each calls one service; those of topics hold still while scalable topics are switched off."""
+"""Celery tasks. Each is a thin wrapper around a service function."""
 
 import functools
 import threading
@@ -22,7 +22,7 @@ from tasks.runner import runner_name
 P = ParamSpec("P")
 
 
-def _where(allowed: Callable[[], bool], task: Callable[P, None]) -> Callable[P, None]:
+def _run_if(allowed: Callable[[], bool], task: Callable[P, None]) -> Callable[P, None]:
     @functools.wraps(task)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         if allowed():
@@ -31,131 +31,129 @@ def _where(allowed: Callable[[], bool], task: Callable[P, None]) -> Callable[P, 
     return run
 
 
-def of_topics(task: Callable[P, None]) -> Callable[P, None]:
-    """Do nothing while scalable topics are switched off: what they hold stays as it is."""
-    return _where(lambda: settings.SCALABLE_TOPICS_ENABLED, task)
+def skip_if_topics_disabled(task: Callable[P, None]) -> Callable[P, None]:
+    """Skip the task when SCALABLE_TOPICS_ENABLED is false."""
+    return _run_if(lambda: settings.SCALABLE_TOPICS_ENABLED, task)
 
 
-def of_writers(task: Callable[P, None]) -> Callable[P, None]:
-    """Begin nothing new in read-only mode; docs/how-to/audit.md tells what is made up for when it ends."""
-    return _where(lambda: not settings.SCALABLE_READ_ONLY, task)
+def skip_if_read_only(task: Callable[P, None]) -> Callable[P, None]:
+    """Skip the task when SCALABLE_READ_ONLY is true."""
+    return _run_if(lambda: not settings.SCALABLE_READ_ONLY, task)
 
 
-def alone(task: Callable[[], None]) -> Callable[[], None]:
-    """Do nothing while the same task is at work in this process; the next tick goes on with what it leaves.
+def skip_if_running(task: Callable[[], None]) -> Callable[[], None]:
+    """Skip the task if it is already running in this process.
 
-    Ticks that take longer than the time to the next would else fill all threads, and no operation be driven.
+    A slow periodic task could otherwise occupy every worker thread and block splits and merges.
     """
-    at_work = threading.Lock()
+    running = threading.Lock()
 
     @functools.wraps(task)
     def run() -> None:
-        if at_work.acquire(blocking=False):
+        if running.acquire(blocking=False):
             try:
                 task()
             finally:
-                at_work.release()
+                running.release()
 
     return run
 
 
 @shared_task
-@of_topics
+@skip_if_topics_disabled
 def drive(operation_id: str) -> None:
-    """Drive an operation to its end."""
-    with log_context.about(operation_id=operation_id):
+    """Run a split, merge or rebucket operation to completion."""
+    with log_context.bind(operation_id=operation_id):
         executor.drive_operation(operation_id=operation_id, runner=runner_name())
 
 
 @shared_task
-@of_topics
-@alone
+@skip_if_topics_disabled
+@skip_if_running
 def sweep_operations() -> None:
-    """Queue operations again that wait for a runner."""
+    """Enqueue unfinished operations that have no worker."""
     recovery.sweep_operations()
 
 
 @shared_task
-@of_topics
-@alone
+@skip_if_topics_disabled
+@skip_if_running
 def sweep_stores() -> None:
-    """Remove orphaned segment stores and make missing ones."""
+    """Delete orphaned segment logs and create missing ones."""
     recovery.sweep_stores()
 
 
 @shared_task
-@of_topics
-@of_writers
-@alone
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
 def sweep_retention() -> None:
-    """Prune and trim the topics whose time has come, for as long as there are some until the next tick."""
+    """Apply retention to the topics that are due, within the time budget of one tick."""
     retention.sweep_due_topics(seconds=RETENTION_WORK_SECONDS)
 
 
 @shared_task
-@of_topics
-@of_writers
-@alone
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
 def finish_namespace_deletions() -> None:
-    """Go on with deletions of namespaces that a process began and did not end."""
+    """Resume interrupted namespace deletions."""
     namespaces.finish_deletions()
 
 
 @shared_task
-@of_topics
-@alone
+@skip_if_topics_disabled
+@skip_if_running
 def trim_topic_changes() -> None:
-    """Forget changes of namespaces that every watcher has seen."""
+    """Delete old entries from the change log that namespace watches read."""
     watch.trim_changes()
 
 
 @shared_task
-@alone
-def forget_old_audit() -> None:
-    """Drop events of the audit that are older than they need be kept."""
-    audit_log.forget_old()
+@skip_if_running
+def delete_expired_audit_events() -> None:
+    audit_log.delete_expired()
 
 
 @shared_task
-@alone
-def forget_old_keys() -> None:
-    """Forget idempotency keys whose time is over."""
-    idempotency.forget_old_keys()
+@skip_if_running
+def delete_expired_idempotency_keys() -> None:
+    idempotency.delete_expired_keys()
 
 
 @shared_task
-@of_topics
-@of_writers
-@alone
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
 def autoscale_tick() -> None:
-    """Evaluate the topics whose time has come."""
+    """Run the autoscaler for the topics that are due."""
     autoscaler.evaluate_due_topics()
 
 
 @shared_task
-@of_topics
-@of_writers
+@skip_if_topics_disabled
+@skip_if_read_only
 def evaluate(incarnation: int) -> None:
-    """Evaluate a topic whose consumers changed."""
+    """Run the autoscaler for a topic whose consumers changed."""
     autoscaler.evaluate_if_due(incarnation=incarnation)
 
 
 @shared_task
 def run_spark_job(job_id: str) -> None:
-    """Do a batch job on Spark, unless somebody else does it or another one runs."""
+    """Run a queued Spark job, unless a job is already running."""
     spark_jobs.run_job(job_id)
 
 
 @shared_task
-@alone
+@skip_if_running
 def sweep_spark_jobs() -> None:
-    """Take batch jobs from workers that are lost, and ask again for the one that waits."""
+    """Recover Spark jobs from dead workers and enqueue the next queued job."""
     spark_jobs.sweep()
 
 
 @shared_task
-@of_writers
-@alone
+@skip_if_read_only
+@skip_if_running
 def daily_load_report() -> None:
-    """Ask for the compaction of the history of loads and the report of yesterday, where there is one."""
+    """Queue history compaction and the report for yesterday."""
     spark_jobs.start_daily()

@@ -1,4 +1,4 @@
-"""Who drives an operation."""
+"""Worker identity for leases."""
 
 import os
 import socket
@@ -6,5 +6,5 @@ import threading
 
 
 def runner_name() -> str:
-    """Name this thread of this process of this host, for the rows that show who holds a lease."""
+    """Return `host:pid:thread`, which identifies this thread as a lease holder."""
     return f"{socket.gethostname()}:{os.getpid()}:{threading.get_ident()}"

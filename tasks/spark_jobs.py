@@ -1,6 +1,6 @@
-"""Does batch jobs on Spark as processes of their own: one that runs out of memory takes no worker along.
+"""Run Spark batch jobs in subprocesses, so that a job that runs out of memory cannot kill the worker.
 
-A process that loses its worker ends by itself; a worker that is told to end gives its job back.
+A subprocess exits when its worker dies. A worker that shuts down returns its job to the queue.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from scalable.domain.errors import JobBusy, JobNotFound
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs
-from scalable.services.jobs import Go
+from scalable.services.jobs import JobAction
 from spark.env import WITHHELD
 from tasks.runner import runner_name
 
 logger = logging.getLogger("tasks.spark_jobs")
 
-LONGEST_SECONDS = 6 * 3600
-TOO_LONG = "it ran for longer than six hours"
-PATIENCE_SECONDS = 30
+TIME_LIMIT_SECONDS = 6 * 3600
+TIME_LIMIT_ERROR = "The job exceeded the six-hour time limit."
+STOP_TIMEOUT_SECONDS = 30
 POLL_SECONDS = 0.5
-DATABASE_PATIENCE_SECONDS = 600
-"""So long the end of a job waits for a database that is away; without its end it would be done again."""
+DATABASE_RETRY_SECONDS = 600
+"""Time to keep trying to save a job's outcome. A job without a saved outcome runs again."""
 BEAT = "beat"
-RESULT_OPTIONS: Mapping[str, str] = {
+OPTION_FLAGS: Mapping[str, str] = {
     "day": "--day",
     "lastDay": "--last-day",
     "before": "--before",
@@ -53,20 +53,20 @@ _shutting_down = threading.Event()
 
 
 @worker_shutting_down.connect
-def _note_shutdown(**_: object) -> None:
+def _on_shutdown(**_: object) -> None:
     _shutting_down.set()
 
 
 def history() -> Path:
-    """Where the load report of this installation keeps its history."""
+    """Return the directory in which the streaming job writes the load history."""
     return settings.SCALABLE_DATA_DIR / "spark" / "load-report" / "history"
 
 
 def start_daily() -> None:
-    """Ask for what is due each night; where there is no history there is nothing to do.
+    """Queue the nightly jobs if there is a load history.
 
-    The nudges of the jobs have them done, one behind the other: a task that did them itself would be given
-    out again while it runs, and would ask for them again.
+    The jobs run in separate tasks. Running them here could exceed the broker's visibility timeout, and the
+    redelivered task would queue them again.
     """
     if not history().is_dir():
         return
@@ -78,137 +78,139 @@ def start_daily() -> None:
 
 
 def sweep() -> None:
-    """Give lost jobs to others, and remove what jobs wrote that are forgotten."""
+    """Recover abandoned jobs and delete the output of jobs that no longer exist."""
     jobs.sweep_jobs()
     root = jobs.results_root()
     directories = list(root.iterdir()) if root.is_dir() else []
-    known = jobs.known_jobs() if directories else set()  # afterwards: a job that begins meanwhile is known
+    known = jobs.known_jobs() if directories else set()  # Query last, to include new jobs.
     for directory in directories:
         if directory.name not in known:
             shutil.rmtree(directory, ignore_errors=True)
 
 
 def run_job(job_id: str) -> None:
-    """Do a job to its end, unless it is not to be had; its progress goes to its row."""
+    """Claim a job and run it to completion. Do nothing if it cannot be claimed."""
     runner = runner_name()
     try:
         job = jobs.claim_job(job_id=job_id, runner=runner)
     except JobNotFound:
         return
     if job is not None:
-        _Run(job, runner).drive()
+        _Attempt(job, runner).drive()
 
 
-class _Run:
-    """One attempt at a job by this thread."""
+class _Attempt:
+    """One attempt to run a job."""
 
     def __init__(self, job: JobRecord, runner: str) -> None:
         self._job = job
         self._runner = runner
-        self._deadline = time.monotonic() + LONGEST_SECONDS
+        self._deadline = time.monotonic() + TIME_LIMIT_SECONDS
 
     def drive(self) -> None:
-        """Start the process, follow it to its end, and write down what came of it."""
+        """Start the subprocess, monitor it and save the outcome."""
         try:
-            process = start(self._job.kind.value, *arguments_of(self._job))
+            process = start(self._job.kind.value, *build_arguments(self._job))
         except OSError as error:
             self._end(JobState.FAILED, error=str(error))
             return
-        go = Go.ON
+        action = JobAction.CONTINUE
         try:
-            while process.poll() is None and go is Go.ON:
-                go = self._look(process.pid)
+            while process.poll() is None and action is JobAction.CONTINUE:
+                action = self._report_progress(process.pid)
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_SECONDS)
         finally:
             _stop(process)
-        self._conclude(process, go)
+        self._conclude(process, action)
 
-    def _look(self, pid: int) -> Go:
-        """Write down how far the process is; a database that is away does not end it at once."""
+    def _report_progress(self, pid: int) -> JobAction:
+        """Save the progress and return whether to continue. Database errors do not stop the job."""
         if _shutting_down.is_set():
-            return Go.AWAY
-        if self._is_late():
-            return Go.CANCEL
-        counts = counts_of(status_of(self._job.kind.value, pid))
+            return JobAction.ABANDON
+        if self._timed_out():
+            return JobAction.CANCEL
+        counts = parse_counts(read_status(self._job.kind.value, pid))
         try:
             return jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=counts)
         except JobNotFound:
-            return Go.AWAY
+            return JobAction.ABANDON
         except Error as error:
-            logger.warning("The progress of job %s is not written: %s", self._job.job_id, error)
-            return Go.ON
+            logger.warning("Could not save the progress of job %s: %s", self._job.job_id, error)
+            return JobAction.CONTINUE
 
-    def _conclude(self, process: Process, go: Go) -> None:
-        status = status_of(self._job.kind.value, process.pid)
+    def _conclude(self, process: Process, action: JobAction) -> None:
+        status = read_status(self._job.kind.value, process.pid)
         if process.returncode == 0:
-            self._count(status)
+            self._save_counts(status)
             self._end(JobState.SUCCEEDED, result=status.get("result") or {})
-        elif go is Go.AWAY or _shutting_down.is_set():
+        elif action is JobAction.ABANDON or _shutting_down.is_set():
             jobs.release_job(job_id=self._job.job_id, runner=self._runner)
-        elif go is Go.CANCEL:
-            self._end(JobState.CANCELLED, error=TOO_LONG if self._is_late() else "")
+        elif action is JobAction.CANCEL:
+            self._end(JobState.CANCELLED, error=TIME_LIMIT_ERROR if self._timed_out() else "")
         else:
-            self._end(JobState.FAILED, error=status.get("error") or process.last_words())
+            self._end(JobState.FAILED, error=status.get("error") or process.failure_message())
 
-    def _is_late(self) -> bool:
+    def _timed_out(self) -> bool:
         return time.monotonic() > self._deadline
 
-    def _count(self, status: Mapping[str, Any]) -> None:
-        """Write down the last counts; the end of a job does not hang on them."""
+    def _save_counts(self, status: Mapping[str, Any]) -> None:
+        """Save the final counts on a best-effort basis."""
         with contextlib.suppress(Error, JobNotFound):
-            jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=counts_of(status))
+            jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=parse_counts(status))
 
     def _end(self, state: JobState, *, result: Mapping[str, Any] | None = None, error: str = "") -> None:
         logger.info("job %s (%s): %s %s", self._job.job_id, self._job.kind, state, error)
-        gives_up_at = time.monotonic() + DATABASE_PATIENCE_SECONDS
-        while not self._is_ended(state, result, error):
-            if time.monotonic() >= gives_up_at or _shutting_down.wait(POLL_SECONDS):
-                logger.error("The end of job %s is not written: it will be done again", self._job.job_id)
+        deadline = time.monotonic() + DATABASE_RETRY_SECONDS
+        while not self._save_outcome(state, result, error):
+            if time.monotonic() >= deadline or _shutting_down.wait(POLL_SECONDS):
+                logger.error("Gave up saving the outcome of job %s; it will run again", self._job.job_id)
                 return
 
-    def _is_ended(self, state: JobState, result: Mapping[str, Any] | None, error: str) -> bool:
-        """Write down how the job ended; False while the database is away. It may be told twice."""
+    def _save_outcome(self, state: JobState, result: Mapping[str, Any] | None, error: str) -> bool:
+        """Save the outcome, or return False if the database is unavailable. Safe to repeat."""
         try:
             jobs.end_job(
                 job_id=self._job.job_id, runner=self._runner, state=state, result=result, error=error
             )
-        except (OperationalError, InterfaceError, InternalError) as away:
-            logger.warning("The end of job %s is not written yet: %s", self._job.job_id, away)
+        except (OperationalError, InterfaceError, InternalError) as database_error:
+            logger.warning(
+                "Could not save the outcome of job %s; retrying: %s", self._job.job_id, database_error
+            )
             return False
         return True
 
 
-def arguments_of(job: JobRecord) -> list[str]:
-    """Give the command line of a job; policies go by files of their own."""
-    found = [f"{RESULT_OPTIONS[name]}={job.options[name]}" for name in RESULT_OPTIONS if name in job.options]
+def build_arguments(job: JobRecord) -> list[str]:
+    """Build a job's command-line arguments and write its custom policies to files."""
+    arguments = [f"{OPTION_FLAGS[name]}={job.options[name]}" for name in OPTION_FLAGS if name in job.options]
     if job.kind is JobKind.COMPACT:
-        return found
+        return arguments
     directory = jobs.result_directory(job.job_id)
     directory.mkdir(parents=True, exist_ok=True)
-    found += [f"--profile={name}" for name in job.options.get("profiles", ())]
+    arguments += [f"--profile={name}" for name in job.options.get("profiles", ())]
     for name, fields in job.options.get("policies", {}).items():
         path = directory / f"{name}.json"
         path.write_text(json.dumps(fields))
-        found.append(f"--policy={path}")
-    return [*found, f"--into={directory}"]
+        arguments.append(f"--policy={path}")
+    return [*arguments, f"--into={directory}"]
 
 
 class Process(subprocess.Popen[bytes]):
-    """A job's process, with the end of what it said."""
+    """A job subprocess and its log file."""
 
     log: Path
 
-    def last_words(self) -> str:
-        """Give the last line that it wrote, and how it ended."""
+    def failure_message(self) -> str:
+        """Describe a failure by the exit status and the last log line."""
         lines = self.log.read_text(errors="replace").strip().splitlines() if self.log.exists() else []
-        return f"it ended with {self.returncode}: {lines[-1] if lines else 'without a word'}"
+        return f"The job exited with status {self.returncode}: {lines[-1] if lines else 'no output'}"
 
 
 def start(job: str, *arguments: str) -> Process:
-    """Start a job of the package `spark`; it gets no address and no secret of the servers behind the product.
+    """Start a `spark.batch` module with the server's secrets removed from its environment.
 
-    It ends when this process does: its standard input is a pipe that nobody else holds.
+    Only this process holds the job's stdin pipe, so the job sees end-of-file and exits if the worker dies.
     """
     directory = settings.SCALABLE_DATA_DIR / "spark" / "jobs"
     directory.mkdir(parents=True, exist_ok=True)
@@ -227,8 +229,8 @@ def start(job: str, *arguments: str) -> Process:
     return process
 
 
-def status_of(job: str, pid: int) -> dict[str, Any]:
-    """Give what a process left in the status file of its job; nothing when that is another's."""
+def read_status(job: str, pid: int) -> dict[str, Any]:
+    """Read a job's status file. Return an empty dict if it is missing or belongs to another process."""
     path = settings.SCALABLE_DATA_DIR / "spark" / "jobs" / f"{job}.json"
     try:
         status: dict[str, Any] = json.loads(path.read_text())
@@ -237,23 +239,23 @@ def status_of(job: str, pid: int) -> dict[str, Any]:
     return status if status.get("pid") == pid else {}
 
 
-def counts_of(status: Mapping[str, Any]) -> Counts:
-    """Give the counts of a status file; no more is done than there is."""
+def parse_counts(status: Mapping[str, Any]) -> Counts:
+    """Extract the stage and task counts, capping each finished count at its total."""
     stages, tasks = status.get("stages") or {}, status.get("tasks") or {}
-    return Counts(*_done_of(stages), *_done_of(tasks))
+    return Counts(*_done_and_total(stages), *_done_and_total(tasks))
 
 
-def _done_of(counted: Mapping[str, int]) -> tuple[int, int]:
+def _done_and_total(counted: Mapping[str, int]) -> tuple[int, int]:
     total = counted.get("total", 0)
     return min(counted.get("done", 0), total), total
 
 
 def _stop(process: Process) -> None:
-    """End what still runs: Spark's job is cancelled by the process itself, which has half a minute for it."""
+    """Terminate the process so that it can cancel its Spark tasks. Kill it if that times out."""
     if process.poll() is None:
         process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(PATIENCE_SECONDS)
+            process.wait(STOP_TIMEOUT_SECONDS)
     if process.poll() is None:
         process.kill()
         process.wait()

@@ -1,0 +1,1 @@
+"""Batch jobs over the load history."""

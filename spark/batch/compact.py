@@ -1,7 +1,7 @@
-"""Compaction of the history: the many small files of each day that is over become one.
+"""Compact the load history into one Parquet file per finished day.
 
-`python -m spark.batch.compact` may be run again, or be killed, at any time: the new file appears before the old
-ones go, and readers take each minute once.
+The job is safe to kill or rerun. It writes the new file before it deletes the old ones, and readers ignore
+duplicate rows.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from pyarrow import fs
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from spark.batch.runner import Result, job_parser, read_day, reason_of, run_job
+from spark.batch.runner import Result, day_argument, job_parser, run_job, summarize_error
 from spark.history import (
     RecordedFiles,
     check_files,
-    days_of,
     file_system,
+    list_days,
     parquet_files,
     read_recorded,
-    with_readable,
+    skip_corrupt_files,
 )
 
 logger = logging.getLogger("spark.batch.compact")
@@ -36,24 +36,25 @@ _SCRATCH = "_compacting"
 
 
 def compact(session: SparkSession, location: str, *, before: date) -> Result:
-    """Compact all days before a day; gives how many days, and files of them, became one file each.
+    """Compact every day earlier than `before` and return the number of days and files merged.
 
-    Files that cannot be read stay where they are. Raises OSError after the last day if any of them failed.
+    Corrupt files are left in place. If a day fails, the remaining days are still compacted and OSError is
+    raised at the end.
     """
     files, directory = file_system(location)
     done: list[RecordedFiles] = []
     failures: dict[date, str] = {}
-    for day, path in sorted(days_of(files, directory)):
+    for day, path in sorted(list_days(files, directory)):
         if day >= before:
             continue
         try:
             done.append(_compact_day(session, files, location, path))
         except (PySparkException, Py4JJavaError, OSError) as error:
-            failures[day] = reason_of(error)
-            logger.error("%s is not compacted: %s", day, failures[day])
+            failures[day] = summarize_error(error)
+            logger.error("Could not compact %s: %s", day, failures[day])
     if failures:
         days, reason = ", ".join(map(str, failures)), next(iter(failures.values()))
-        raise OSError(f"days that are not compacted: {days}; the first one: {reason}")
+        raise OSError(f"Could not compact {days}. First error: {reason}")
     merged = [len(recorded.readable) for recorded in done if len(recorded.readable) > 1]
     unreadable = [name for recorded in done for name in recorded.unreadable]
     return {"days": len(merged), "files": sum(merged), "unreadable": unreadable}
@@ -63,7 +64,9 @@ def _compact_day(session: SparkSession, files: fs.FileSystem, location: str, pat
     paths = parquet_files(files, path)
     if len(paths) < 2:
         return RecordedFiles((), ())
-    return with_readable(location, check_files(files, paths), partial(_merge, session, files, location, path))
+    return skip_corrupt_files(
+        location, check_files(files, paths), partial(_merge, session, files, location, path)
+    )
 
 
 def _merge(
@@ -75,8 +78,8 @@ def _merge(
     ordered = rows.coalesce(1).sortWithinPartitions("topic", "minute_ms", "segment_id")
     scratch = f"{path.rpartition('/')[2]}/{_SCRATCH}"
     ordered.write.mode("overwrite").option("compression", "zstd").parquet(f"{location}/{scratch}")
-    (made,) = parquet_files(files, f"{path}/{_SCRATCH}")
-    files.move(made, f"{path}/compacted-{made.rpartition('/')[2]}")
+    (compacted,) = parquet_files(files, f"{path}/{_SCRATCH}")
+    files.move(compacted, f"{path}/compacted-{compacted.rpartition('/')[2]}")
     for name in recorded.readable:
         files.delete_file(f"{path}/{name.rpartition('/')[2]}")
     files.delete_dir(f"{path}/{_SCRATCH}")
@@ -84,15 +87,18 @@ def _merge(
 
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
-    """Read the command line."""
     parser = job_parser("compact", __doc__, environment)
     today = str(datetime.now(UTC).date())
-    parser.add_argument("--before", type=read_day, default=today, help="UTC; default: today")
+    parser.add_argument(
+        "--before",
+        type=day_argument,
+        default=today,
+        help="compact days before this UTC date (default: today)",
+    )
     return parser.parse_args(arguments)
 
 
 def main() -> int:
-    """Run the job as a process."""
     options = parse_options(sys.argv[1:], os.environ)
     return run_job(
         "compact", options, lambda session: compact(session, options.history, before=options.before)

@@ -1,7 +1,7 @@
-"""The daily load report: hot segments, keys and parts, skew, trend and waste, as HTML, Parquet and CSV.
+"""Summarize one day of load history as HTML, Parquet and CSV.
 
-`python -m spark.batch.daily_report --day 2026-11-27` reads the history of one day. Nodes count all messages by
-parts of a segment's range, and look at the keys of some: shares of keys come with their bounds.
+The report lists hot segments, keys and hash ranges, and each topic's skew, trend and unused capacity.
+Nodes only sample keys, so the share of a key is reported as a lower and an upper bound.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from pathlib import Path
 from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
-from spark.batch.report_page import draw, page
+from spark.batch.report_page import draw_chart, render_page
 from spark.batch.runner import (
     Result,
+    add_into_option,
     check_namespace,
-    into_option,
+    day_argument,
     job_parser,
-    read_day,
     run_job,
     write_csv,
     yesterday,
@@ -33,23 +33,24 @@ from spark.history import (
     in_namespace,
     read_recorded,
     recorded_files,
-    with_readable,
+    skip_corrupt_files,
 )
 
 SEGMENT_RATE = 10_000.0
-HOTTEST = 100
-DRAWN_TOPICS = 6
+TOP_ROWS = 100
+CHARTED_TOPICS = 6
 PARTS = 32
-MINUTES_OF_DAY = 1_440
+MINUTES_PER_DAY = 1_440
 _TOPIC = ("topic", "incarnation")
 _SEGMENT = (*_TOPIC, "segment_id")
 
 
 def topic_minutes(rows: DataFrame, segment_rate: float) -> DataFrame:
-    """One row a minute of a topic: rates, the hottest segment, segments there were and would have done.
+    """Aggregate rates, skew and segment counts per topic and minute.
 
-    Segments there were are the active ones where the layout was known, else those that had samples. The
-    hottest is so while it is observed; for the skew, which compares it with the topic, over the minute.
+    `segments` counts the active segments, or those with samples if the layout is unknown. `hottest` is the
+    highest segment rate over the time that segment was observed. Skew averages over the full minute
+    instead, so that a split in mid-minute does not distort it.
     """
     share = sf.col("observed_ms") / 60_000
     summed = (sf.sum(sf.col(name) * share).alias(name) for name in ("msg_rate_in", "msg_rate_out"))
@@ -64,8 +65,8 @@ def topic_minutes(rows: DataFrame, segment_rate: float) -> DataFrame:
     return minutes.withColumns({"needed": needed, "skew": skew})
 
 
-def topics_of(minutes: DataFrame, segment_rate: float) -> DataFrame:
-    """One row a topic: load, trend, skew, and segment-hours over the minimum; the most wasteful first."""
+def summarize_topics(minutes: DataFrame, segment_rate: float) -> DataFrame:
+    """Aggregate load, trend, skew and excess segment-hours per topic, largest excess first."""
     hours = sf.col("minute_ms") / 3_600_000
     topics = minutes.groupBy(*_TOPIC).agg(
         sf.count("*").alias("minutes"),
@@ -83,7 +84,7 @@ def topics_of(minutes: DataFrame, segment_rate: float) -> DataFrame:
 
 
 def hot_segments(rows: DataFrame) -> DataFrame:
-    """The segments with the highest minute; means are over the time for which they were observed."""
+    """Rank segments by peak rate. Mean rates are weighted by observed time."""
     messages = sf.sum(sf.col("msg_rate_in") * sf.col("observed_ms"))
     segments = rows.groupBy(*_SEGMENT).agg(
         sf.max("hash_start").alias("hash_start"),
@@ -92,11 +93,11 @@ def hot_segments(rows: DataFrame) -> DataFrame:
         sf.try_divide(messages, sf.sum("observed_ms")).alias("mean_rate"),
         (sf.sum("observed_ms") / 3_600_000).alias("hours"),
     )
-    return segments.orderBy(sf.desc("peak_rate"), *_SEGMENT).limit(HOTTEST)
+    return segments.orderBy(sf.desc("peak_rate"), *_SEGMENT).limit(TOP_ROWS)
 
 
 def hot_parts(rows: DataFrame) -> DataFrame:
-    """The 1/32 parts of segments' ranges that had most messages, and their share of their segment's."""
+    """Rank parts by message count. A part is 1/32 of a segment's hash range."""
     parts = rows.select(*_SEGMENT, "hash_start", "hash_end", "observed_ms", sf.posexplode("mean"))
     messages = sf.sum(sf.col("col") * sf.col("observed_ms") / 1000)
     summed = parts.groupBy(*_SEGMENT, sf.col("pos").alias("part")).agg(
@@ -104,27 +105,28 @@ def hot_parts(rows: DataFrame) -> DataFrame:
         sf.max(_part_edge(sf.col("pos"))).alias("part_start"),
         sf.max(_part_edge(sf.col("pos") + 1) - 1).alias("part_end"),
     )
-    whole = sf.sum("messages").over(Window.partitionBy(*_SEGMENT))
-    shared = summed.withColumn("share_of_segment", sf.try_divide("messages", whole))
-    return shared.orderBy(sf.desc("messages"), *_SEGMENT, "part").limit(HOTTEST)
+    total = sf.sum("messages").over(Window.partitionBy(*_SEGMENT))
+    shared = summed.withColumn("share_of_segment", sf.try_divide("messages", total))
+    return shared.orderBy(sf.desc("messages"), *_SEGMENT, "part").limit(TOP_ROWS)
 
 
 def hot_keys(rows: DataFrame) -> DataFrame:
-    """The keys with most messages, of those that nodes looked at, with the bounds of their share of a topic.
+    """Rank sampled keys by estimated message count, with bounds on their share of the topic.
 
-    A key was seen `count` times at least and `count + error` times at most. Nodes look at less of more: what
-    they saw in a minute stands for all messages of the minute, and minutes without a look are left out.
+    A key occurred between `count` and `count + error` times in the sample. Nodes sample a smaller fraction
+    under high load, so each minute is scaled up to its message count. Minutes without sampled keys are
+    ignored.
     """
     messages = sf.col("msg_rate_in") * sf.col("observed_ms") / 1000
-    looked = rows.where(sf.col("keys_seen") > 0).withColumn("each", messages / sf.col("keys_seen"))
-    topics = looked.groupBy(*_TOPIC).agg(
+    sampled = rows.where(sf.col("keys_seen") > 0).withColumn("each", messages / sf.col("keys_seen"))
+    topics = sampled.groupBy(*_TOPIC).agg(
         sf.sum("keys_seen").alias("seen"),
         sf.sum("keys_error").alias("error"),
         sf.sum(sf.col("keys_error") * sf.col("each")).alias("unsure"),
         sf.sum(sf.col("keys_seen") * sf.col("each")).alias("topic_messages"),
     )
-    each = looked.select(*_TOPIC, "each", sf.explode("hot_keys").alias("hot"))
-    keys = each.groupBy(*_TOPIC, sf.col("hot.key").alias("key")).agg(
+    key_rows = sampled.select(*_TOPIC, "each", sf.explode("hot_keys").alias("hot"))
+    keys = key_rows.groupBy(*_TOPIC, sf.col("hot.key").alias("key")).agg(
         sf.sum("hot.count").alias("count"),
         sf.sum(sf.col("hot.count") * sf.col("each")).alias("messages"),
     )
@@ -140,67 +142,69 @@ def hot_keys(rows: DataFrame) -> DataFrame:
         "error",
         "seen",
     )
-    return shares.orderBy(sf.desc("messages"), *_TOPIC, "key").limit(HOTTEST)
+    return shares.orderBy(sf.desc("messages"), *_TOPIC, "key").limit(TOP_ROWS)
 
 
 def _part_edge(part: Column) -> Column:
-    """Give the first hash that is counted in a part, which is hash * 32 // size = part."""
+    """Return the first hash of a part. This inverts `part = (hash - start) * 32 // size`."""
     size = sf.col("hash_end") - sf.col("hash_start") + 1
     return sf.col("hash_start") + sf.ceil(part * size / PARTS)
 
 
-def hours_of(minutes: DataFrame) -> DataFrame:
-    """One row for each hour of a day: how many of its minutes have data, of any topic, and of how many."""
+def hourly_coverage(minutes: DataFrame) -> DataFrame:
+    """Count the minutes and topics that have data in each hour of the day."""
     hour = sf.floor(sf.col("minute_ms") / 3_600_000) % 24
-    told = minutes.groupBy(hour.alias("hour")).agg(
+    coverage = minutes.groupBy(hour.alias("hour")).agg(
         sf.count_distinct("minute_ms").alias("minutes_with_data"), sf.count_distinct(*_TOPIC).alias("topics")
     )
     hours = minutes.sparkSession.range(24).select(sf.col("id").alias("hour"))
-    return hours.join(told, "hour", "left").fillna(0).orderBy("hour")
+    return hours.join(coverage, "hour", "left").fillna(0).orderBy("hour")
 
 
 def busiest_quarters(minutes: DataFrame, topics: DataFrame) -> DataFrame:
-    """Load and segments by a quarter of an hour, of the topics with the most messages."""
-    busiest = topics.orderBy(sf.desc("messages_in"), *_TOPIC).limit(DRAWN_TOPICS).select(*_TOPIC)
+    """Average the load and segment count of the busiest topics over 15-minute intervals."""
+    busiest = topics.orderBy(sf.desc("messages_in"), *_TOPIC).limit(CHARTED_TOPICS).select(*_TOPIC)
     quarter = sf.floor(sf.col("minute_ms") / 900_000).alias("quarter")
     averages = [sf.avg(name).alias(name) for name in ("msg_rate_in", "segments", "needed")]
-    found = minutes.join(busiest, list(_TOPIC)).groupBy(*_TOPIC, quarter)
-    return found.agg(*averages, sf.max("msg_rate_in").alias("highest")).orderBy(*_TOPIC, "quarter")
+    grouped = minutes.join(busiest, list(_TOPIC)).groupBy(*_TOPIC, quarter)
+    return grouped.agg(*averages, sf.max("msg_rate_in").alias("highest")).orderBy(*_TOPIC, "quarter")
 
 
 def report(session: SparkSession, options: argparse.Namespace) -> Result:
-    """Write the report of a day; a report that was there is replaced."""
+    """Write the report for one day, replacing any existing report."""
     recorded = recorded_files(options.history, first=options.day, last=options.day)
-    return with_readable(options.history, recorded, partial(_report, session, options))
+    return skip_corrupt_files(options.history, recorded, partial(_report, session, options))
 
 
 def _report(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
     rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace).cache()
     minutes = topic_minutes(rows, options.segment_rate).cache()
     tables = {
-        "topics": topics_of(minutes, options.segment_rate).cache(),
+        "topics": summarize_topics(minutes, options.segment_rate).cache(),
         "segments": hot_segments(rows).cache(),
         "keys": hot_keys(rows).cache(),
         "parts": hot_parts(rows).cache(),
-        "hours": hours_of(minutes).cache(),
+        "hours": hourly_coverage(minutes).cache(),
     }
     output = options.into or f"{options.output}/day={options.day}/{options.namespace}".rstrip("/")
     for name, table in tables.items():
         table.coalesce(1).write.mode("overwrite").parquet(f"{output}/{name}.parquet")
         write_csv(table.coalesce(1), f"{output}/{name}.csv")
-    shown = {name: table.limit(HOTTEST).toArrow().to_pylist() for name, table in tables.items()}
-    picture = draw(busiest_quarters(minutes, tables["topics"]).toArrow().to_pylist(), options.segment_rate)
+    top_rows = {name: table.limit(TOP_ROWS).toArrow().to_pylist() for name, table in tables.items()}
+    chart = draw_chart(
+        busiest_quarters(minutes, tables["topics"]).toArrow().to_pylist(), options.segment_rate
+    )
     title = f"Load of {options.namespace or 'all topics'} on {options.day}"
     unreadable = list(recorded.unreadable)
-    text = page(title, shown, picture, segment_rate=options.segment_rate, unreadable=unreadable)
+    text = render_page(title, top_rows, chart, segment_rate=options.segment_rate, unreadable=unreadable)
     _write(f"{output}/report.html", text)
     return {
         "report": f"{output}/report.html",
         "files": ["report.html", *(f"{name}.csv" for name in tables)],
         "topics": tables["topics"].count(),
         "minutes": minutes.count(),
-        "minutesWithData": sum(row["minutes_with_data"] for row in shown["hours"]),
-        "minutesOfDay": MINUTES_OF_DAY,
+        "minutesWithData": sum(row["minutes_with_data"] for row in top_rows["hours"]),
+        "minutesOfDay": MINUTES_PER_DAY,
         "unreadable": unreadable,
     }
 
@@ -213,24 +217,22 @@ def _write(location: str, text: str) -> None:
 
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
-    """Read the command line."""
     parser = job_parser("daily_report", __doc__, environment)
     reports = Path(environment.get("SCALABLE_DATA_DIR") or ".data").resolve() / "spark" / "reports"
     add = parser.add_argument
-    add("--day", type=read_day, default=yesterday(), help="UTC; default: yesterday")
-    add("--namespace", default="", help="tenant/namespace; default: all")
-    add("--output", default=str(reports), help="path or URI below which reports are written")
-    add("--segment-rate", type=float, default=SEGMENT_RATE, help="messages/s that one segment can take")
-    into_option(parser)
+    add("--day", type=day_argument, default=yesterday(), help="UTC date to report on (default: yesterday)")
+    add("--namespace", default="", help="limit to one tenant/namespace")
+    add("--output", default=str(reports), help="base path or URI for reports")
+    add("--segment-rate", type=float, default=SEGMENT_RATE, help="capacity of one segment in messages/s")
+    add_into_option(parser)
     options = parser.parse_args(arguments)
     if not options.segment_rate > 0:
-        parser.error("--segment-rate must be above 0")
+        parser.error("--segment-rate must be greater than 0")
     check_namespace(parser, options.namespace)
     return options
 
 
 def main() -> int:
-    """Run the job as a process."""
     options = parse_options(sys.argv[1:], os.environ)
     return run_job("daily_report", options, lambda session: report(session, options))
 

@@ -1,8 +1,7 @@
-"""Policy replay: what other policies would have done with the load that was recorded, topic by topic.
+"""Compare autoscaling policies by replaying the recorded load of each topic.
 
-`python -m spark.batch.policy_replay --namespace public/default --profile pip-483 --profile recommended` plays the
-history of each topic by each rule of `replay`, which asks the very same `decide` as the product does. Topics
-are played in parallel.
+The simulation in `scalable.replay` calls the same decision function as the live autoscaler. Topics are
+replayed in parallel.
 """
 
 from __future__ import annotations
@@ -25,28 +24,28 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import check_policies
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.strict_json import load_shallow_json
-from scalable.replay.config import Setup
-from scalable.replay.keys import KeySpread, uniform
+from scalable.replay.config import ReplayConfig
+from scalable.replay.keys import KeyDistribution, uniform
 from scalable.replay.run import RULES, replay
 from scalable.replay.traces import Series
 from spark.batch.runner import (
     TASKS_PER_CORE,
     Result,
+    add_into_option,
     check_namespace,
-    into_option,
+    day_argument,
     job_parser,
-    read_day,
     run_job,
     write_csv,
     yesterday,
 )
-from spark.history import RecordedFiles, in_namespace, read_recorded, recorded_files, with_readable
+from spark.history import RecordedFiles, in_namespace, read_recorded, recorded_files, skip_corrupt_files
 
 MINUTE_MS = 60_000
-SHORTEST_MINUTES = 3
+MIN_MINUTES = 3
 PARTS = 32
 DEFAULT_PROFILE = "pip-483"
-POLICY_HELP = "JSON with fields of a policy, shown by the file's name; may be repeated"
+POLICY_HELP = "JSON policy to compare, labelled with its file name (repeatable)"
 RESULT = pa.schema(
     [
         ("topic", pa.string()),
@@ -67,7 +66,7 @@ RESULT_SCHEMA = (
     " over_capacity_percent double, segments_over_clairvoyant double, mean_segments double, actions bigint,"
     " splits bigint, merges bigint"
 )
-_NEEDED = (
+_INPUT_COLUMNS = (
     "topic",
     "minute_ms",
     "observed_ms",
@@ -81,41 +80,42 @@ _NEEDED = (
 
 @dataclass(frozen=True)
 class Candidate:
-    """A rule that is compared: a published one, a profile, or a policy under a name of its own."""
+    """A policy to compare: a baseline or profile (`rule`) with optional field overrides."""
 
     name: str
     rule: str
     fields: Mapping[str, Any] = field(default_factory=dict)
 
 
-def candidates_of(profiles: Sequence[str], policies: Mapping[str, Mapping[str, Any]]) -> list[Candidate]:
-    """Give what is compared; a policy without a profile stands on PIP-483's defaults."""
+def build_candidates(profiles: Sequence[str], policies: Mapping[str, Mapping[str, Any]]) -> list[Candidate]:
+    """List the policies to compare. A custom policy without a profile extends the PIP-483 defaults."""
     named = [Candidate(name, name) for name in profiles]
-    own = [
+    custom = [
         Candidate(name, fields.get("profile", DEFAULT_PROFILE), fields) for name, fields in policies.items()
     ]
-    return [*named, *own]
+    return [*named, *custom]
 
 
-def replay_topics(rows: DataFrame, candidates: Sequence[Candidate], setup: Setup) -> DataFrame:
-    """One row for each topic and rule; topics with less than three minutes of history give none.
+def replay_topics(rows: DataFrame, candidates: Sequence[Candidate], setup: ReplayConfig) -> DataFrame:
+    """Return one result per topic and candidate, skipping topics with under three minutes of history.
 
-    Topics are spread over several tasks a core. Their number is asked for outright:
-    adaptive execution would put small groups into one task, where long replays run one after the other.
+    The partition count is explicit. Adaptive execution would otherwise merge the small groups into one
+    task and run the replays serially.
     """
     tasks = rows.sparkSession.sparkContext.defaultParallelism * TASKS_PER_CORE
 
-    def play(minutes: pa.Table, ranges: pa.Table) -> pa.Table:
+    def replay_group(minutes: pa.Table, ranges: pa.Table) -> pa.Table:
         return replay_topic(minutes, ranges, candidates=candidates, setup=setup)
 
     minutes, ranges = (
-        found.repartition(tasks, "topic").groupBy("topic") for found in (minutes_of(rows), ranges_of(rows))
+        table.repartition(tasks, "topic").groupBy("topic")
+        for table in (load_by_minute(rows), load_by_range(rows))
     )
-    return minutes.cogroup(ranges).applyInArrow(play, RESULT_SCHEMA)
+    return minutes.cogroup(ranges).applyInArrow(replay_group, RESULT_SCHEMA)
 
 
-def minutes_of(rows: DataFrame) -> DataFrame:
-    """One row for each minute of a topic: its rate, and how many segments there were, as far as is known."""
+def load_by_minute(rows: DataFrame) -> DataFrame:
+    """Aggregate the message rate and segment count per topic and minute."""
     active = sf.when(sf.col("active_segments") > 0, sf.col("active_segments"))
     return rows.groupBy("topic", "minute_ms").agg(
         sf.sum(sf.col("msg_rate_in") * sf.col("observed_ms") / MINUTE_MS).alias("rate"),
@@ -123,42 +123,42 @@ def minutes_of(rows: DataFrame) -> DataFrame:
     )
 
 
-def ranges_of(rows: DataFrame) -> DataFrame:
-    """One row for each hash range that segments of a topic had: the load of its equal parts in all."""
+def load_by_range(rows: DataFrame) -> DataFrame:
+    """Sum the load of each of the 32 parts per topic and hash range."""
     known = sf.col("hash_start").isNotNull() & sf.col("hash_end").isNotNull()
-    weighed = [
+    weighted = [
         sf.sum(sf.get("mean", sf.lit(part)) * sf.col("observed_ms").cast("double")).alias(f"part_{part}")
         for part in range(PARTS)
     ]
-    found = rows.where(known & (sf.size("mean") == PARTS)).groupBy("topic", "hash_start", "hash_end")
+    table = rows.where(known & (sf.size("mean") == PARTS)).groupBy("topic", "hash_start", "hash_end")
     parts = sf.array(*(f"part_{part}" for part in range(PARTS)))
-    return found.agg(*weighed).select("topic", "hash_start", "hash_end", parts.alias("parts"))
+    return table.agg(*weighted).select("topic", "hash_start", "hash_end", parts.alias("parts"))
 
 
 def replay_topic(
-    minutes: pa.Table, ranges: pa.Table, *, candidates: Sequence[Candidate], setup: Setup
+    minutes: pa.Table, ranges: pa.Table, *, candidates: Sequence[Candidate], setup: ReplayConfig
 ) -> pa.Table:
-    """Play the recorded load of one topic by each rule; the tables are those of `minutes_of`, `ranges_of`."""
+    """Replay one topic with every candidate. The inputs come from `load_by_minute` and `load_by_range`."""
     minutes = minutes.sort_by("minute_ms")
-    load = load_of(minutes, setup.step_seconds)
-    played_minutes = round(len(load) * setup.step_seconds / 60)
-    if played_minutes < SHORTEST_MINUTES:
+    load = resample_load(minutes, setup.step_seconds)
+    duration_minutes = round(len(load) * setup.step_seconds / 60)
+    if duration_minutes < MIN_MINUTES:
         return RESULT.empty_table()
-    topic, keys = minutes["topic"][0].as_py(), keys_of(ranges)
+    topic, keys = minutes["topic"][0].as_py(), key_distribution(ranges)
     setup = replace(setup, initial_segments=min(minutes["segments"][0].as_py(), setup.max_segments))
-    played = (
-        replay(topic, load, each.rule, setup=setup, keys=keys, override=each.fields, label=each.name)[0]
+    results = (
+        replay(topic, load, each.rule, config=setup, keys=keys, override=each.fields, label=each.name)[0]
         for each in candidates
     )
-    found = [
-        {**each.to_json(), "topic": topic, "policy": each.profile, "minutes": played_minutes}
-        for each in played
+    table = [
+        {**each.to_json(), "topic": topic, "policy": each.profile, "minutes": duration_minutes}
+        for each in results
     ]
-    return pa.Table.from_pylist([{name: row[name] for name in RESULT.names} for row in found], schema=RESULT)
+    return pa.Table.from_pylist([{name: row[name] for name in RESULT.names} for row in table], schema=RESULT)
 
 
-def load_of(minutes: pa.Table, step_seconds: float) -> Series:
-    """Give the topic's load in equal steps; a minute without a row had none."""
+def resample_load(minutes: pa.Table, step_seconds: float) -> Series:
+    """Resample per-minute rates to simulation steps. Missing minutes count as idle."""
     numbers = minutes["minute_ms"].to_numpy() // MINUTE_MS
     by_minute = np.zeros(int(numbers.max() - numbers.min()) + 1)
     np.add.at(by_minute, numbers - numbers.min(), minutes["rate"].to_numpy())
@@ -167,8 +167,8 @@ def load_of(minutes: pa.Table, step_seconds: float) -> Series:
     return load
 
 
-def keys_of(ranges: pa.Table) -> KeySpread:
-    """Give how the load lay in the hash space, from the parts of the segments whose range is known."""
+def key_distribution(ranges: pa.Table) -> KeyDistribution:
+    """Estimate the load distribution over the hash space, falling back to uniform without data."""
     loads = np.zeros(KEYSPACE_SIZE)
     for each in ranges.sort_by([("hash_start", "ascending"), ("hash_end", "ascending")]).to_pylist():
         start, end = each["hash_start"], each["hash_end"]
@@ -177,11 +177,11 @@ def keys_of(ranges: pa.Table) -> KeySpread:
         loads[start : end + 1] += (np.asarray(each["parts"]) / np.maximum(widths, 1))[part]
     if not loads.sum() > 0:
         return uniform()
-    return KeySpread("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
+    return KeyDistribution("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
 
 
 def compare(results: DataFrame) -> DataFrame:
-    """One row a policy: means over topics, actions in all."""
+    """Summarize the results per policy."""
     return results.groupBy("policy").agg(
         sf.count("*").alias("topics"),
         sf.avg("violation_percent").alias("violation_percent"),
@@ -191,18 +191,18 @@ def compare(results: DataFrame) -> DataFrame:
 
 
 def run(session: SparkSession, options: argparse.Namespace) -> Result:
-    """Replay the days of a namespace, and write the results; those of the same days are replaced."""
+    """Replay the selected days and write the results, replacing earlier results for those days."""
     recorded = recorded_files(options.history, first=options.day, last=options.last_day or options.day)
-    return with_readable(options.history, recorded, partial(_run, session, options))
+    return skip_corrupt_files(options.history, recorded, partial(_run, session, options))
 
 
 def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
     last = options.last_day or options.day
     rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace)
-    rows = rows.select(*_NEEDED).cache()  # it is gone through twice
-    candidates = candidates_of(options.profile or RULES, options.policy)
+    rows = rows.select(*_INPUT_COLUMNS).cache()  # Read twice.
+    candidates = build_candidates(options.profile or RULES, options.policy)
     results = replay_topics(rows, candidates, _setup(options)).cache()
-    # Not coalesced: one task would then play all the topics.
+    # coalesce(1) would run every replay in a single task.
     ordered = results.repartition(1).sortWithinPartitions("topic", "policy")
     output = options.into or f"{options.output}/{options.namespace or 'all'}/{options.day}-{last}"
     ordered.write.mode("overwrite").parquet(f"{output}/results.parquet")
@@ -212,31 +212,35 @@ def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedF
     return {"results": output, "files": ["results.csv"], "policies": policies, "unreadable": unreadable}
 
 
-def _setup(options: argparse.Namespace) -> Setup:
-    """Give the set-up of the replays; raises ValueError for a number out of its bounds."""
-    return Setup(
+def _setup(options: argparse.Namespace) -> ReplayConfig:
+    """Build the simulation settings. Raises ValueError if an option is out of range."""
+    return ReplayConfig(
         capacity=options.capacity,
-        initial_segments=1,  # until a topic's own are known
+        initial_segments=1,  # replay_topic() sets the recorded count.
         max_segments=options.max_segments,
         warm_up_seconds=options.warm_up_seconds,
     )
 
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
-    """Read the command line."""
     parser = job_parser("policy_replay", __doc__, environment)
     replays = Path(environment.get("SCALABLE_DATA_DIR") or ".data").resolve() / "spark" / "replays"
-    add, usual = parser.add_argument, Setup()
-    add("--day", type=read_day, default=yesterday(), help="UTC; default: yesterday")
-    add("--last-day", type=read_day, help="default: the same day")
-    add("--namespace", default="", help="tenant/namespace; default: all")
-    add("--profile", action="append", choices=RULES, help="may be repeated; default: all")
+    add, defaults = parser.add_argument, ReplayConfig()
+    add("--day", type=day_argument, default=yesterday(), help="first UTC date to replay (default: yesterday)")
+    add("--last-day", type=day_argument, help="last UTC date to replay (default: --day)")
+    add("--namespace", default="", help="limit to one tenant/namespace")
+    add(
+        "--profile",
+        action="append",
+        choices=RULES,
+        help="built-in policy to compare (repeatable; default: all)",
+    )
     add("--policy", action="append", default=[], type=Path, metavar="FILE", help=POLICY_HELP)
-    add("--output", default=str(replays), help="path or URI below which results are written")
-    add("--capacity", type=float, default=usual.capacity, help="messages/s that one segment can take")
-    add("--max-segments", type=int, default=usual.max_segments, help="segments at most, whatever the policy")
-    add("--warm-up-seconds", type=float, default=0.0, help="so long at the start nothing is counted")
-    into_option(parser)
+    add("--output", default=str(replays), help="base path or URI for results")
+    add("--capacity", type=float, default=defaults.capacity, help="capacity of one segment in messages/s")
+    add("--max-segments", type=int, default=defaults.max_segments, help="segment limit for all policies")
+    add("--warm-up-seconds", type=float, default=0.0, help="initial period to exclude from the results")
+    add_into_option(parser)
     options = parser.parse_args(arguments)
     check_namespace(parser, options.namespace)
     if options.last_day is not None and options.last_day < options.day:
@@ -253,17 +257,16 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
 
 
 def read_policies(paths: Sequence[Path]) -> dict[str, dict[str, Any]]:
-    """Read policies from files, by the files' names; raises OSError, ValueError, ScalableError."""
+    """Read and validate policy files, keyed by file name without the extension."""
     names = [path.stem for path in paths]
     if len(set(names)) < len(names):
-        raise ValueError("two files have the same name, by which results are told apart")
+        raise ValueError("Policy files need distinct names because the names label the results.")
     return check_policies(
         "policy", {path.stem: load_shallow_json(path.read_text(encoding="utf-8")) for path in paths}
     )
 
 
 def main() -> int:
-    """Run the job as a process."""
     options = parse_options(sys.argv[1:], os.environ)
     return run_job("policy_replay", options, lambda session: run(session, options))
 

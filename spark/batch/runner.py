@@ -1,7 +1,7 @@
-"""What all batch jobs have in common: options, a session, progress in a file, and how they end.
+"""Shared options, Spark session, progress reporting and signal handling for batch jobs.
 
-A job that gets SIGTERM or SIGINT cancels what runs on Spark and ends with 143, within seconds whatever Spark
-does; with `--with-parent` also when its standard input ends, as when the process dies that started it.
+On SIGTERM or SIGINT a job cancels its Spark tasks and exits with status 143, even if Spark hangs. With
+`--with-parent` it also does so when standard input closes, which means that the parent process died.
 """
 
 from __future__ import annotations
@@ -36,46 +36,58 @@ from spark.session import make_session
 logger = logging.getLogger("spark.batch.runner")
 
 POLL_SECONDS = 0.5
-PREDECESSOR_SECONDS = 60.0
-"""So long a worker's job waits for that of a worker that has lost it, and ends its process once it knows."""
+LOCK_TIMEOUT_SECONDS = 60.0
+"""Time to wait for the lock. A worker that lost its lease may still be stopping the previous process."""
 CANCELLED = 143
-STOP_SECONDS = 5.0
-"""So long a cancelled job waits for Spark to stop; its JVM ends with the process in any case."""
-END_SECONDS = 3 * STOP_SECONDS
-"""So long after the signal the process ends even if the exception was lost in a callback of a library."""
+STOP_TIMEOUT_SECONDS = 5.0
+"""Time that a cancelled job waits for Spark to stop. The JVM exits with this process anyway."""
+EXIT_TIMEOUT_SECONDS = 3 * STOP_TIMEOUT_SECONDS
+"""Deadline for exiting after a signal, in case a library callback swallows `Cancelled`."""
 _SETTINGS = {"spark.sql.adaptive.enabled": "true"}
 TASKS_PER_CORE = 4
 _CAUSE = re.compile(r"^Caused by: (?:[\w.$]+: )*(.+)$", re.MULTILINE)
 Result = dict[str, Any]
 
 
-_told_to_end = threading.Event()
+_cancel_requested = threading.Event()
 
 
 class Cancelled(BaseException):
-    """The job was told to end."""
+    """Raised in the main thread on SIGTERM or SIGINT."""
 
 
 def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -> argparse.ArgumentParser:
-    """Give the options that all jobs have."""
+    """Create a parser with the options common to all jobs."""
     data = Path(environment.get("SCALABLE_DATA_DIR") or ".data")
-    parser = argparse.ArgumentParser(prog=f"python -m spark.{name}", description=summary, allow_abbrev=False)
+    parser = argparse.ArgumentParser(
+        prog=f"python -m spark.batch.{name}", description=summary, allow_abbrev=False
+    )
     add = parser.add_argument
-    add("--history", default=str((data / "spark/load-report/history").resolve()), help="path or URI")
-    add("--directory", type=Path, default=data / "spark" / "jobs", help="status files, scratch files")
+    add(
+        "--history",
+        default=str((data / "spark/load-report/history").resolve()),
+        help="path or URI of the load history",
+    )
+    add(
+        "--directory",
+        type=Path,
+        default=data / "spark" / "jobs",
+        help="directory for status and scratch files",
+    )
     add("--master", default=environment.get("SPARK_MASTER") or "local[2]", help="(SPARK_MASTER)")
-    add("--conf", action="append", default=[], metavar="NAME=VALUE", help="a setting of Spark")
-    add("--with-parent", action="store_true", help="end when the standard input ends")
+    add("--conf", action="append", default=[], metavar="NAME=VALUE", help="Spark setting (repeatable)")
+    add("--with-parent", action="store_true", help="cancel the job when standard input closes")
     return parser
 
 
-def into_option(parser: argparse.ArgumentParser) -> None:
-    """Give the option of jobs that write results."""
-    parser.add_argument("--into", metavar="PATH", help="write exactly there, and not by day below --output")
+def add_into_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--into", metavar="PATH", help="write to PATH instead of a dated directory in --output"
+    )
 
 
 def check_namespace(parser: argparse.ArgumentParser, namespace: str) -> None:
-    """Refuse what is no `tenant/namespace`; nothing stands for all."""
+    """Exit with a usage error unless the value is empty or a valid `tenant/namespace`."""
     try:
         if namespace:
             TopicName.parse(f"topic://{namespace}/any")
@@ -83,52 +95,52 @@ def check_namespace(parser: argparse.ArgumentParser, namespace: str) -> None:
         parser.error(str(error))
 
 
-def read_day(text: str) -> date:
-    """Read a day of a command line; raises ArgumentTypeError."""
+def day_argument(text: str) -> date:
+    """Parse a date argument for argparse."""
     try:
         return parse_day(text)
     except ValueError:
-        problem = f"{text!r} is no day such as 2026-11-27, from {FIRST_DAY} on"
+        problem = f"{text!r} is not a valid date. Use YYYY-MM-DD, {FIRST_DAY} or later."
         raise argparse.ArgumentTypeError(problem) from None
 
 
 def yesterday() -> str:
-    """Give the last day that is over, UTC."""
+    """Return yesterday's UTC date in ISO format."""
     return str((datetime.now(UTC) - timedelta(days=1)).date())
 
 
 def run_job(name: str, options: argparse.Namespace, work: Callable[[SparkSession], Result]) -> int:
-    """Run a job as a process: 0 when it did its work, 1 when it failed, 143 when it was cancelled."""
+    """Run a job and return its exit status: 0 on success, 1 on failure, 143 if cancelled."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
-        _heed(_cancel)
+        _set_signal_handler(_cancel)
         if options.with_parent:
-            threading.Thread(target=_end_with_parent, daemon=True).start()
+            threading.Thread(target=_watch_parent, daemon=True).start()
         directory = options.directory.resolve()
         directory.mkdir(parents=True, exist_ok=True)
         with (directory / f"{name}.lock").open("w") as lock:
-            if not take_lock(lock, seconds=PREDECESSOR_SECONDS if options.with_parent else 0):
-                raise SystemExit(f"another {name} runs in {directory}")
+            if not take_lock(lock, seconds=LOCK_TIMEOUT_SECONDS if options.with_parent else 0):
+                raise SystemExit(f"Another {name} job is running in {directory}. Wait for it to finish.")
             return _run(name, options, directory, work)
     except Cancelled:
         sys.stderr.flush()
-        os._exit(CANCELLED)  # what is finalised on the way out might wait behind a call that was interrupted
+        os._exit(CANCELLED)  # Finalizers could block on the interrupted Py4J call.
 
 
 def write_csv(table: DataFrame, path: str) -> None:
-    """Write a CSV that any program reads: quotes within texts are doubled, spaces around them stay."""
+    """Write standard CSV. By default Spark escapes quotes with backslashes and trims whitespace."""
     writer = table.write.mode("overwrite")
     writer.csv(path, header=True, escape='"', ignoreLeadingWhiteSpace=False, ignoreTrailingWhiteSpace=False)
 
 
 def take_lock(lock: IO[str], *, seconds: float) -> bool:
-    """Lock a file for this process; wait for its holder for so long at most, and tell whether it let go."""
-    gives_up_at = time.monotonic() + seconds
+    """Lock the file exclusively. Return False if another process still holds it after `seconds`."""
+    deadline = time.monotonic() + seconds
     while True:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            if time.monotonic() >= gives_up_at:
+            if time.monotonic() >= deadline:
                 return False
             time.sleep(POLL_SECONDS)
         else:
@@ -141,8 +153,8 @@ def _run(
     progress = Progress(name, directory / f"{name}.json")
     try:
         if "://" not in options.history and not Path(options.history).is_dir():
-            raise OSError(f"there is no history at {options.history}")  # before a JVM is started in vain
-        session = _start(
+            raise OSError(f"No load history found at {options.history}.")
+        session = _start_session(
             lambda: make_session(
                 name=f"scalable-topics {name}",
                 master=options.master,
@@ -155,104 +167,104 @@ def _run(
         progress.end("CANCELLED")
         raise
     except (PySparkException, Py4JError, ValueError, OSError) as error:
-        if _told_to_end.is_set():  # whoever ends all processes of a group ends the JVM before us
+        if _cancel_requested.is_set():  # A signal to the process group can kill the JVM first.
             progress.end("CANCELLED")
             return CANCELLED
-        reason = reason_of(error)
+        reason = summarize_error(error)
         logger.error("%s failed: %s", name, reason)
         progress.end("FAILED", error=reason[:2000])
         return 1
-    _heed(signal.SIG_IGN)  # it is done
+    _set_signal_handler(signal.SIG_IGN)  # Too late to cancel.
     if not progress.end("SUCCEEDED", result=result):
         return 1
     sys.stdout.write(f"{json.dumps(result)}\n")
     return 0
 
 
-def reason_of(error: Exception) -> str:
-    """Give what an error says without the stack of Java, and what caused it in the end."""
-    said = str(error)
-    reason = said.partition("\n\tat ")[0]
-    causes = _CAUSE.findall(said)
+def summarize_error(error: Exception) -> str:
+    """Return the error message and its root cause without the Java stack trace."""
+    message = str(error)
+    reason = message.partition("\n\tat ")[0]
+    causes = _CAUSE.findall(message)
     return reason if not causes or causes[-1] in reason else f"{reason}: {causes[-1]}"
 
 
-def _start(make: Callable[[], SparkSession]) -> SparkSession:
-    """Make it in a thread that no signal disturbs: a JVM that is given up while it starts never ends."""
-    made = Future[SparkSession]()
+def _start_session(make: Callable[[], SparkSession]) -> SparkSession:
+    """Start the session outside the main thread, because a signal during startup would orphan the JVM."""
+    future = Future[SparkSession]()
 
     def run() -> None:
         try:
-            made.set_result(make())
+            future.set_result(make())
         except BaseException as error:
-            made.set_exception(error)
+            future.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()
-    return made.result()
+    return future.result()
 
 
 def _work(session: SparkSession, progress: Progress, work: Callable[[SparkSession], Result]) -> Result:
     try:
         cores = session.sparkContext.defaultParallelism
         session.conf.set("spark.sql.shuffle.partitions", str(cores * TASKS_PER_CORE))
-        with progress.following(session):
+        with progress.tracking(session):
             return work(session)
     except Cancelled:
-        # The connection of this thread stands in the call that was interrupted, and others wait behind it.
+        # This thread's Py4J connection is stuck in the interrupted call, so stop Spark from a new thread.
         stopping = threading.Thread(target=_stop, args=(session, progress), daemon=True)
         stopping.start()
-        stopping.join(STOP_SECONDS)
+        stopping.join(STOP_TIMEOUT_SECONDS)
         raise
     finally:
-        if not _told_to_end.is_set():
+        if not _cancel_requested.is_set():
             session.stop()
 
 
 def _stop(session: SparkSession, progress: Progress) -> None:
-    with suppress(Py4JError, OSError):  # the JVM may be gone
+    with suppress(Py4JError, OSError):  # The JVM may have exited.
         session.sparkContext.cancelJobGroup(progress.group)
         session.stop()
 
 
-def _heed(handler: Callable[..., object] | signal.Handlers) -> None:
+def _set_signal_handler(handler: Callable[..., object] | signal.Handlers) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, handler)
 
 
-def _end_with_parent() -> None:
+def _watch_parent() -> None:
     while os.read(sys.stdin.fileno(), 1024):
         pass
     os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _cancel(*_: object) -> None:
-    if _told_to_end.is_set():
-        return  # it is on its way
-    _told_to_end.set()
-    threading.Thread(target=_end_in_any_case, daemon=True).start()
+    if _cancel_requested.is_set():
+        return
+    _cancel_requested.set()
+    threading.Thread(target=_force_exit, daemon=True).start()
     raise Cancelled
 
 
-def _end_in_any_case() -> None:
-    time.sleep(END_SECONDS)
+def _force_exit() -> None:
+    time.sleep(EXIT_TIMEOUT_SECONDS)
     os._exit(CANCELLED)
 
 
 class Progress:
-    """Keeps how far a job is in a JSON file: stages and tasks, done and known so far."""
+    """Writes a job's state and its stage and task counts to a JSON status file."""
 
     def __init__(self, name: str, path: Path) -> None:
         self.group = name
         self._path = path
-        self._is_unwritten = False
+        self._write_failed = False
         self._status: dict[str, Any] = {"job": name, "pid": os.getpid(), "startedAtMs": _now_ms()}
         self._context: SparkContext | None = None
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._follow, daemon=True)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._poll_loop, daemon=True)
         self._write("STARTING")
 
-    def following(self, session: SparkSession) -> Progress:
-        """Look at a session's jobs of this thread, from now until the context ends."""
+    def tracking(self, session: SparkSession) -> Progress:
+        """Return a context manager that tracks the Spark jobs started by this thread."""
         self._context = session.sparkContext
         self._context.setJobGroup(self.group, self.group, interruptOnCancel=True)
         return self
@@ -261,47 +273,46 @@ class Progress:
         self._thread.start()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._over.set()
-        self._thread.join(
-            STOP_SECONDS if kind is Cancelled else None
-        )  # else its look would have the last word
+        self._stopped.set()
+        # A late poll would overwrite the final state.
+        self._thread.join(STOP_TIMEOUT_SECONDS if kind is Cancelled else None)
 
-    def end(self, state: str, **more: object) -> bool:
-        """Say how the job ended; False when that cannot be written."""
-        self._status.update(more)
+    def end(self, state: str, **fields: object) -> bool:
+        """Record the final state. Return False if the file could not be written."""
+        self._status.update(fields)
         return self._write(state)
 
-    def _follow(self) -> None:
-        while not self._over.wait(POLL_SECONDS):
-            self._look()
-        self._look()
+    def _poll_loop(self) -> None:
+        while not self._stopped.wait(POLL_SECONDS):
+            self._poll()
+        self._poll()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         assert self._context is not None
-        with suppress(Py4JError):  # of a JVM that ends, the job itself says more
+        with suppress(Py4JError):  # The main thread reports JVM failures.
             self._status.update(stage_counts(self._context, self.group))
         self._write("RUNNING")
 
     def _write(self, state: str) -> bool:
-        """Write the file anew; a full disk costs the progress, and not the work."""
+        """Replace the status file. A write error, such as a full disk, does not stop the job."""
         self._status.update(state=state, atMs=_now_ms())
         partial = self._path.with_suffix(".partial")
         try:
             partial.write_text(json.dumps(self._status))
             partial.replace(self._path)
         except OSError as error:
-            if not self._is_unwritten:
-                logger.error("the progress is not written: %s", error)
-            self._is_unwritten = True
+            if not self._write_failed:
+                logger.error("Could not write the status file: %s", error)
+            self._write_failed = True
         else:
-            self._is_unwritten = False
-        return not self._is_unwritten
+            self._write_failed = False
+        return not self._write_failed
 
 
 def stage_counts(context: SparkContext, group: str) -> dict[str, dict[str, int]]:
-    """Count a group's stages and tasks, done and known so far; stages that Spark could skip count as done.
+    """Count the finished and total stages and tasks of a job group. Skipped stages count as finished.
 
-    Spark counts a task that is done again, its executor having been lost, as one more that is complete.
+    Spark counts a task twice if it reruns it after losing an executor, so the count is capped.
     """
     tracker = context.statusTracker()
     counts = {"stages": {"done": 0, "total": 0}, "tasks": {"done": 0, "total": 0}}

@@ -1,0 +1,1 @@
+"""The `scalable-topic` data source for reading and writing topics from Spark."""

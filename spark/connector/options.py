@@ -1,4 +1,4 @@
-"""The options of the format `scalable-topic`, as texts that Spark hands over, and what they mean."""
+"""Parse and validate the options of the `scalable-topic` data source."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from uuid import uuid4
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
-from spark.connector.client import NodeClient
 
 FORMAT = "scalable-topic"
 DEFAULT_MAX_MESSAGES = 10_000
 DEFAULT_MAX_BYTES = 4 * 1024 * 1024
-DEFAULT_PATIENCE_SECONDS = 60
-NAME = re.compile(r"[a-zA-Z0-9._:-]{1,100}")
+DEFAULT_RETRY_TIMEOUT_SECONDS = 60
+PRODUCER_NAME = re.compile(r"[a-zA-Z0-9._:-]{1,100}")
 COMPRESSIONS = ("zstd", "none")
 Compression = Literal["none", "zstd"]
 Starting = Literal["earliest", "latest"] | Checkpoint
@@ -26,10 +25,12 @@ Starting = Literal["earliest", "latest"] | Checkpoint
 
 @dataclass(frozen=True, slots=True)
 class SourceOptions:
-    """What a reader was asked for; see `spark.connector.source`."""
+    """Validated reader options. Spark pickles them and sends them to the executors."""
 
     topic: TopicName
-    node: NodeClient
+    url: str
+    token: str
+    retry_timeout_seconds: int
     starting: Starting
     ending: Checkpoint | None
     max_messages: int
@@ -38,7 +39,7 @@ class SourceOptions:
 
 @dataclass(frozen=True, slots=True)
 class SinkOptions:
-    """What a writer was asked for; see `spark.connector.sink`. `producer` is None where the query names it."""
+    """Validated writer options. `producer` is None if the streaming query's id alone names the producer."""
 
     topic: TopicName
     url: str
@@ -50,34 +51,34 @@ class SinkOptions:
 
 
 def source_options(options: Mapping[str, str]) -> SourceOptions:
-    """Read the options of a reader; raises ValueError, InvalidParameter."""
-    token = _access(options)
+    """Parse reader options. Raises ValueError or InvalidParameter."""
+    token = _require_token(options)
     return SourceOptions(
         topic=TopicName.parse(options["topic"]),
-        node=NodeClient(
-            options["url"].rstrip("/"),
-            token,
-            retry_timeout_seconds=_positive(options, "patienceSeconds", DEFAULT_PATIENCE_SECONDS),
-        ),
+        url=options["url"],
+        token=token,
+        retry_timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
         starting=_starting(options.get("starting", "earliest")),
         ending=_ending(options.get("ending", "latest")),
-        max_messages=_positive(options, "maxMessagesPerSegment", DEFAULT_MAX_MESSAGES),
-        max_bytes=_positive(options, "maxBytesPerRequest", DEFAULT_MAX_BYTES),
+        max_messages=_positive_int(options, "maxMessagesPerSegment", DEFAULT_MAX_MESSAGES),
+        max_bytes=_positive_int(options, "maxBytesPerRequest", DEFAULT_MAX_BYTES),
     )
 
 
 def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOptions:
-    """Read the options of a writer; raises ValueError.
+    """Parse writer options. Raises ValueError.
 
-    A batch that names no producer gets a name of its own, the same for all attempts of its tasks.
+    A batch write without `producer` gets a random name here on the driver, so that retried tasks share it.
     """
-    token = _access(options)
+    token = _require_token(options)
     compression = options.get("compression", COMPRESSIONS[0])
     if compression not in COMPRESSIONS:
-        raise ValueError(f"compression is one of {', '.join(COMPRESSIONS)}, not {compression!r}")
+        raise ValueError(f"compression must be one of {', '.join(COMPRESSIONS)}, not {compression!r}.")
     producer = options.get("producer")
-    if producer is not None and not NAME.fullmatch(producer):
-        raise ValueError(f"producer {producer!r} is no name: 1 to 100 of a-z, A-Z, 0-9, . _ : -")
+    if producer is not None and not PRODUCER_NAME.fullmatch(producer):
+        raise ValueError(
+            f"Invalid producer name {producer!r}. Use 1 to 100 of the characters a-z A-Z 0-9 . _ : -"
+        )
     return SinkOptions(
         topic=TopicName.parse(options["topic"]),
         url=options["url"].rstrip("/"),
@@ -85,14 +86,14 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
         producer=producer or (None if named_by_query else f"spark-{uuid4()}"),
         compression=cast("Compression", compression),
         order=tuple(name.strip() for name in options.get("orderBy", "").split(",") if name.strip()),
-        timeout_seconds=_positive(options, "patienceSeconds", DEFAULT_PATIENCE_SECONDS),
+        timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
     )
 
 
-def _access(options: Mapping[str, str]) -> str:
+def _require_token(options: Mapping[str, str]) -> str:
     missing = [name for name in ("url", "topic") if not options.get(name)]
     if missing or not (options.get("token") or options.get("tokenFile")):
-        raise ValueError(f"the format {FORMAT} needs the options url, topic, and token or tokenFile")
+        raise ValueError(f"The {FORMAT} format needs the options url, topic, and token or tokenFile.")
     return options.get("token") or Path(options["tokenFile"]).read_text().strip()
 
 
@@ -105,7 +106,7 @@ def _starting(text: str) -> Starting:
         case checkpoint if checkpoint.startswith("{"):
             return _checkpoint("starting", checkpoint)
         case _:
-            raise ValueError(f"starting is earliest, latest or a checkpoint as JSON, not {text!r}")
+            raise ValueError(f"starting must be earliest, latest or a checkpoint as JSON, not {text!r}.")
 
 
 def _ending(text: str) -> Checkpoint | None:
@@ -113,7 +114,7 @@ def _ending(text: str) -> Checkpoint | None:
         return None
     if text.strip().startswith("{"):
         return _checkpoint("ending", text)
-    raise ValueError(f"ending is latest or a checkpoint as JSON, not {text!r}")
+    raise ValueError(f"ending must be latest or a checkpoint as JSON, not {text!r}.")
 
 
 def _checkpoint(name: str, text: str) -> Checkpoint:
@@ -123,8 +124,8 @@ def _checkpoint(name: str, text: str) -> Checkpoint:
         raise ValueError(f"{name} is not a checkpoint: {error}") from error
 
 
-def _positive(options: Mapping[str, str], name: str, default: int) -> int:
+def _positive_int(options: Mapping[str, str], name: str, default: int) -> int:
     text = options.get(name, str(default))
     if not (text.isascii() and text.isdecimal()) or int(text) < 1:
-        raise ValueError(f"{name} is {text!r}, but must be a whole number of at least 1")
+        raise ValueError(f"{name} must be an integer of at least 1, not {text!r}.")
     return int(text)

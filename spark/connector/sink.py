@@ -1,18 +1,13 @@
-"""Writing a DataFrame to a scalable topic, at once or as a stream, with nothing stored twice.
+"""Write a DataFrame to a topic without duplicates, as a batch or a stream.
 
-Columns: `value` (binary or string), and if wanted `key` (string), `properties` (map of strings), `event_time`
-and `deliver_at` (timestamps). Options: `url`, `topic`, `token` or `tokenFile`, `compression` (zstd or none),
-`patienceSeconds`, `orderBy`, and `producer`, under which the same batch may be written again.
+Each Spark task is a producer. Its name derives from the query and partition, and its sequence ids from the
+epoch and row number. A retried task therefore sends the same ids, and the server deduplicates them.
 
-Each task is a producer. Its name comes from the query (or batch) and the part, its sequences from the epoch
-and the row's number; so a task that is repeated, by Spark's scheduler or because a query that died repeats
-its last epoch, sends the same (name, sequence) again, and the segments leave out what they have.
+This only works if a retry sees the same rows in the same order. `by_key` fixes the partitioning regardless
+of cluster size, and is required for streams and for batches that set `producer`. A shuffle does not
+preserve order, so each task sorts its rows in memory: by the `orderBy` columns, then by the rest.
 
-That needs the same rows in the same part each time, however many cores there are now and whatever Spark makes
-of its shuffles meanwhile: `by_key` lays them out, notes where in a column, and what may be written again
-(streams, batches with `producer`) is refused without it. It needs the same order, too, which no shuffle
-promises: each task sorts its rows, in memory, by the columns of the option `orderBy` (which need be no
-columns of messages), then by all others. So rows of one key keep that order.
+Columns and options are listed in docs/how-to/spark-connector.md.
 """
 
 from __future__ import annotations
@@ -42,9 +37,9 @@ from spark.connector.options import SinkOptions
 DEFAULT_PARTS = 8
 MAX_PARTS = 255
 MAX_ROWS = 2**26
-"""Of one part of one epoch."""
+"""Row limit per partition and epoch."""
 PART = "producer_part"
-"""The column in which `by_key` notes the part of a row, and of how many."""
+"""The column in which `by_key` records a row's partition and the partition count."""
 COLUMNS: Mapping[str, frozenset[str]] = {
     "value": frozenset({"binary", "string"}),
     "key": frozenset({"string"}),
@@ -54,23 +49,23 @@ COLUMNS: Mapping[str, frozenset[str]] = {
     PART: frozenset({"struct<part:int,parts:int>"}),
 }
 ROWS_PER_CHUNK = 10_000
-ROWS_PER_LOOK = 100
-"""A timer costs as much as a row."""
+ROWS_PER_TIMEOUT_RESET = 100
+"""Resetting the timeout costs as much as sending a row, so it is not done for every row."""
 _PROPERTIES_TEXT = " properties"
 _QUERY = "sql.streaming.queryId"
 _EPOCH = "streaming.sql.batchId"
 
 
 @dataclass
-class Written(WriterCommitMessage):
-    """What a task wrote."""
+class WriteResult(WriterCommitMessage):
+    """The number of messages that a task wrote."""
 
     messages: int
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """Which rows these are: a part of so many (0: of however many there are), in an epoch of a query."""
+class EpochPartition:
+    """One partition of one epoch. `parts` is the partition count, or 0 if `by_key` was not used."""
 
     epoch: int
     part: int
@@ -78,139 +73,149 @@ class Place:
 
     @property
     def first_sequence(self) -> int:
-        """The sequence of the first row; those of later epochs are higher."""
+        """The first row's sequence id. It encodes the epoch and the partition count."""
         return (self.epoch * (MAX_PARTS + 1) + self.parts) * MAX_ROWS
 
     def require_after(self, last_sequence: int) -> None:
-        """Raise ValueError when what a producer of this name stored last was laid out in another way."""
+        """Raise ValueError if the last stored message has a later epoch or another partition count."""
         epoch, parts = divmod(last_sequence // MAX_ROWS, MAX_PARTS + 1)
         if last_sequence < 0 or epoch < self.epoch or (epoch, parts) == (self.epoch, self.parts):
             return
         if epoch > self.epoch:
-            raise ValueError(f"epoch {self.epoch} is written after {epoch}: the checkpoint is an older one")
-        raise ValueError(f"this was begun with {parts} parts, and cannot be gone on with as {self.parts}")
+            raise ValueError(
+                f"Cannot write epoch {self.epoch} after epoch {epoch}. Use the latest checkpoint."
+            )
+        raise ValueError(f"This write started with {parts} parts and cannot resume with {self.parts}.")
 
 
 class _Writer:
-    """What both writers check on the driver, and carry to the executors."""
+    """Validates the write on the driver and carries the options to the executors."""
 
-    def __init__(self, options: SinkOptions, schema: StructType, *, overwrite: bool, repeats: bool) -> None:
+    def __init__(
+        self, options: SinkOptions, schema: StructType, *, overwrite: bool, repeatable: bool
+    ) -> None:
         _require_append(overwrite)
         _require_columns(schema, options.order)
-        if repeats and PART not in schema.names:
-            raise ValueError(
-                f"the column {PART} is missing: let by_key of spark.connector.sink be the last step"
-            )
+        if repeatable and PART not in schema.names:
+            raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
         self._options = options
 
 
 class TopicWriter(_Writer, DataSourceArrowWriter):
-    """Writes a batch; made on the driver, `write` runs on executors."""
+    """Batch writer."""
 
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
-        """Produce the rows of a partition and wait until they are durable."""
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
+        """Publish one partition from an executor and wait until it is stored durably."""
         return _produce(self._options, str(self._options.producer), 0, iterator)
 
 
 class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
-    """Writes the epochs of a stream; made on the driver, `write` runs on executors.
+    """Streaming writer.
 
-    Its names have the query's id, since epochs of another query, or of a new checkpoint, begin at 0 again.
+    Producer names include the query id because epochs restart at 0 with every new query or checkpoint.
     """
 
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
-        """Produce the rows of a partition of one epoch and wait until they are durable."""
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
+        """Publish one partition of an epoch from an executor and wait until it is stored durably."""
         name = f"{self._options.producer or 'spark'}-{_property(_QUERY)}"
         return _produce(self._options, name, int(_property(_EPOCH)), iterator)
 
 
 def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
-    """Bring the rows of each key into one of `parts` partitions; rows without a key are spread by value.
+    """Partition rows by key so that a repeated write can be deduplicated.
 
-    The number is no setting of the session, and Spark keeps to it: what is written again must be laid out as
-    it was. Let it be the last step before writing. Raises ValueError for a number out of 1 to `MAX_PARTS`.
+    Call this as the last step before writing.
+
+    Args:
+        frame: Rows with `key` and `value` columns. Rows with a null key are partitioned by value.
+        parts: The number of partitions, 1 to 255. It must not change when a write is repeated.
+
+    Raises:
+        ValueError: `parts` is out of range.
     """
     if not 1 <= parts <= MAX_PARTS:
-        raise ValueError(f"there are 1 to {MAX_PARTS} parts, not {parts}")
-    place = sf.coalesce(sf.col("key"), sf.md5(sf.col("value").cast("binary")))
-    part = sf.pmod(sf.hash(place), sf.lit(parts))  # by which Spark chooses the partition, too
-    noted = sf.struct(part.alias("part"), sf.lit(parts).alias("parts"))
-    return frame.withColumn(PART, noted).repartition(parts, place)
+        raise ValueError(f"Expected 1 to {MAX_PARTS} parts, got {parts}.")
+    routing_key = sf.coalesce(sf.col("key"), sf.md5(sf.col("value").cast("binary")))
+    part = sf.pmod(sf.hash(routing_key), sf.lit(parts))  # The formula that repartition() uses.
+    marker = sf.struct(part.alias("part"), sf.lit(parts).alias("parts"))
+    return frame.withColumn(PART, marker).repartition(parts, routing_key)
 
 
 def _require_append(overwrite: bool) -> None:
     if overwrite:
-        raise ValueError("a topic can be appended to, not overwritten: use the mode append")
+        raise ValueError("A topic cannot be overwritten. Use append mode.")
 
 
 def _require_columns(schema: StructType, order: Sequence[str]) -> None:
-    found = {field.name: field.dataType.simpleString() for field in schema.fields}
+    fields = {field.name: field.dataType.simpleString() for field in schema.fields}
     for name in ("value", *order):
-        if name not in found:
-            raise ValueError(f"the column {name} is missing; there are {', '.join(found) or 'none'}")
-    for name, kind in found.items():
+        if name not in fields:
+            raise ValueError(
+                f"The column {name} is missing. Available columns: {', '.join(fields) or 'none'}."
+            )
+    for name, kind in fields.items():
         if name in order and name not in COLUMNS:
             continue
         if kind not in COLUMNS.get(name, frozenset()):
-            wanted = " or ".join(sorted(COLUMNS.get(name, ()))) or f"one of {', '.join(COLUMNS)}"
-            raise ValueError(f"the column {name} is {kind}, but must be {wanted}")
+            expected = " or ".join(sorted(COLUMNS.get(name, ()))) or f"one of {', '.join(COLUMNS)}"
+            raise ValueError(f"The column {name} is {kind}, but must be {expected}.")
 
 
 def _task() -> TaskContext:
     task = TaskContext.get()
     if task is None:
-        raise RuntimeError("a topic is written by tasks of Spark only")
+        raise RuntimeError("The topic writer must run inside a Spark task.")
     return task
 
 
 def _property(name: str) -> str:
     value = _task().getLocalProperty(name)
     if value is None:
-        raise RuntimeError(f"Spark told the task no {name}: without it rows would be taken for others")
+        raise RuntimeError(f"Spark did not set the task property {name}, which deduplication requires.")
     return value
 
 
-def _produce(options: SinkOptions, name: str, epoch: int, batches: Iterator[pa.RecordBatch]) -> Written:
+def _produce(options: SinkOptions, name: str, epoch: int, batches: Iterator[pa.RecordBatch]) -> WriteResult:
     received = [batch for batch in batches if batch.num_rows]
     if not received:
-        return Written(0)
+        return WriteResult(0)
     table = pa.Table.from_batches(received)
-    place = _place(table, epoch, _task().partitionId())
-    return Written(asyncio.run(_send(options, f"{name}-{place.part}", place, table)))
+    partition = _identify_partition(table, epoch, _task().partitionId())
+    return WriteResult(asyncio.run(_send(options, f"{name}-{partition.part}", partition, table)))
 
 
-def _place(table: pa.Table, epoch: int, partition_id: int) -> Place:
-    """Tell which part the rows of a task are; raises ValueError when they are not where `by_key` put them."""
+def _identify_partition(table: pa.Table, epoch: int, partition_id: int) -> EpochPartition:
+    """Identify the task's partition. Raises ValueError if it is too large or was reshuffled."""
     if PART not in table.column_names:
-        return Place(epoch, partition_id, 0)
-    found = table[PART].combine_chunks()
-    part, parts = (pc.unique(found.field(name)).to_pylist() for name in ("part", "parts"))
+        return EpochPartition(epoch, partition_id, 0)
+    fields = table[PART].combine_chunks()
+    part, parts = (pc.unique(fields.field(name)).to_pylist() for name in ("part", "parts"))
     if part != [partition_id] or len(parts) != 1:
-        raise ValueError("rows are not where by_key put them: let it be the last step before writing")
+        raise ValueError("Rows were repartitioned after by_key(). Call it as the last step before writing.")
     if table.num_rows > MAX_ROWS:
-        raise ValueError(f"{table.num_rows} rows are in one part: give by_key more parts")
-    return Place(epoch, partition_id, parts[0])
+        raise ValueError(f"A partition has too many rows ({table.num_rows}). Increase parts in by_key().")
+    return EpochPartition(epoch, partition_id, parts[0])
 
 
-async def _send(options: SinkOptions, name: str, place: Place, table: pa.Table) -> int:
-    """Send all rows; raises what made one of them impossible, as MessageTooLarge, TopicDeleted, TimeoutError.
+async def _send(options: SinkOptions, name: str, partition: EpochPartition, table: pa.Table) -> int:
+    """Publish all rows and raise the first send error.
 
-    The patience is that with the start, with room for the next rows, and with the end of what is under way.
+    The timeout applies separately to connecting, to each wait for buffer space and to the final flush.
     """
     failures: list[BaseException] = []
     now = asyncio.get_running_loop().time
-    async with _opened(options, name) as producer, asyncio.timeout(options.timeout_seconds) as patience:
-        if place.parts:
-            place.require_after(producer.last_sequence)
-        for number, row in enumerate(_in_order(table, options.order)):
-            if number % ROWS_PER_LOOK == 0:
-                patience.reschedule(now() + options.timeout_seconds)
-            sequence = place.first_sequence + number
+    async with _open_producer(options, name) as producer, asyncio.timeout(options.timeout_seconds) as timeout:
+        if partition.parts:
+            partition.require_after(producer.last_sequence)
+        for number, row in enumerate(_sorted_rows(table, options.order)):
+            if number % ROWS_PER_TIMEOUT_RESET == 0:
+                timeout.reschedule(now() + options.timeout_seconds)
+            sequence = partition.first_sequence + number
             sent = await producer.submit(*_message(row), **_options(row), sequence=sequence)
-            sent.add_done_callback(lambda done: _note(done, failures))
+            sent.add_done_callback(lambda done: _record_failure(done, failures))
             if failures:
                 break
-        patience.reschedule(now() + options.timeout_seconds)
+        timeout.reschedule(now() + options.timeout_seconds)
         await producer.flush()
     if failures:
         raise failures[0]
@@ -218,8 +223,8 @@ async def _send(options: SinkOptions, name: str, place: Place, table: pa.Table) 
 
 
 @asynccontextmanager
-async def _opened(options: SinkOptions, name: str) -> AsyncIterator[AsyncProducer]:
-    """Give a producer; raises TimeoutError, with words, when the node is away for longer than allowed."""
+async def _open_producer(options: SinkOptions, name: str) -> AsyncIterator[AsyncProducer]:
+    """Open a producer and add a descriptive message to timeouts."""
     producer = AsyncProducer(
         options.url, options.topic, options.token, name=name, compression=options.compression
     )
@@ -229,15 +234,15 @@ async def _opened(options: SinkOptions, name: str) -> AsyncIterator[AsyncProduce
             stack.push_async_exit(producer)
             yield producer
     except TimeoutError:
-        raise TimeoutError(f"{options.topic} took no message for {options.timeout_seconds} s") from None
+        raise TimeoutError(f"{options.topic} accepted no message for {options.timeout_seconds} s.") from None
 
 
-def _in_order(table: pa.Table, order: Sequence[str]) -> Iterator[Mapping[str, Any]]:
-    """Give the rows in the one order that depends on nothing but the rows."""
+def _sorted_rows(table: pa.Table, order: Sequence[str]) -> Iterator[Mapping[str, Any]]:
+    """Yield the rows in a deterministic order."""
     names = sorted(set(table.column_names) - {PART, *order})
     keys = [*order, *names]
-    if "properties" in keys:  # maps cannot be compared
-        texts = [None if one is None else str(sorted(one)) for one in table["properties"].to_pylist()]
+    if "properties" in keys:  # Arrow cannot sort maps.
+        texts = [None if pairs is None else str(sorted(pairs)) for pairs in table["properties"].to_pylist()]
         table = table.append_column(_PROPERTIES_TEXT, pa.array(texts, pa.string()))
         keys[keys.index("properties")] = _PROPERTIES_TEXT
     ordered = table.take(pc.sort_indices(table, [(key, "ascending") for key in keys]))
@@ -245,7 +250,7 @@ def _in_order(table: pa.Table, order: Sequence[str]) -> Iterator[Mapping[str, An
         yield from batch.to_pylist()
 
 
-def _note(done: asyncio.Future[Any], failures: list[BaseException]) -> None:
+def _record_failure(done: asyncio.Future[Any], failures: list[BaseException]) -> None:
     error = None if done.cancelled() else done.exception()
     if error is not None:
         failures.append(error)
@@ -254,19 +259,19 @@ def _note(done: asyncio.Future[Any], failures: list[BaseException]) -> None:
 def _message(row: Mapping[str, Any]) -> tuple[str | None, bytes]:
     value = row["value"]
     if value is None:
-        raise ValueError("a value is null: a message has bytes, if none at all")
+        raise ValueError("The value column contains null. Use an empty value or filter out the row.")
     return row.get("key"), value.encode() if isinstance(value, str) else value
 
 
 def _options(row: Mapping[str, Any]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     if row.get("properties") is not None:
-        found["properties"] = dict(row["properties"])
+        fields["properties"] = dict(row["properties"])
     if row.get("event_time") is not None:
-        found["event_time_ms"] = round(_aware(row["event_time"]).timestamp() * 1000)
+        fields["event_time_ms"] = round(_aware(row["event_time"]).timestamp() * 1000)
     if row.get("deliver_at") is not None:
-        found["deliver_at"] = _aware(row["deliver_at"])
-    return found
+        fields["deliver_at"] = _aware(row["deliver_at"])
+    return fields
 
 
 def _aware(time: datetime) -> datetime:

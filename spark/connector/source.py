@@ -1,10 +1,7 @@
-"""The PySpark data source `scalable-topic`: a topic is read and written, at once or as a stream.
+"""The `scalable-topic` PySpark data source and its batch and streaming readers.
 
-Options of readers: `url` of a node, `topic` (topic://tenant/namespace/name), `token` or `tokenFile`,
-`starting` (earliest, latest, or a checkpoint as JSON), `ending` of a batch (latest, or a checkpoint as JSON),
-`maxMessagesPerSegment` of one trigger, `maxBytesPerRequest`, `patienceSeconds` for a node that is away.
-Segments are partitions and the offset is a `Checkpoint`, so Spark's own checkpoint directory is all that a
-query needs to go on. Options of writers are in `spark.connector.sink`.
+Each segment is a Spark partition. The streaming offset is a `Checkpoint`, so a query resumes from Spark's
+checkpoint directory and needs no subscription. Options are listed in docs/how-to/spark-connector.md.
 """
 
 # ruff: noqa: N802 - PySpark names the methods
@@ -14,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import pyarrow as pa
@@ -26,14 +24,14 @@ from pyspark.sql.streaming.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json, resume
+from scalable.client import Admin
+from scalable.domain.errors import SegmentNotFound, TopicDeleted
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, checkpoint_from_json, resume
 from scalable.wire.records.batch import Record, decode_batch, decode_header
-from spark.connector.client import NodeRefused, TopicExtents
 from spark.connector.options import FORMAT, SourceOptions, sink_options, source_options
 from spark.connector.sink import TopicStreamWriter, TopicWriter
 
-PRUNED = "segment_not_found"
-DELETED = "topic_deleted"
+REQUEST_TIMEOUT_SECONDS = 10.0
 
 logger = logging.getLogger(__name__)
 
@@ -57,14 +55,22 @@ ARROW_SCHEMA = pa.schema(
 
 
 class TopicChanged(Exception):
-    """The topic of a stream's checkpoint was deleted; one of the same name is another topic."""
+    """The topic was deleted and recreated after the checkpoint was taken."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicExtents:
+    """The offset range of every segment of a topic."""
+
+    incarnation: int
+    segments: Mapping[int, SegmentExtent]
 
 
 @dataclass
 class SegmentSlice(InputPartition):
-    """The messages of one segment from `first` up to, not including, `end`: one Spark task.
+    """The offset range [first, end) of one segment, read by one Spark task.
 
-    They are those of one incarnation of the topic: another of the same name has segments of the same ids.
+    The incarnation is included because a recreated topic reuses segment ids.
     """
 
     incarnation: int
@@ -73,53 +79,47 @@ class SegmentSlice(InputPartition):
     end: int
 
 
-NOTHING = SegmentSlice(0, 0, 0, 0)
-"""Where there is nothing to read: into an empty list Spark would put a partition of its own."""
+EMPTY_SLICE = SegmentSlice(0, 0, 0, 0)
+"""Used instead of an empty partition list, to which Spark would add a default partition."""
 
 
 class ScalableTopicSource(DataSource):
-    """The data source; register it once a session: `spark.dataSource.register(ScalableTopicSource)`."""
+    """Reads and writes topics. Register it with `spark.dataSource.register(ScalableTopicSource)`."""
 
     @classmethod
     def name(cls) -> str:
-        """The format's name."""
         return FORMAT
 
     def schema(self) -> str:
-        """One row a message; `offset` counts the messages of its segment."""
         return SCHEMA
 
     def reader(self, schema: StructType) -> TopicReader:
-        """Make a reader of a batch; raises ValueError for a missing or unreadable option."""
         return TopicReader(source_options(self.options))
 
     def streamReader(self, schema: StructType) -> TopicStreamReader:
-        """Make a reader of a stream; raises ValueError for a missing or unreadable option."""
         return TopicStreamReader(source_options(self.options))
 
     def writer(self, schema: StructType, overwrite: bool) -> TopicWriter:
-        """Make a writer of a batch; raises ValueError for options, columns, and the mode overwrite."""
         options = sink_options(self.options, named_by_query=False)
         return TopicWriter(options, schema, overwrite=overwrite, repeats="producer" in self.options)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> TopicStreamWriter:
-        """Make a writer of a stream; raises ValueError for options, columns, and the mode complete."""
         options = sink_options(self.options, named_by_query=True)
         return TopicStreamWriter(options, schema, overwrite=overwrite, repeats=True)
 
 
 class TopicReader(DataSourceReader):
-    """Reads what a topic holds between two checkpoints; `read` runs on executors."""
+    """Reads the messages between two checkpoints as a batch."""
 
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
 
     def partitions(self) -> Sequence[InputPartition]:
-        """One slice for each segment with something to read, parents before their children.
+        """Return one slice per segment that has messages in range, parents first.
 
-        Raises TopicChanged, and InvalidParameter for a checkpoint that the topic never had.
+        Raises TopicChanged, or InvalidParameter if a checkpoint is not valid for the topic.
         """
-        extents = self._options.node.extents(self._options.topic)
+        extents = _fetch_extents(self._options)
         before = resume(_start(self._options, extents), extents.segments, {}).positions
         after = self._end(extents)
         slices = [
@@ -127,7 +127,7 @@ class TopicReader(DataSourceReader):
             for segment_id, first in sorted(before.items())
             if first < after[segment_id]
         ]
-        return slices or [NOTHING]
+        return slices or [EMPTY_SLICE]
 
     def _end(self, extents: TopicExtents) -> Mapping[int, int]:
         if self._options.ending is None:
@@ -136,46 +136,45 @@ class TopicReader(DataSourceReader):
         return resume(self._options.ending, extents.segments, {}).positions
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read one slice; see `read_slice`."""
         assert isinstance(partition, SegmentSlice)
         return read_slice(self._options, partition)
 
 
 class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
-    """Plans in a Python process beside the driver; `read` runs on executors."""
+    """Reads a topic as a stream. `read` runs on the executors and all other methods on the driver host."""
 
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
         self._target: TopicExtents | None = None
 
     def initialOffset(self) -> dict[str, Any]:
-        """Where a new query starts: a checkpoint is read as a batch reads it.
+        """Resolve the `starting` option for a new query.
 
-        Raises TopicChanged, and InvalidParameter for a checkpoint that the topic never had.
+        Raises TopicChanged, or InvalidParameter if the checkpoint is not valid for the topic.
         """
-        extents = self._options.node.extents(self._options.topic)
+        extents = _fetch_extents(self._options)
         start = _start(self._options, extents)
         if not start.positions:
             return start.to_json()
         return Checkpoint(start.incarnation, resume(start, extents.segments, {}).positions).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:
-        """At most this many messages of each segment a trigger: a backlog is read in bounded steps."""
+        """Limit the messages per segment and trigger, so that a backlog is read in bounded steps."""
         return ReadMaxRows(self._options.max_messages)
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
-        """How far the next trigger reads."""
+        """Return the checkpoint at which the next micro-batch ends."""
         checkpoint = checkpoint_from_json(start)
-        extents = self._target or self._options.node.extents(self._options.topic)
+        extents = self._target or _fetch_extents(self._options)
         _require_same_topic(self._options, checkpoint, extents)
         return checkpoint.advance(extents.segments, max_messages=_max_messages(limit)).to_json()
 
     def prepareForTriggerAvailableNow(self) -> None:
-        """Read no further than what there is now."""
-        self._target = self._options.node.extents(self._options.topic)
+        """Make the query stop at the topic's current end offsets."""
+        self._target = _fetch_extents(self._options)
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
-        """One slice for each segment that has something to read between the checkpoints."""
+        """Return one slice per segment that has messages between the checkpoints."""
         before, after = checkpoint_from_json(start).positions, checkpoint_from_json(end)
         return [
             SegmentSlice(after.incarnation, segment_id, before.get(segment_id, 0), offset)
@@ -184,39 +183,60 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         ]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read one slice; see `read_slice`."""
         assert isinstance(partition, SegmentSlice)
         return read_slice(self._options, partition)
 
 
 def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.RecordBatch]:
-    """Read one slice; a page of batches becomes one Arrow batch.
+    """Read a slice, yielding one Arrow batch per request.
 
-    What was trimmed or pruned since the slice was planned is skipped: Spark repeats a planned slice after a
-    crash, however much later, and would never come past it. Raises TopicChanged when the topic is another by
-    then: Spark asks for nothing else of what it planned, so that nobody but the node can tell.
+    After a crash Spark replays a planned slice without validating it again. Messages that retention has
+    deleted since then are skipped, because the query could otherwise never advance. Raises TopicChanged if
+    the topic was recreated.
     """
+    admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
     offset = part.first
     while offset < part.end:
         try:
-            page = options.node.batches(
+            page = admin.read_batches(
                 options.topic,
                 part.segment_id,
                 incarnation=part.incarnation,
                 offset=offset,
                 max_bytes=options.max_bytes,
             )
-        except NodeRefused as refusal:
-            if refusal.code == DELETED:
-                raise _changed(options) from None
-            if refusal.code != PRUNED:
-                raise
-            logger.warning("Messages from %s of segment %s are gone: pruned", offset, part.segment_id)
+        except TopicDeleted:
+            raise _changed(options) from None
+        except SegmentNotFound:
+            logger.warning("Skipping messages from offset %s: segment %s was pruned", offset, part.segment_id)
             return
         if page.next_offset <= offset:
-            raise NodeRefused(f"messages from {offset} of segment {part.segment_id} are gone")
+            raise RuntimeError(f"Segment {part.segment_id} returned no messages at offset {offset}.")
         yield _arrow_batch(part, page.batches)
         offset = page.next_offset
+
+
+@cache
+def _shared_admin(url: str, token: str, retry_timeout_seconds: int) -> Admin:
+    """Return this process's client. Readers cannot own one because Spark pickles them."""
+    return Admin(
+        url, token, timeout_seconds=REQUEST_TIMEOUT_SECONDS, retry_timeout_seconds=retry_timeout_seconds
+    )
+
+
+def _fetch_extents(options: SourceOptions) -> TopicExtents:
+    admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
+    positions = admin.get_positions(options.topic)
+    segments = {
+        int(segment_id): SegmentExtent(
+            start_offset=segment["startOffset"],
+            end_offset=segment["endOffset"],
+            terminated=segment["terminated"],
+            parent_ids=tuple(segment["parentIds"]),
+        )
+        for segment_id, segment in positions["segments"].items()
+    }
+    return TopicExtents(positions["incarnation"], segments)
 
 
 def _start(options: SourceOptions, extents: TopicExtents) -> Checkpoint:
@@ -236,7 +256,7 @@ def _require_same_topic(options: SourceOptions, checkpoint: Checkpoint, extents:
 
 
 def _changed(options: SourceOptions) -> TopicChanged:
-    return TopicChanged(f"{options.topic} was deleted and made again since the checkpoint")
+    return TopicChanged(f"{options.topic} was deleted and recreated. Start from a new checkpoint.")
 
 
 def _max_messages(limit: ReadLimit) -> int | None:
@@ -244,7 +264,7 @@ def _max_messages(limit: ReadLimit) -> int | None:
         return limit.max_rows
     if isinstance(limit, ReadAllAvailable):
         return None
-    raise ValueError(f"the format {FORMAT} cannot limit a trigger by {type(limit).__name__}")
+    raise ValueError(f"The {FORMAT} format does not support the read limit {type(limit).__name__}.")
 
 
 def _arrow_batch(part: SegmentSlice, batches: Sequence[tuple[int, bytes]]) -> pa.RecordBatch:

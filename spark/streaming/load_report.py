@@ -1,8 +1,7 @@
 """The load report: a Structured Streaming job that turns load samples into load reports and tiles.
 
-`python -m spark.streaming.load_report` runs until SIGTERM or SIGINT (then it exits with 0) or until it cannot go on
-(then with 1, and whoever supervises it starts it again). It resumes from its checkpoint with nothing counted
-twice.
+`python -m spark.streaming.load_report` exits with 0 on SIGTERM or SIGINT, and with 1 on failure. After a
+restart it resumes from its checkpoint and counts nothing twice.
 """
 
 import argparse
@@ -24,13 +23,12 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
+from scalable.client import Admin
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
 from scalable.domain.errors import ScalableError
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
-from scalable.domain.names import TopicName
-from spark.connector.client import NodeClient, NodeRefused, NodeUnavailable
 from spark.connector.options import FORMAT
-from spark.history import KEPT_DAYS, History, Layouts, shown
+from spark.history import KEPT_DAYS, History, LayoutCache, log_safe
 from spark.session import make_session
 from spark.streaming.samples import SAMPLES_TOPIC, sample_rows
 from spark.streaming.state import (
@@ -51,6 +49,8 @@ MAX_MESSAGES = 100
 """Of a micro-batch: 80,000 samples at most, some 80 MB, also when a backlog of hours waits."""
 ROWS_AT_ONCE = 1_000
 """That become objects of Python, which are ten times as large as in Arrow."""
+REQUEST_TIMEOUT_SECONDS = 10.0
+RETRY_TIMEOUT_SECONDS = 60.0
 STOP_POLL_SECONDS = 0.5
 STOP_SECONDS = 3.0
 CONFIGURATION = {"spark.cores.max": "1"}
@@ -89,14 +89,14 @@ class LoadReport:
     def __init__(
         self,
         *,
-        node: NodeClient,
+        admin: Admin,
         reporter: str,
         files: StateFiles,
         status: Path,
         history: History | None = None,
         change_threshold: float = DEFAULT_CHANGE_THRESHOLD,
     ) -> None:
-        self._node = node
+        self._admin = admin
         self._change_threshold = change_threshold
         self._history = history
         self._reporter = reporter
@@ -138,9 +138,9 @@ class LoadReport:
             return
         head = {"reporter": self._reporter, "watermarkMs": update.watermark_ms}
         for loads in _chunks(update.loads, LOADS_PER_REQUEST) if update.loads else [[]]:
-            self._node.post("/admin/v2/scalable-load/reports", {**head, "loads": loads})
+            self._admin.report_loads({**head, "loads": loads})
         for tiles in _chunks(update.tiles, TILES_PER_REQUEST):
-            self._node.post("/admin/v2/scalable-load/tiles", {"tiles": tiles})
+            self._admin.report_load_history(tiles)
 
     def _keep(self, update: LoadUpdate) -> None:
         """Write the history; a disk that is full or a row that is odd must not hold up the autoscaler."""
@@ -149,7 +149,7 @@ class LoadReport:
         try:
             self._history.write(update.minutes, now_ms=time.time_ns() // 1_000_000)
         except (OSError, OverflowError, TypeError, ValueError, pa.ArrowException, ScalableError) as error:
-            logger.warning("%d minutes are missing in the history: %s", len(update.minutes), shown(error))
+            logger.warning("%d minutes are missing in the history: %s", len(update.minutes), log_safe(error))
 
     def _tell(self, update: LoadUpdate, batch_id: int, milliseconds: int) -> None:
         """Leave the state of affairs in the status file, and in the log if something was reported."""
@@ -183,7 +183,7 @@ class LoadReport:
             partial.write_text(json.dumps(status))
             partial.replace(self._status)
         except OSError as error:
-            logger.warning("the status is old: %s", shown(error))
+            logger.warning("the status is old: %s", log_safe(error))
 
 
 def run(options: ReportOptions) -> int:
@@ -209,10 +209,10 @@ def run(options: ReportOptions) -> int:
 
 def start_query(session: SparkSession, options: ReportOptions) -> StreamingQuery:
     """Start the streaming query in a session."""
-    node = _node(options)
+    admin = _connect(options)
     report = LoadReport(
-        node=node,
-        history=_history(options, node),
+        admin=admin,
+        history=_history(options, admin),
         reporter=options.reporter,
         files=StateFiles(f"{options.checkpoint}/state"),
         status=options.directory / "status.json",
@@ -237,10 +237,10 @@ def start_query(session: SparkSession, options: ReportOptions) -> StreamingQuery
     )
 
 
-def _history(options: ReportOptions, node: NodeClient) -> History | None:
+def _history(options: ReportOptions, admin: Admin) -> History | None:
     if not options.history:
         return None
-    return History(options.history, layouts=Layouts(node), kept_days=options.history_days)
+    return History(options.history, layouts=LayoutCache(admin), kept_days=options.history_days)
 
 
 def _follow(query: StreamingQuery, stop: threading.Event) -> int:
@@ -268,15 +268,22 @@ def _stop(query: StreamingQuery) -> None:
 def _answers(options: ReportOptions) -> bool:
     """Ask the node for the topic, before a JVM is started in vain."""
     try:
-        _node(options).extents(TopicName.parse(options.topic))
-    except (NodeRefused, NodeUnavailable, OSError) as error:
+        with _connect(options) as admin:
+            admin.get_positions(options.topic)
+    except (ScalableError, OSError) as error:
         logger.error("the load report cannot start: %s", error)
         return False
     return True
 
 
-def _node(options: ReportOptions) -> NodeClient:
-    return NodeClient(options.url, options.token_file.read_text().strip())
+def _connect(options: ReportOptions) -> Admin:
+    token = options.token_file.read_text().strip()
+    return Admin(
+        options.url,
+        token,
+        timeout_seconds=REQUEST_TIMEOUT_SECONDS,
+        retry_timeout_seconds=RETRY_TIMEOUT_SECONDS,
+    )
 
 
 @contextmanager
@@ -345,6 +352,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
 def main() -> int:
     """Run the job as a process."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.getLogger("httpx").setLevel(logging.WARNING)  # It logs every request at INFO.
     return run(parse_options(sys.argv[1:], os.environ))
 
 

@@ -31,13 +31,13 @@ def sample_rows(messages: DataFrame) -> DataFrame:
 
     A message without samples (a completeness mark alone) gives one row whose `topic` is null, and so does
     each sample that breaks a rule of the format, which is `broken`; a message that cannot be read at all
-    gives one whose `node` is null. `every_ms` is null in what nodes of an earlier version tell.
+    gives one whose `node` is null.
     """
     message = sf.from_json(sf.col("value").cast("string"), MESSAGE_SCHEMA)
     parsed = messages.select("segment_id", "offset", message.alias("message"))
     parsed = parsed.select("segment_id", "offset", "message.*")
     complete = sf.col("node").isNotNull() & (sf.col("sequence") >= 0) & sf.col("atMs").between(1, LATEST_MS)
-    complete &= sf.col("complete").isNotNull()
+    complete &= sf.col("complete").isNotNull() & (sf.col("everyMs") > 0)
     marks = parsed.select(
         sf.when(complete, sf.col("node")).alias("node"),
         *_PLACE,
@@ -60,8 +60,7 @@ def _is_valid() -> Column:
     valid &= (sample["incarnation"] >= 0) & (sample["segmentId"] >= 0)
     valid &= sample["intervalMs"].between(1, LONGEST_INTERVAL_MS)
     valid &= sample["intervalMs"] <= sf.col("at_ms")
-    every_ms = sample["everyMs"]
-    valid &= every_ms.isNull() | every_ms.between(1, LONGEST_INTERVAL_MS)
+    valid &= sample["everyMs"].between(1, LONGEST_INTERVAL_MS)
     valid &= sample["windowMs"].between(1, LONGEST_WINDOW_MS)
     for count in _COUNTS:
         valid &= sample[count].between(0, MOST)
@@ -71,7 +70,7 @@ def _is_valid() -> Column:
 
 
 def _has_valid_keys() -> Column:
-    """Nodes of an earlier version tell no keys."""
+    """`hotKeys` is null if the node sampled no keys in the interval."""
     keys = sf.col("sample")["hotKeys"]
     counted = sf.size(keys["counts"]).between(0, MOST_KEYS)
     counted &= sf.forall(sf.map_values(keys["counts"]), lambda count: count.between(0, MOST))

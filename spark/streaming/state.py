@@ -4,7 +4,7 @@ One step takes the rows of a micro-batch and gives what is to be reported. A ste
 state and the rows (and of the clock, only against nodes whose clock is ahead of it), so a step that is
 repeated after a crash reports the same again.
 
-Keeps the state of a streaming job beside Spark's own checkpoint, one file a micro-batch.
+`StateFiles` keeps the state beside Spark's own checkpoint, one file a micro-batch.
 
 Spark repeats a micro-batch whose end it did not record, under the same number and with the same messages. So
 the state from before it is kept until the one after it is surely done with.
@@ -27,7 +27,6 @@ from spark.streaming.windows import Keys, Sample, Series, Tile, minute_of
 VERSION = 2
 CLOCK_TOLERANCE_MS = 60_000
 """A node whose clock is ahead by more is not believed, and as long as it lives nothing is complete."""
-FIRST_GAP_MS = 10_000
 SHORTEST_GAP_MS, LONGEST_GAP_MS = 1_000, 60_000
 SILENT_AFTER_GAPS = 3
 RETENTION_MS = 3_600_000
@@ -44,6 +43,9 @@ OPEN_TILE_MS = 5_000
 MESSAGE_KEY = ("node", "sequence", "segment_id", "offset")
 """What tells the rows of a message from others, and the order in which they are to be read."""
 
+KEPT_FILES = 3
+_NAME = re.compile(r"(\d{12})\.state")
+
 Row = Mapping[str, Any]
 SegmentRef = tuple[int, int]
 
@@ -53,7 +55,7 @@ class NodeMark(msgspec.Struct):
 
     sequence: int
     at_ms: int
-    gap_ms: int = FIRST_GAP_MS
+    gap_ms: int
 
     @property
     def silent_after_ms(self) -> int:
@@ -99,7 +101,7 @@ class LoadState(msgspec.Struct, kw_only=True):
     def step(
         self, rows: Iterable[Row], *, now_ms: int, change_threshold: float = DEFAULT_CHANGE_THRESHOLD
     ) -> LoadUpdate:
-        """Take in the rows of a micro-batch (`spark.streaming.samples.sample_rows`) and give what is to be reported.
+        """Take in the rows of a micro-batch (`sample_rows`) and give what is to be reported.
 
         The rows of a message are together, and a node's messages in the order of their numbers. Rates are
         reported that moved by more than the threshold, a part of what was reported last.
@@ -127,7 +129,7 @@ class LoadState(msgspec.Struct, kw_only=True):
         node, at_ms = head["node"], head["at_ms"]
         mark = self.nodes.get(node)
         if at_ms > now_ms + CLOCK_TOLERANCE_MS:
-            self.ahead[node] = now_ms + _silent_after_ms(head.get("every_ms") or FIRST_GAP_MS)
+            self.ahead[node] = now_ms + _silent_after_ms(head["every_ms"])
             return
         self.ahead.pop(node, None)
         if mark is not None and head["sequence"] <= mark.sequence:
@@ -144,7 +146,7 @@ class LoadState(msgspec.Struct, kw_only=True):
                 update.late += not self._add(row, at_ms)
 
     def _add(self, row: Row, at_ms: int) -> bool:
-        start_ms, interval_ms = at_ms - row["intervalMs"], row.get("everyMs") or row["intervalMs"]
+        start_ms, interval_ms = at_ms - row["intervalMs"], row["everyMs"]
         ref = (row["incarnation"], row["segmentId"])
         series = self.series.get(ref)
         if series is None:
@@ -218,12 +220,6 @@ class LoadState(msgspec.Struct, kw_only=True):
             if series.seen_until_ms >= oldest_ms - series.interval_ms
         }
 
-    def upgrade(self) -> None:
-        """Take over what a reporter of an earlier version kept: of minutes that ended it has only parts."""
-        self.version, open_ms = VERSION, minute_of(self.watermark_ms or 0)
-        for series in self.series.values():
-            series.closed_ms = series.kept_ms = open_ms
-
 
 def encode_state(state: LoadState) -> bytes:
     """The durable form."""
@@ -231,13 +227,11 @@ def encode_state(state: LoadState) -> bytes:
 
 
 def decode_state(data: bytes) -> LoadState | None:
-    """Read the durable form, also that of the version before; None when it is damaged or of another one."""
+    """Decode saved state. Return None if it is corrupt or has another version."""
     try:
         state = msgspec.msgpack.decode(data, type=LoadState)
     except (msgspec.DecodeError, msgspec.ValidationError):
         return None
-    if state.version == VERSION - 1:
-        state.upgrade()
     return state if state.version == VERSION else None
 
 
@@ -253,14 +247,12 @@ def _messages(rows: Iterable[Row], update: LoadUpdate) -> Iterator[Iterator[Row]
 def _next_mark(mark: NodeMark | None, head: Row) -> NodeMark:
     """How far a node has come with this message; more of the same time follows one that is not complete."""
     sequence, at_ms = head["sequence"], head["at_ms"] if head["complete"] else head["at_ms"] - 1
-    every_ms = head.get("every_ms")
+    every_ms = head["every_ms"]
     if mark is None:
-        return NodeMark(sequence, at_ms, every_ms or FIRST_GAP_MS)
+        return NodeMark(sequence, at_ms, every_ms)
     if not head["complete"]:
         return NodeMark(sequence, mark.at_ms, mark.gap_ms)
-    # A node of an earlier version does not tell how often it speaks, and sometimes does so in between.
-    gap_ms = every_ms or max(at_ms - mark.at_ms, mark.gap_ms // 2)
-    return NodeMark(sequence, max(at_ms, mark.at_ms), gap_ms)
+    return NodeMark(sequence, max(at_ms, mark.at_ms), every_ms)
 
 
 def _silent_after_ms(gap_ms: int) -> int:
@@ -291,10 +283,6 @@ def _keys(told: Mapping[str, Any] | None) -> Keys | None:
 
 def _names(series: Series) -> dict[str, Any]:
     return {"topic": series.topic, "incarnation": series.incarnation, "segmentId": series.segment_id}
-
-
-KEPT_FILES = 3
-_NAME = re.compile(r"(\d{12})\.state")
 
 
 class StateFiles:

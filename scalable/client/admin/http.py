@@ -1,4 +1,4 @@
-"""REST calls to one of several nodes, with the domain's errors."""
+"""The HTTP transport of `Admin`: failover, idempotent retries and error mapping."""
 
 from __future__ import annotations
 
@@ -16,36 +16,43 @@ from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
 
 ROOT = "/admin/v2/scalable"
+LOAD_ROOT = "/admin/v2/scalable-load"
 TOKENS_PATH = "/admin/v2/tokens"
 KEY_HEADER = "Idempotency-Key"
-LOST_ANSWERS = 1
-"""So often a request is sent again whose answer was lost, or to each other node once."""
-BUSY_ANSWERS = 60
-"""So often the answer of a request is asked for that is still worked on."""
-REPEAT_SECONDS = 0.5
-PATH_STEPS = frozenset({".", ".."})
-"""What the HTTP client resolves before it asks."""
+MIN_RETRIES = 1
+"""Retries after a lost response. With several nodes, each other node is tried once."""
+MAX_BUSY_POLLS = 60
+"""How many times to poll for the result of a request that is still being processed."""
+POLL_INTERVAL_SECONDS = 0.5
+DOT_SEGMENTS = frozenset({".", ".."})
+"""Path segments that httpx would normalize away."""
+TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
+MIN_BACKOFF_SECONDS = 0.1
+MAX_BACKOFF_SECONDS = 5.0
 
 Json = dict[str, Any]
 
 
 class RestClient:
-    """Asks a node, and the next one when it does not answer; raises what it answers, or ConnectionLost."""
+    """Sends requests with failover and raises error responses as exceptions."""
 
-    def __init__(self, url: Urls, token: str, *, timeout_seconds: float = 40.0) -> None:
-        self._endpoint = ServiceAddress(url, token)
+    def __init__(
+        self, url: Urls, token: str, *, timeout_seconds: float = 40.0, retry_timeout_seconds: float = 0.0
+    ) -> None:
+        self._address = ServiceAddress(url, token)
+        self._retry_timeout_seconds = retry_timeout_seconds
         self._http = httpx.Client(
-            headers=self._endpoint.headers,
+            headers=self._address.headers,
             timeout=timeout_seconds,
-            trust_env=not self._endpoint.is_loopback,
-            verify=self._endpoint.tls or True,
+            trust_env=not self._address.is_loopback,
+            verify=self._address.tls or True,
         )
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
@@ -57,102 +64,122 @@ class RestClient:
         return dict(self._json(method, path, **request))
 
     def _json(self, method: str, path: str, **request: Any) -> Any:
-        return body_of(self._call(method, path, **request))
+        return decode_body(self._call(method, path, **request))
 
     def _call(self, method: str, path: str, **request: Any) -> httpx.Response:
-        answer = self._ask_nodes(method, path, request)
-        if answer.is_error:
-            raise _error_of(answer)
-        return answer
+        response = self._send_with_backoff(method, path, request)
+        if response.is_error:
+            raise _to_exception(response)
+        return response
 
-    def _ask_nodes(self, method: str, path: str, request: Json) -> httpx.Response:
-        """Ask one node after the other, as long as asking again can do nothing twice.
+    def _send_with_backoff(self, method: str, path: str, request: Json) -> httpx.Response:
+        """Retry reads and load reports after transient failures, for up to `retry_timeout_seconds`."""
+        deadline = time.monotonic() + (self._retry_timeout_seconds if _is_idempotent(method, path) else 0)
+        delay = MIN_BACKOFF_SECONDS
+        while True:
+            try:
+                response = self._send_idempotently(method, path, request)
+            except ConnectionLost:
+                if time.monotonic() + delay > deadline:
+                    raise
+            else:
+                if response.status_code not in TRANSIENT_STATUSES or time.monotonic() + delay > deadline:
+                    return response
+                self._address.mark_failed(self._address.url)
+            time.sleep(delay)
+            delay = min(2 * delay, MAX_BACKOFF_SECONDS)
 
-        A change goes under a key of its own, under which it is done once however often it is asked for. A
-        node that keeps no more keys is asked without one, and then once.
+    def _send_idempotently(self, method: str, path: str, request: Json) -> httpx.Response:
+        """Send a request, using an idempotency key to make writes safe to retry.
+
+        If the server cannot store more keys, send the request once without one.
         """
-        key, busy_left = _key_for(method, path), BUSY_ANSWERS
+        key, busy_left = _idempotency_header(method, path), MAX_BUSY_POLLS
         while True:
             keyed = {**request, "headers": {**(request.get("headers") or {}), **key}}
-            answer = self._ask_until_heard(method, path, keyed)
-            code = _code_of(answer) if key else ""
+            response = self._send_with_failover(method, path, keyed)
+            code = _error_code(response) if key else ""
             if code == IdempotencyKeysFull.code:
                 key = {}
             elif code == IdempotencyKeyBusy.code and busy_left:
-                # The first request, whose answer was lost, is still worked on.
+                # An earlier attempt, whose response was lost, is still running.
                 busy_left -= 1
-                time.sleep(REPEAT_SECONDS)
+                time.sleep(POLL_INTERVAL_SECONDS)
             else:
-                return answer
+                return response
 
-    def _ask_until_heard(self, method: str, path: str, request: Json) -> httpx.Response:
-        repeatable = method == "GET" or KEY_HEADER in request["headers"]
-        nodes_left = len(self._endpoint.urls)
-        answers_left = max(LOST_ANSWERS, nodes_left - 1) if repeatable else 0
+    def _send_with_failover(self, method: str, path: str, request: Json) -> httpx.Response:
+        repeatable = _is_idempotent(method, path) or KEY_HEADER in request["headers"]
+        nodes_left = len(self._address.urls)
+        retries_left = max(MIN_RETRIES, nodes_left - 1) if repeatable else 0
         while True:
-            url = self._endpoint.url
+            url = self._address.url
             try:
                 return self._http.request(method, url + path, **request)
             except httpx.TransportError as error:
-                self._endpoint.failed(url)
+                self._address.mark_failed(url)
                 if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
                     nodes_left -= 1
                 else:
-                    answers_left -= 1
-                if nodes_left <= 0 or answers_left < 0:
+                    retries_left -= 1
+                if nodes_left <= 0 or retries_left < 0:
                     raise ConnectionLost(1006, f"{method} {path}: {error}") from error
 
 
-def _key_for(method: str, path: str) -> dict[str, str]:
-    """A new key for a change; the answer that has a new token is kept for nobody."""
-    if method == "GET" or (method, path) == ("POST", TOKENS_PATH):
+def _is_idempotent(method: str, path: str) -> bool:
+    """Return whether a request is safe to repeat without a key. Load reports carry absolute values."""
+    return method == "GET" or path.startswith(LOAD_ROOT)
+
+
+def _idempotency_header(method: str, path: str) -> dict[str, str]:
+    """Create an idempotency key for a write. Minting is excluded because the server never stores tokens."""
+    if _is_idempotent(method, path) or (method, path) == ("POST", TOKENS_PATH):
         return {}
     return {KEY_HEADER: str(uuid.uuid4())}
 
 
-def body_of(answer: httpx.Response) -> Any:
-    """Read the JSON of an answer; raises ConnectionLost where there is none, as from another server."""
+def decode_body(response: httpx.Response) -> Any:
+    """Decode a response body, or raise ConnectionLost if it is not JSON."""
     try:
-        return load_json(answer.content)
+        return load_json(response.content)
     except ValueError as error:
-        raise ConnectionLost(1006, f"HTTP {answer.status_code} with a body that is no JSON") from error
+        raise ConnectionLost(1006, f"HTTP {response.status_code} response is not valid JSON") from error
 
 
-def _refusal_of(answer: httpx.Response) -> Any:
+def _parse_error_body(response: httpx.Response) -> Any:
     try:
-        return load_shallow_json(answer.content)
+        return load_shallow_json(response.content)
     except ValueError:
         return None
 
 
-def _code_of(answer: httpx.Response) -> str:
-    body = _refusal_of(answer) if answer.is_error else None
+def _error_code(response: httpx.Response) -> str:
+    body = _parse_error_body(response) if response.is_error else None
     return str(body.get("code", "")) if isinstance(body, dict) else ""
 
 
-def _error_of(answer: httpx.Response) -> Exception:
-    body = _refusal_of(answer)
+def _to_exception(response: httpx.Response) -> Exception:
+    body = _parse_error_body(response)
     if isinstance(body, dict) and body.get("code"):
         return error_from_json(body)
-    return ConnectionLost(1006, f"HTTP {answer.status_code} without an error of the product")
+    return ConnectionLost(1006, f"HTTP {response.status_code} without an error code")
 
 
-def quoted(*parts: object) -> str:
-    """Join parts to a path, each quoted whole; raises InvalidName for one that would lead to another path."""
+def join_path(*parts: object) -> str:
+    """Percent-encode and join path segments. Raise InvalidName for `.` and `..`."""
     names = [str(part) for part in parts]
     for name in names:
-        if name in PATH_STEPS:
-            raise InvalidName(field="name", value=name, problem="it is a path step")
+        if name in DOT_SEGMENTS:
+            raise InvalidName(field="name", value=name, problem="'.' and '..' are not allowed")
     return "/".join(quote(name, safe="") for name in names)
 
 
-def topic_path(topic: TopicName | str, *more: object) -> str:
-    """Give the path of a topic's door."""
+def topic_path(topic: TopicName | str, *suffix: object) -> str:
     name = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
-    return f"{ROOT}/{quoted(name.tenant, name.namespace, name.name, *more)}"
+    return f"{ROOT}/{join_path(name.tenant, name.namespace, name.name, *suffix)}"
 
 
-def listed(body: Any, key: str) -> list[Json]:
-    """Unwrap a list that may come with its page's bounds around it."""
+def page_items(body: Any, key: str) -> list[Json]:
+    """Extract the items from a list response, which may be wrapped in a page object."""
     items = body[key] if isinstance(body, dict) else body
     return list(items)

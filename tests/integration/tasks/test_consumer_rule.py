@@ -1,4 +1,4 @@
-"""Consumers that come and go have their topic evaluated by themselves: nothing ticks here."""
+"""Consumer changes trigger the autoscaler without Celery beat."""
 
 from __future__ import annotations
 
@@ -26,34 +26,34 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
 
 
 def held_by(admin: Admin) -> list[str]:
-    """Give the guards of the newest decision."""
+    """Return the guards that blocked the latest decision."""
     (newest,) = admin.list_decisions(TOPIC, limit=1)
     return [guard["guard"] for guard in newest["explanation"]["heldBy"]]
 
 
-def done(admin: Admin) -> list[tuple[str, str, str]]:
+def operations(admin: Admin) -> list[tuple[str, str, str]]:
     return [(each["kind"], each["reason"], each["outcome"]) for each in admin.list_operations(TOPIC)]
 
 
-async def comes(condition: Callable[[], bool], *, what: str) -> None:
+async def eventually(condition: Callable[[], bool], *, what: str) -> None:
     await asyncio.to_thread(until, condition, what=what)
 
 
-async def test_a_consumer_that_joins_splits_and_one_that_leaves_is_noticed(
+async def test_joining_and_leaving_consumers_trigger_evaluation(
     live_node: LiveNode, admin: Admin, celery_worker_process: ManagedProcess
 ) -> None:
-    """No beat runs and the policy's interval is an hour: what is decided, a registration asked for."""
+    """Beat is not running and the interval is an hour, so only consumer changes can cause decisions."""
     members = [
         AsyncStreamConsumer(live_node.url, TOPIC, "group", live_node.admin_token, name=f"member {number}")
         for number in range(3)
     ]
     async with members[0]:
-        await comes(lambda: bool(admin.list_decisions(TOPIC, limit=1)), what="a decision")
-        assert done(admin) == []
+        await eventually(lambda: bool(admin.list_decisions(TOPIC, limit=1)), what="a decision")
+        assert operations(admin) == []
         async with members[1]:
             split = [("SPLIT", "consumer-count", "SUCCEEDED")]
-            await comes(lambda: done(admin) == split, what="a split for the second consumer")
+            await eventually(lambda: operations(admin) == split, what="a split for the second consumer")
             async with members[2]:
-                await comes(lambda: "MAX_SEGMENTS" in held_by(admin), what="a third that is too many")
-            await comes(lambda: "MAX_SEGMENTS" not in held_by(admin), what="the third that left")
-    assert done(admin) == split
+                await eventually(lambda: "MAX_SEGMENTS" in held_by(admin), what="the segment limit")
+            await eventually(lambda: "MAX_SEGMENTS" not in held_by(admin), what="the guard to clear")
+    assert operations(admin) == split

@@ -1,4 +1,4 @@
-"""The queue: what is committed reaches a worker by itself, and a broker that is down loses nothing."""
+"""Committed work reaches a Celery worker, even across broker failures."""
 
 import signal
 import subprocess
@@ -29,41 +29,40 @@ from tasks import jobs
 from tasks.app import app
 from tests.support.processes import ProcessFactory
 from tests.support.services.aged_topics import split_topic
-from tests.support.topology import ACTOR, append_everywhere, layout_of, make_topic, read_all, request
+from tests.support.topology import ACTOR, append_everywhere, make_topic, read_all, read_layout, request
 from tests.system.faults.waiting import until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
-ANSWER_SECONDS = 60.0
-"""A slow machine may take so long for one answer; who waits for the broker waits for ever."""
+REQUEST_TIMEOUT_SECONDS = 60.0
+"""Generous for slow machines. A request that waited for the paused broker would never return."""
 REQUEST_A_SPLIT = """
 import django
 django.setup()
 from scalable.domain.names import TopicName
-from scalable.services import scaling
+from scalable.services.operations import requests
 name = TopicName("public", "default", "unheard")
-print(scaling.request_split(name=name, segment_id=0, actor="test").operation_id)
+print(requests.request_split(name=name, segment_id=0, actor="test").operation_id)
 """
 
 
 def succeeded(operation_id: str) -> bool:
-    """Tell whether an operation came to its good end."""
     return read(operation_id).outcome is Outcome.SUCCEEDED
 
 
-def test_beat_asks_for_tasks_that_exist() -> None:
+def test_beat_schedules_only_registered_tasks() -> None:
     app.loader.import_module(jobs.__name__)
-    asked = {entry["task"] for entry in app.conf.beat_schedule.values()}
-    assert asked < set(app.tasks)
-    assert asked == {
+    scheduled = {entry["task"] for entry in app.conf.beat_schedule.values()}
+    assert scheduled < set(app.tasks)
+    assert scheduled == {
         f"tasks.jobs.{name}"
         for name in (
             *("sweep_operations", "sweep_stores", "sweep_retention"),
             *(
                 "finish_namespace_deletions",
                 "trim_topic_changes",
-                "forget_old_audit",
-                "forget_old_keys",
+                "delete_expired_audit_events",
+                "delete_expired_idempotency_keys",
                 "autoscale_tick",
                 "daily_load_report",
                 "sweep_spark_jobs",
@@ -72,23 +71,23 @@ def test_beat_asks_for_tasks_that_exist() -> None:
     }
 
 
-def test_requests_are_driven_to_their_end_by_a_worker(celery_worker_process: ManagedProcess) -> None:
+def test_worker_completes_split_and_merge(celery_worker_process: ManagedProcess) -> None:
     topic = make_topic("driven")
     messages = append_everywhere(topic, "before")
     split = request(OperationKind.SPLIT, topic)
     until(partial(succeeded, split.operation_id), what="the split")
-    everything = [segment.segment_id for segment in layout_of(topic).active]
+    everything = [segment.segment_id for segment in read_layout(topic).active]
     merge = operation_requests.request_merge(name=topic.name, segment_ids=everything, actor=ACTOR)
     until(partial(succeeded, merge.operation_id), what="the merge")
-    assert [segment.segment_id for segment in layout_of(topic).active] == list(merge.plan.child_ids)
+    assert [segment.segment_id for segment in read_layout(topic).active] == list(merge.plan.child_ids)
     assert sorted(read_all(topic)) == sorted(messages)
 
 
-def test_a_changed_group_of_consumers_is_evaluated_by_a_worker(
+def test_worker_evaluates_topic_after_consumer_change(
     celery_worker_process: ManagedProcess,
 ) -> None:
     topic = make_topic("joined")
-    evaluations.mark(topic.incarnation)
+    evaluations.schedule(topic.incarnation)
     events.publish(ConsumersChanged(topic.incarnation))
     until(partial(_decided, topic), what="a decision")
 
@@ -97,7 +96,7 @@ def _decided(topic: TopicRecord) -> bool:
     return bool(autoscaler.list_decisions(name=topic.name, limit=1))
 
 
-def test_a_broker_that_is_down_fails_no_request_and_the_sweep_heals_it(
+def test_sweep_recovers_request_made_while_broker_is_down(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     make_topic("unheard")
@@ -117,10 +116,10 @@ def test_a_broker_that_is_down_fails_no_request_and_the_sweep_heals_it(
     until(partial(succeeded, operation_id), what="the sweep and the split")
 
 
-def test_a_worker_outlasts_a_broker_that_dies_while_it_works(
+def test_worker_survives_broker_crash_during_task(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """Its task waits for a lock as the broker dies: the worker holds what it cannot give back."""
+    """The task is blocked on a lock when the broker dies, so its message is still unacknowledged."""
     topic = make_topic("outlasting")
     broker = embedded_valkey(directory=tmp_path / "broker", durable=False)
     first = processes.run(broker.spec)
@@ -129,21 +128,21 @@ def test_a_worker_outlasts_a_broker_that_dies_while_it_works(
     with transaction.atomic():
         metadata.lock_incarnation(topic.incarnation)
         _queue(broker.url, operation_id)
-        until(lambda: read(operation_id).attempts > 0, what="a worker that has begun")
+        until(lambda: read(operation_id).attempts > 0, what="the task to start")
         first.kill_group()
-        until(lambda: "Connection to broker lost" in worker.log.tail(200), what="a worker that noticed")
-    until(partial(succeeded, operation_id), what="the split, by who had begun it")
+        until(lambda: "Connection to broker lost" in worker.log.tail(200), what="the disconnect")
+    until(partial(succeeded, operation_id), what="the split to finish")
     processes.run(broker.spec)
-    everything = [segment.segment_id for segment in layout_of(topic).active]
+    everything = [segment.segment_id for segment in read_layout(topic).active]
     merge = operation_requests.request_merge(
         name=topic.name, segment_ids=everything, actor=ACTOR
     ).operation_id
     _queue(broker.url, merge)
-    until(partial(succeeded, merge), what="the merge, by the same worker")
+    until(partial(succeeded, merge), what="the same worker to run the merge")
     assert worker.returncode is None
 
 
-def test_a_broker_that_hangs_holds_up_no_request(processes: ProcessFactory, tmp_path: Path) -> None:
+def test_hung_broker_does_not_block_requests(processes: ProcessFactory, tmp_path: Path) -> None:
     topic = make_topic("hung", segments=16)
     broker = embedded_valkey(directory=tmp_path / "broker", durable=False)
     hung = processes.run(broker.spec)
@@ -151,14 +150,14 @@ def test_a_broker_that_hangs_holds_up_no_request(processes: ProcessFactory, tmp_
     path = f"/admin/v2/scalable/public/default/{topic.name.name}"
     hung.send_signal(signal.SIGSTOP)
     with httpx.Client(
-        base_url=node.url, headers=node.headers, timeout=ANSWER_SECONDS, trust_env=False
+        base_url=node.url, headers=node.headers, timeout=REQUEST_TIMEOUT_SECONDS, trust_env=False
     ) as client:
         for segment_id in range(16):
-            answer = client.post(f"{path}/split/{segment_id}", headers={"Prefer": "respond-async"})
-            assert answer.status_code == 202
+            response = client.post(f"{path}/split/{segment_id}", headers={"Prefer": "respond-async"})
+            assert response.status_code == 202
     hung.send_signal(signal.SIGCONT)
     processes.worker(REDIS_URL=broker.url)
-    until(lambda: len(layout_of(topic).active) > 16, what="a split, by what was queued meanwhile")
+    until(lambda: len(read_layout(topic).active) > 16, what="a queued split")
 
 
 def _queue(broker_url: str, operation_id: str) -> None:
@@ -166,7 +165,7 @@ def _queue(broker_url: str, operation_id: str) -> None:
         app.send_task("tasks.jobs.drive", args=[operation_id], connection=connection, ignore_result=True)
 
 
-def test_beat_lets_a_worker_evaluate_topics_in_their_own_rhythm(
+def test_beat_triggers_autoscaling(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     topic = make_topic("ticking")
@@ -177,7 +176,7 @@ def test_beat_lets_a_worker_evaluate_topics_in_their_own_rhythm(
     until(partial(_decided, topic), what="a decision")
 
 
-def test_beat_lets_a_worker_prune_and_finish_what_a_process_began(
+def test_beat_triggers_pruning_and_namespace_deletion(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     topic = split_topic()
@@ -186,5 +185,5 @@ def test_beat_lets_a_worker_prune_and_finish_what_a_process_began(
     quick = {**service_environment, "SCALABLE_RETENTION_SWEEP_SECONDS": "0.5"}
     processes.worker(SCALABLE_RETENTION_SWEEP_SECONDS="0.5")
     processes.run(beat_spec(environment=quick, schedule=tmp_path / "beat"))
-    until(lambda: set(layout_of(topic).segments) == {1, 2}, what="the sweep")
-    until(lambda: not Namespace.objects.filter(name="doomed").exists(), what="the end of the namespace")
+    until(lambda: set(read_layout(topic).segments) == {1, 2}, what="the sweep")
+    until(lambda: not Namespace.objects.filter(name="doomed").exists(), what="the namespace deletion")

@@ -1,4 +1,4 @@
-"""A tick of retention ends before the next one is due, whatever the setting that both follow."""
+"""The time budget of the retention task."""
 
 import os
 import subprocess
@@ -8,24 +8,24 @@ import pytest
 
 from tests.support.paths import ROOT
 
-ASKED = """
+SCRIPT = """
 import django
 from tasks.app import app
 django.setup()
-from scalable.services import pruning
+from scalable.services import retention
 from tasks import jobs
 worked = []
-pruning.sweep_due_topics = lambda *, seconds: worked.append(seconds)
+retention.sweep_due_topics = lambda *, seconds: worked.append(seconds)
 jobs.sweep_retention()
 print(*worked, app.conf.beat_schedule["sweep-retention"]["schedule"])
 """
 
 
 @pytest.mark.parametrize("sweep_seconds", [0.01, 0.5, 4.5, 30.0])
-def test_a_tick_works_for_less_than_the_time_between_two(sweep_seconds: float) -> None:
+def test_time_budget_is_shorter_than_tick_interval(sweep_seconds: float) -> None:
     environment = {**os.environ, "SCALABLE_RETENTION_SWEEP_SECONDS": str(sweep_seconds)}
     run = subprocess.run(
-        [sys.executable, "-c", ASKED], env=environment, cwd=ROOT, capture_output=True, text=True, check=True
+        [sys.executable, "-c", SCRIPT], env=environment, cwd=ROOT, capture_output=True, text=True, check=True
     )
-    worked, between = map(float, run.stdout.split())
-    assert between / 2 < worked < between <= sweep_seconds
+    budget, interval = map(float, run.stdout.split())
+    assert interval / 2 < budget < interval <= sweep_seconds

@@ -1,4 +1,4 @@
-"""A standalone cluster of Spark from the pip package: one master and two workers on this machine."""
+"""A local Spark standalone cluster with one master and two single-core workers."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,22 +19,20 @@ SPARK_CLASS = Path(pyspark.__file__).parent / "bin" / "spark-class"
 
 @dataclass(frozen=True)
 class Cluster:
-    """Where the cluster is."""
-
     master: str
     status_url: str
 
     def status(self) -> dict[str, Any]:
-        """Give what the master says about its workers, or nothing while it is not up."""
+        """Return the master's status, or an empty dict while it is starting."""
         try:
             status: dict[str, Any] = httpx.get(self.status_url).raise_for_status().json()
-        except (httpx.HTTPError, JSONDecodeError):  # it serves pages before it serves this
+        except (httpx.HTTPError, JSONDecodeError):  # The master returns HTML during startup.
             return {}
         return status
 
 
 def start_cluster(processes: ProcessFactory, java: Mapping[str, str], directory: Path) -> Cluster:
-    """Start a master and two workers, and wait until they know each other."""
+    """Start the cluster and wait until both workers have registered."""
     master_port, status_port = free_port(), free_port()
     cluster = Cluster(f"spark://{HOST}:{master_port}", f"http://{HOST}:{status_port}/json/")
     ports = ("--port", str(master_port), "--webui-port", str(status_port))
@@ -47,7 +45,6 @@ def start_cluster(processes: ProcessFactory, java: Mapping[str, str], directory:
 
 
 def spark_daemon(name: str, *arguments: str, java: Mapping[str, str], directory: Path) -> ProcessSpec:
-    """Describe a daemon of a standalone cluster in the foreground."""
     return ProcessSpec(
         name=name.split(".")[0],
         argv=(str(SPARK_CLASS), f"org.apache.spark.deploy.{name}", "--host", HOST, *arguments),

@@ -1,4 +1,4 @@
-"""Nodes of a test: the product's own sampler and feed on a virtual clock, with counts at will."""
+"""Simulated nodes that run the real sampler and publisher on a virtual clock."""
 
 import json
 from collections.abc import Callable, Iterable, Mapping
@@ -9,11 +9,11 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier
-from scalable.node.sampling.publisher import SampleFeed
+from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import Sampler
 from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import NewSegment, TopicSampling
-from scalable.wire.frames.control import Publish
+from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record, decode_batch, decode_header, encode_batch
 from tests.system.spark.streaming.oracle import Message
 
@@ -25,41 +25,40 @@ _HEADER = decode_header(_BATCH)
 
 
 def sampled(name: str, incarnation: int, *, interval_ms: int, window_ms: int) -> TopicSampling:
-    """A topic as nodes know it, with segments of the whole range each: only the samples matter here."""
+    """Build a topic's sampling settings. Every segment covers the full hash range for simplicity."""
     ranges = {segment_id: HashRange(0, 0xFFFF) for segment_id in range(SEGMENTS)}
     return TopicSampling(TopicName("public", "default", name), incarnation, interval_ms, window_ms, ranges)
 
 
 @dataclass
-class Rows:
-    """What nodes ask the database for: topics, and segments in the order of their making."""
+class FakeDatabase:
+    """Stands in for the database. Segments are listed in creation order."""
 
     topics: dict[int, TopicSampling]
     segments: list[NewSegment] = field(default_factory=list)
 
     def make_segment(self, incarnation: int, segment_id: int) -> None:
-        """Make an active segment."""
         row_id = len(self.segments) + 1
         self.segments.append(NewSegment(row_id, segment_id, self.topics[incarnation]))
 
 
 class Node:
-    """One node; `clock_ms` is its own clock."""
+    """A simulated node with its own clock."""
 
-    def __init__(self, name: str, rows: Rows, clock_ms: Callable[[], int]) -> None:
+    def __init__(self, name: str, rows: FakeDatabase, clock_ms: Callable[[], int]) -> None:
         self._sampler = Sampler(clock_ms=clock_ms)
-        self._feed = SampleFeed(node_id=name)
+        self._feed = SamplePublisher(node_id=name)
         self._rows = rows
         self._stored: list[Message] = []
 
     def count(self, incarnation: int, segment_id: int, messages: int) -> None:
-        """Count so many messages in, spread over the whole range."""
+        """Count incoming messages spread over the full hash range."""
         publish = Publish(request_id=1, segment_id=segment_id, restart=False, batch=_BATCH)
         header = replace(_HEADER, count=messages, hash_min=0, hash_max=0xFFFF)
         self._sampler.count_in(self._rows.topics[incarnation].name, incarnation, publish, header)
 
     async def work(self) -> list[Message]:
-        """Do what the sampler's loop does in one turn, and give the messages that were published."""
+        """Run one iteration of the sampler loop and return the published messages."""
         call = self.call
         with notifier.watch() as watch:
             await self._sampler._learn(call, watch)
@@ -68,39 +67,39 @@ class Node:
             await self._feed.publish(call)
         return self._take_stored()
 
-    async def hear(self, incarnation: int) -> None:
-        """Be told that a topic has changed."""
+    async def topic_changed(self, incarnation: int) -> None:
+        """Notify the sampler that a topic changed."""
         with notifier.watch() as watch:
             await self._sampler._ask(self.call, watch, incarnation)
 
     async def finish(self) -> list[Message]:
-        """End, and give the messages that were published."""
+        """Shut down the sampler and return its final messages."""
         await self._sampler.finish(self._feed, self.call)
         return self._take_stored()
 
     @property
     def call(self) -> Call:
-        """The way to the database."""
+        """A fake service executor."""
         return cast(Call, self._call)
 
     def _take_stored(self) -> list[Message]:
         stored, self._stored = self._stored, []
         return stored
 
-    async def _call(self, function: Callable[..., Any], **given: Any) -> Any:
+    async def _call(self, function: Callable[..., Any], **kwargs: Any) -> Any:
         if function is load_samples.topic_sampling:
-            return self._rows.topics.get(given["incarnation"])
+            return self._rows.topics.get(kwargs["incarnation"])
         if function is load_samples.new_segments:
-            return [new for new in self._rows.segments if new.row_id > given["above"]]
-        self._stored += [json.loads(record.value) for record in decode_batch(given["batch"])]
+            return [new for new in self._rows.segments if new.row_id > kwargs["above"]]
+        self._stored += [json.loads(record.value) for record in decode_batch(kwargs["batch"])]
         return None
 
 
-def messages_of(tiles: Iterable[Mapping[str, Any]]) -> dict[tuple[int, int, int], float]:
-    """Messages that tiles tell, by topic, segment and minute; a later tile replaces an earlier one."""
+def count_messages(rollups: Iterable[Mapping[str, Any]]) -> dict[tuple[int, int, int], float]:
+    """Count messages per topic, segment and minute. A later rollup replaces an earlier one."""
     return {
-        (tile["incarnation"], tile["segmentId"], tile["minuteMs"]): sum(tile["mean"])
-        * tile["observedMs"]
+        (rollup["incarnation"], rollup["segmentId"], rollup["minuteMs"]): sum(rollup["mean"])
+        * rollup["observedMs"]
         / 1000
-        for tile in tiles
+        for rollup in rollups
     }

@@ -1,4 +1,4 @@
-"""A history made by hand: rows of minutes, written as the load report writes them."""
+"""Builders for synthetic load history."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, time, timedelta
@@ -11,15 +11,14 @@ from pyarrow import fs
 from spark.history import SCHEMA, write_file
 
 DAY = datetime.now(UTC).date() - timedelta(days=7)
-"""A day that is over, whatever midnight passes meanwhile."""
+"""Far enough in the past that tests can run across midnight."""
 START_MS = int(datetime.combine(DAY, time(), UTC).timestamp() * 1000)
-"""The first moment of the day."""
 PARTS = 32
 Row = dict[str, Any]
 
 
 def minute(topic: str, segment_id: int, number: int, rate: float, **fields: Any) -> Row:
-    """Make the row of a minute of the day, with its load in even parts; keywords replace columns."""
+    """Build a history row with evenly spread load. Keyword arguments override columns."""
     row = {
         "topic": f"topic://{topic}",
         "incarnation": sum(topic.encode()),
@@ -40,15 +39,15 @@ def minute(topic: str, segment_id: int, number: int, rate: float, **fields: Any)
 
 
 def record(directory: Path, *files: Sequence[Row]) -> Path:
-    """Write rows of the day as files."""
+    """Write each sequence of rows as one history file."""
     for number, rows in enumerate(files):
         table = pa.Table.from_pylist(list(rows), schema=SCHEMA)
         write_file(fs.LocalFileSystem(), f"{directory}/day={DAY}", f"{number}.parquet", table)
     return directory
 
 
-def endless_minutes() -> list[Row]:
-    """Make a day whose replay takes minutes, so that it can be cancelled however quick the machine is."""
+def slow_replay_rows() -> list[Row]:
+    """Build a day that takes minutes to replay, leaving time to cancel the job on any machine."""
     return [
         minute(f"public/default/t{topic}", 0, number, 20_000.0 + 50_000 * (number % 40 > 20))
         for topic in range(40)

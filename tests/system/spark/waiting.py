@@ -1,4 +1,4 @@
-"""Waits for what other processes do."""
+"""Polling with timeouts that are long enough for Spark."""
 
 import time
 from collections.abc import Callable
@@ -8,8 +8,7 @@ POLL_SECONDS = 0.1
 
 
 def wait_for(condition: Callable[[], bool], what: str, *, seconds: float = WAIT_SECONDS) -> None:
-    """Wait until another process has done something that only its answers and files show."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"waited {seconds} s for {what}"
+        assert time.monotonic() < deadline, f"Timed out after {seconds} s waiting for {what}"
         time.sleep(POLL_SECONDS)

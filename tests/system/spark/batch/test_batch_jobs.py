@@ -1,4 +1,4 @@
-"""The batch jobs over a history made by hand: the daily report, compaction, policy replay."""
+"""The daily report, compaction and policy replay on synthetic history."""
 
 import csv
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from scalable.replay.config import Setup
+from scalable.replay.config import ReplayConfig
 from scalable.replay.keys import uniform
 from scalable.replay.run import replay
 from spark.batch import compact, daily_report, policy_replay
@@ -25,7 +25,7 @@ HALVES = ((0, 0x7FFF), (0x8000, 0xFFFF))
 
 
 def two_segments(topic: str, number: int, rates: Sequence[float], **fields: object) -> list[Row]:
-    """Make rows of both halves of a topic."""
+    """Build one minute of history for a topic with two segments."""
     return [
         minute(
             topic, segment, number, rate, hash_start=half[0], hash_end=half[1], active_segments=2, **fields
@@ -35,17 +35,19 @@ def two_segments(topic: str, number: int, rates: Sequence[float], **fields: obje
 
 
 @pytest.mark.slow
-def test_the_daily_report_finds_what_is_hot_and_wasted(session: SparkSession, tmp_path: Path) -> None:
+def test_daily_report_finds_hot_spots_and_excess_capacity(session: SparkSession, tmp_path: Path) -> None:
     hot_part = [0.0] * (PARTS - 1) + [300.0]
     rows = [
         row for number in range(60) for row in two_segments("public/default/a", number, (100.0 + number, 0))
     ]
-    looked_at = {
+    sampled_keys = {
         "hot_keys": [{"key": "DL", "count": 60}, {"key": "AA", "count": 10}],
         "keys_seen": 100,
         "keys_error": 5,
     }
-    rows += [minute("public/default/b", 0, number, 300.0, mean=hot_part, **looked_at) for number in range(30)]
+    rows += [
+        minute("public/default/b", 0, number, 300.0, mean=hot_part, **sampled_keys) for number in range(30)
+    ]
     rows += [minute("public/other/c", 0, 0, 9.0)]
     history = record(tmp_path / "history", rows)
     arguments = ["--day", str(DAY), "--namespace", "public/default", "--segment-rate", "200"]
@@ -75,8 +77,8 @@ def test_the_daily_report_finds_what_is_hot_and_wasted(session: SparkSession, tm
     assert pa.csv.read_csv(file)["topic"].to_pylist() == [first["topic"], second["topic"]]
     assert (result["minutesWithData"], result["minutesOfDay"], result["unreadable"]) == (60, 1_440, [])
     hours = pq.read_table(output / "hours.parquet").to_pylist()
-    told = [(hour["hour"], hour["minutes_with_data"], hour["topics"]) for hour in hours]
-    assert told == [(0, 60, 2), *((hour, 0, 0) for hour in range(1, 24))]
+    coverage = [(hour["hour"], hour["minutes_with_data"], hour["topics"]) for hour in hours]
+    assert coverage == [(0, 60, 2), *((hour, 0, 0) for hour in range(1, 24))]
     (file,) = (output / "hours.csv").glob("*.csv")
     assert pa.csv.read_csv(file)["minutes_with_data"].to_pylist() == [60] + [0] * 23
     page = (output / "report.html").read_text()
@@ -86,11 +88,11 @@ def test_the_daily_report_finds_what_is_hot_and_wasted(session: SparkSession, tm
     assert "data:image/png;base64," in page
 
 
-ODD_TEXTS = ['{"a":1,"b":2}', " spaced ", "a,b", "a line\nand another", 'back\\slash\\"', '"', "", "é"]
+SPECIAL_KEYS = ['{"a":1,"b":2}', " spaced ", "a,b", "a line\nand another", 'back\\slash\\"', '"', "", "é"]
 
 
-def test_texts_of_any_kind_are_read_from_the_csv_as_they_were(session: SparkSession, tmp_path: Path) -> None:
-    keys = [{"key": text, "count": 60 + number} for number, text in enumerate(ODD_TEXTS)]
+def test_csv_preserves_special_characters(session: SparkSession, tmp_path: Path) -> None:
+    keys = [{"key": text, "count": 60 + number} for number, text in enumerate(SPECIAL_KEYS)]
     row = minute("public/default/we ird'\"é", 0, 0, 100.0, hot_keys=keys, keys_seen=600, keys_error=0)
     history = record(tmp_path / "history", [row])
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path / "out")]
@@ -99,19 +101,17 @@ def test_texts_of_any_kind_are_read_from_the_csv_as_they_were(session: SparkSess
     (file,) = (Path(result["report"]).parent / "keys.csv").glob("*.csv")
     with file.open(newline="") as lines:
         found = list(csv.DictReader(lines))
-    assert sorted(each["key"] for each in found) == sorted(ODD_TEXTS)
+    assert sorted(each["key"] for each in found) == sorted(SPECIAL_KEYS)
     assert {each["topic"] for each in found} == {row["topic"]}
 
 
 def read_day(session: SparkSession, directory: Path, rows: list[Row]) -> DataFrame:
-    """Read rows as the report does."""
+    """Write the rows and read them back as the report does."""
     return read_history(session, str(record(directory, rows)), first=DAY, last=DAY)
 
 
-def test_the_shares_of_keys_are_those_of_all_messages_however_many_were_looked_at(
-    session: SparkSession, tmp_path: Path
-) -> None:
-    """At night nodes look at every message, by day at a tenth, and in some minutes at none."""
+def test_key_shares_are_weighted_by_sampling_rate(session: SparkSession, tmp_path: Path) -> None:
+    """Nodes sample every message at night, a tenth by day, and none in some minutes."""
     night = {"hot_keys": [{"key": "X", "count": 60_000}], "keys_seen": 60_000, "keys_error": 0}
     counts = [{"key": "Y", "count": 500_000}, {"key": "X", "count": 40_000}]
     day = {"hot_keys": counts, "keys_seen": 600_000, "keys_error": 30_000}
@@ -132,8 +132,7 @@ def test_the_shares_of_keys_are_those_of_all_messages_however_many_were_looked_a
     assert (y["count"], y["error"], y["seen"]) == (1_500_000, 90_000, 3 * 660_000)
 
 
-def test_a_segment_that_was_born_within_a_minute_makes_no_skew(session: SparkSession, tmp_path: Path) -> None:
-    """A split in the middle of a minute; the load is even before and behind it."""
+def test_split_in_mid_minute_causes_no_skew(session: SparkSession, tmp_path: Path) -> None:
     half = {"observed_ms": 30_000, "active_segments": 2}
     rows = [
         minute("public/default/a", 0, 0, 1_000.0, active_segments=2),
@@ -144,12 +143,12 @@ def test_a_segment_that_was_born_within_a_minute_makes_no_skew(session: SparkSes
     history = read_day(session, tmp_path, rows)
     minutes = daily_report.topic_minutes(history, 1_500).orderBy("minute_ms").collect()
     assert [each["skew"] for each in minutes] == pytest.approx([1, 1])
-    assert [each["hottest"] for each in minutes] == [2_000, 1_000]  # it is over capacity while it is observed
+    assert [each["hottest"] for each in minutes] == [2_000, 1_000]  # Rate while observed.
     means = {each["segment_id"]: each["mean_rate"] for each in daily_report.hot_segments(history).collect()}
     assert means == pytest.approx({0: 1_000, 1: (2_000 * 30 + 1_000 * 60) / 90})
 
 
-def test_a_day_without_history_is_a_report_that_says_so(session: SparkSession, tmp_path: Path) -> None:
+def test_report_for_day_without_history(session: SparkSession, tmp_path: Path) -> None:
     history = record(tmp_path / "history", [minute("public/default/a", 0, 0, 1.0)])
     arguments = ["--day", str(DAY - timedelta(days=1)), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
@@ -158,17 +157,17 @@ def test_a_day_without_history_is_a_report_that_says_so(session: SparkSession, t
     assert "0 of the day's 1,440 minutes have data." in page
 
 
-def test_a_report_tells_which_files_it_could_not_read(session: SparkSession, tmp_path: Path) -> None:
+def test_report_lists_unreadable_files(session: SparkSession, tmp_path: Path) -> None:
     history = record(tmp_path / "history", [minute("public/default/a", 0, 0, 1.0)])
     (history / f"day={DAY}" / "<cut>.parquet").write_bytes(b"PAR1")
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
     assert (result["topics"], result["unreadable"]) == (1, [f"day={DAY}/<cut>.parquet"])
-    told = f"Files that cannot be read are left out (1): day={DAY}/&lt;cut&gt;.parquet."
-    assert told in Path(result["report"]).read_text()
+    note = f"Unreadable files skipped (1): day={DAY}/&lt;cut&gt;.parquet."
+    assert note in Path(result["report"]).read_text()
 
 
-def test_compaction_changes_nothing_that_is_read(session: SparkSession, tmp_path: Path) -> None:
+def test_compaction_preserves_rows(session: SparkSession, tmp_path: Path) -> None:
     rows = [minute("public/default/a", 0, number, float(number)) for number in range(20)]
     cut_short = {**rows[3], "observed_ms": 1_000, "msg_rate_in": 99.0}
     history = record(tmp_path, rows[:7], rows[5:], [cut_short])
@@ -187,7 +186,7 @@ def test_compaction_changes_nothing_that_is_read(session: SparkSession, tmp_path
         "unreadable": [],
     }
     assert read().equals(before)
-    assert len(list((history / f"day={DAY}").iterdir())) <= 2  # the file, and the checksum that Spark makes
+    assert len(list((history / f"day={DAY}").iterdir())) <= 2  # The data file and Spark's checksum.
     assert compact.compact(session, str(history), before=tomorrow) == {
         "days": 0,
         "files": 0,
@@ -196,7 +195,7 @@ def test_compaction_changes_nothing_that_is_read(session: SparkSession, tmp_path
 
 
 @pytest.mark.slow
-def test_policies_are_replayed_as_the_replay_itself_does(session: SparkSession, tmp_path: Path) -> None:
+def test_spark_replay_matches_local_replay(session: SparkSession, tmp_path: Path) -> None:
     minutes = 120
     rates = [5_000.0 + 500 * number for number in range(minutes)]
     rows = [minute("public/default/grows", 0, number, rate) for number, rate in enumerate(rates)]
@@ -214,20 +213,20 @@ def test_policies_are_replayed_as_the_replay_itself_does(session: SparkSession, 
     ]
     seconds = np.arange(0.0, minutes * 60, 10.0)
     load = np.interp(seconds, (np.arange(minutes) + 0.5) * 60, rates)
-    setup = Setup(initial_segments=1, warm_up_seconds=0)
+    setup = ReplayConfig(initial_segments=1, warm_up_seconds=0)
     for row in found[2:]:
-        expected = replay("grows", load, row["policy"], setup=setup, keys=uniform())[0]
+        expected = replay("grows", load, row["policy"], config=setup, keys=uniform())[0]
         assert row["actions"] == expected.actions > 0
         assert row["violation_percent"] == expected.violation_percent
         assert row["segments_over_clairvoyant"] == expected.segments_over_clairvoyant
     assert {policy["policy"]: policy["topics"] for policy in result["policies"]} == dict.fromkeys(rules, 2)
 
 
-def test_recorded_keys_are_where_the_parts_had_them(session: SparkSession) -> None:
+def test_key_distribution_follows_recorded_parts(session: SparkSession) -> None:
     rows = [
         *two_segments("public/default/a", 0, (32.0, 0.0)),
         minute("public/default/a", 2, 1, 32.0, hash_start=None, hash_end=None),
     ]
     recorded = session.createDataFrame(pa.Table.from_pylist(rows, schema=SCHEMA))
-    keys = policy_replay.keys_of(policy_replay.ranges_of(recorded).toArrow())
+    keys = policy_replay.key_distribution(policy_replay.load_by_range(recorded).toArrow())
     assert keys.below[[0, 0x4000, 0x8000, 0x10000]].tolist() == pytest.approx([0, 0.5, 1, 1])

@@ -1,6 +1,6 @@
-"""Load samples made at random, and what the load report must make of them, computed the plain way.
+"""Random load samples and a simple reference implementation of the load report.
 
-Times are multiples of 100 ms, so a sample's messages can be laid out on slots of that width and counted.
+All times are multiples of 100 ms, so the reference can spread each sample over fixed slots and sum them.
 """
 
 import json
@@ -32,10 +32,10 @@ def make_messages(
     nodes: Sequence[str] = ("node-a", "node-b", "node-c"),
     window_ms: int = 5_000,
 ) -> list[Message]:
-    """Messages of some nodes, about one a second each, in the order of their times.
+    """Generate about one message per node and second, sorted by time.
 
-    Segments get hot, cold and idle; a segment that falls idle on a node gets one sample of zeros there. A
-    sample begins where its node's last message ended: what lies before that may be late by then.
+    Segments switch between busy and idle. A segment that becomes idle gets one all-zero sample. Each
+    sample starts where the node's previous message ended, so no sample is late.
     """
     messages = []
     for node in nodes:
@@ -51,21 +51,28 @@ def make_messages(
             ]
             busy = active
             messages.append(
-                {"node": node, "sequence": sequence, "atMs": at_ms, "complete": True, "samples": samples}
+                {
+                    "node": node,
+                    "sequence": sequence,
+                    "atMs": at_ms,
+                    "everyMs": EVERY_MS,
+                    "complete": True,
+                    "samples": samples,
+                }
             )
     return sorted(messages, key=lambda message: (message["atMs"], message["node"]))
 
 
 def with_repeats(random: Random, messages: Sequence[Message]) -> list[Message]:
-    """The same messages, some of them once more at some later place."""
+    """Duplicate a fifth of the messages at later positions."""
     repeated = list(messages)
     for message in random.sample(list(messages), len(messages) // 5):
         repeated.insert(random.randint(repeated.index(message) + 1, len(repeated)), message)
     return repeated
 
 
-def rows_of(messages: Iterable[Message], first_offset: int = 0) -> list[dict[str, Any]]:
-    """The rows that Spark makes of messages (`spark.streaming.samples.sample_rows`)."""
+def to_rows(messages: Iterable[Message], first_offset: int = 0) -> list[dict[str, Any]]:
+    """Convert messages to the rows that `sample_rows` would return."""
     return [
         {
             "segment_id": 0,
@@ -73,7 +80,7 @@ def rows_of(messages: Iterable[Message], first_offset: int = 0) -> list[dict[str
             "node": message["node"],
             "sequence": message["sequence"],
             "at_ms": message["atMs"],
-            "every_ms": message.get("everyMs"),
+            "every_ms": message["everyMs"],
             "complete": message["complete"],
             **(sample or dict.fromkeys(["topic", "incarnation", "segmentId"])),
         }
@@ -83,12 +90,11 @@ def rows_of(messages: Iterable[Message], first_offset: int = 0) -> list[dict[str
 
 
 def encoded(messages: Iterable[Message]) -> list[bytes]:
-    """The values as nodes publish them."""
     return [json.dumps(message).encode() for message in messages]
 
 
 def expected_watermark(messages: Iterable[Message]) -> int:
-    """The time up to which all nodes have said everything."""
+    """Return the latest time that every node has reached."""
     newest: dict[str, int] = {}
     for message in messages:
         newest[message["node"]] = max(newest.get(message["node"], 0), message["atMs"])
@@ -96,7 +102,7 @@ def expected_watermark(messages: Iterable[Message]) -> int:
 
 
 class Oracle:
-    """The load of one segment on slots of 100 ms."""
+    """The load of one segment in 100 ms slots."""
 
     def __init__(self, messages: Sequence[Message], ref: Ref) -> None:
         samples = [
@@ -115,7 +121,7 @@ class Oracle:
         self.parts = np.zeros((slots, PARTS))
         self.touched = np.zeros(slots, dtype=bool)
         for at_ms, sample in samples:
-            self._lay(at_ms, sample)
+            self._spread(at_ms, sample)
 
     def rates(self, watermark_ms: int) -> SegmentRates:
         """Rates over the window that ends at the watermark."""
@@ -126,22 +132,22 @@ class Oracle:
     def tile(
         self, minute_ms: int, watermark_ms: int
     ) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
-        """Mean and largest rate per part of the minute up to the watermark; None if no sample touches it."""
+        """Return a minute's mean and peak rate per part up to the watermark, or None without samples."""
         start_ms, end_ms = max(minute_ms, self.born_ms), min(minute_ms + MINUTE_MS, watermark_ms)
         inside = slice(self._slot(start_ms), self._slot(end_ms))
         if not self.touched[inside].any():
             return None
-        laid = np.zeros((MINUTE_MS // SLOT_MS, PARTS))
+        slots = np.zeros((MINUTE_MS // SLOT_MS, PARTS))
         offset = (start_ms - minute_ms) // SLOT_MS
-        laid[offset : offset + inside.stop - inside.start] = self.parts[inside]
-        mean = laid.sum(axis=0) * 1000 / (end_ms - start_ms)
-        seconds = laid.reshape(60, 10, PARTS).sum(axis=1)
+        slots[offset : offset + inside.stop - inside.start] = self.parts[inside]
+        mean = slots.sum(axis=0) * 1000 / (end_ms - start_ms)
+        seconds = slots.reshape(60, 10, PARTS).sum(axis=1)
         return mean, np.maximum(seconds.max(axis=0), mean)
 
     def _slot(self, time_ms: int) -> int:
         return (time_ms - self.start_ms) // SLOT_MS
 
-    def _lay(self, at_ms: int, sample: dict[str, Any]) -> None:
+    def _spread(self, at_ms: int, sample: dict[str, Any]) -> None:
         slots = sample["intervalMs"] // SLOT_MS
         span = slice(self._slot(at_ms) - slots, self._slot(at_ms))
         self.counts[span] += np.array([sample[axis] for axis in AXES]) / slots

@@ -1,4 +1,4 @@
-"""Drives the load report in tests: publishes samples, starts and kills the job, reads what it reported."""
+"""Test harness for the streaming load report."""
 
 import json
 import os
@@ -36,7 +36,7 @@ def append_values(topic: TopicRecord, segment_id: int, values: Sequence[bytes]) 
 
 
 class Reporter:
-    """The load report of one test, on a topic of samples of its own: the node's samples do not mix in."""
+    """Runs the load report on a private samples topic, isolated from the node's real samples."""
 
     def __init__(
         self, node: LiveNode, processes: ProcessFactory, java: Mapping[str, str], directory: Path
@@ -45,23 +45,23 @@ class Reporter:
         self.directory = directory / "load-report"
         self._processes = processes
         self._java = java
-        # In the system's own tenant, as the nodes' samples are: the system role reads nobody else's messages.
+        # The system role can only read topics of the system tenant.
         name = TopicName(SYSTEM_TENANT, "load", "samples-of-a-test")
         self._samples: TopicRecord = topics.create_topic(name=name, actor="test")
         self._token_file = directory / "system-token"
         self._token_file.write_text(node.system_token)
 
     def publish(self, messages: Sequence[Message], *, batch: int = 7) -> None:
-        """Publish messages of samples, some to a record batch."""
+        """Publish sample messages, `batch` per record batch."""
         for start in range(0, len(messages), batch):
             append_values(self._samples, 0, encoded(messages[start : start + batch]))
 
     def publish_raw(self, values: Sequence[bytes]) -> None:
-        """Publish what may be no message of samples."""
+        """Publish arbitrary bytes to the samples topic."""
         append_values(self._samples, 0, values)
 
     def start(self, *, master: str = "local[2]", **options: object) -> ManagedProcess:
-        """Start the job as a process; keywords are options of its command line."""
+        """Start the job in a subprocess. Keyword arguments become command-line options."""
         arguments = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         return self._processes.run(
             ProcessSpec(
@@ -72,13 +72,13 @@ class Reporter:
                     *("--topic", str(self._samples.name), "--trigger-ms", "100", *arguments),
                 ),
                 environment={**self._java, "SPARK_MASTER": master},
-                withheld=("DATABASE_URL", "REDIS_URL", "SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET"),
+                excluded_env=("DATABASE_URL", "REDIS_URL", "SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET"),
                 stop_timeout_seconds=30,
             )
         )
 
     def start_in(self, session: SparkSession) -> StreamingQuery:
-        """Start the job's query in a session of this process."""
+        """Start the streaming query in an existing session."""
         self.directory.mkdir(exist_ok=True)
         options = ReportOptions(
             url=self.node.url,
@@ -94,7 +94,7 @@ class Reporter:
         return start_query(session, options)
 
     def status(self) -> dict[str, Any]:
-        """What the job last wrote into its status file."""
+        """Read the job's status file."""
         path = self.directory / "status.json"
         return json.loads(path.read_text()) if path.exists() else {"batchId": -1, "watermarkMs": None}
 
@@ -102,19 +102,19 @@ class Reporter:
         wait_for(lambda: self.status()["watermarkMs"] == watermark_ms, f"the watermark {watermark_ms}")
 
     def rates(self, topic: TopicRecord) -> dict[int, SegmentRates]:
-        """The loads as the node tells them."""
+        """Fetch the reported rates from the node."""
         segments = self._get(topic, "loads")["segments"]
         return {
             int(segment_id): SegmentRates(*(load[metric] for metric in METRICS))
             for segment_id, load in segments.items()
         }
 
-    def check_tiles(self, topic: TopicRecord, messages: Sequence[Message], watermark_ms: int) -> None:
-        """Compare every tile with the oracle: a message that was lost or counted twice shows in one."""
+    def check_rollups(self, topic: TopicRecord, messages: Sequence[Message], watermark_ms: int) -> None:
+        """Compare every rollup with the oracle to detect lost or double-counted messages."""
         start_ms = min(message["atMs"] for message in messages) // MINUTE_MS * MINUTE_MS - MINUTE_MS
         found = {
             (tile["segmentId"], tile["minuteMs"]): tile
-            for tile in self._get(topic, f"tiles?fromMs={start_ms}&toMs={watermark_ms}")["tiles"]
+            for tile in self._get(topic, f"loadHistory?fromMs={start_ms}&toMs={watermark_ms}")["rollups"]
         }
         ended = 0
         for segment_id in range(len(topic.layout.segments)):
@@ -130,22 +130,21 @@ class Reporter:
         assert ended
 
     def history(self) -> list[dict[str, Any]]:
-        """Read the rows of the history."""
         rows: list[dict[str, Any]] = ds.dataset(self.directory / "history").to_table().to_pylist()
         return rows
 
     def watermark_ms(self, topic: TopicRecord) -> int | None:
-        """Give how far the pipeline has come, as the node tells it."""
+        """Fetch the pipeline's watermark from the node."""
         known: int | None = self._get(topic, "loads")["watermarkMs"]
         return known
 
-    def _get(self, topic: TopicRecord, what: str) -> Any:
-        path = f"{topic.name.tenant}/{topic.name.namespace}/{topic.name.name}/{what}"
-        answer = httpx.get(f"{self.node.url}/admin/v2/scalable/{path}", headers=self.node.headers)
-        return answer.raise_for_status().json()
+    def _get(self, topic: TopicRecord, resource: str) -> Any:
+        path = f"{topic.name.tenant}/{topic.name.namespace}/{topic.name.name}/{resource}"
+        response = httpx.get(f"{self.node.url}/admin/v2/scalable/{path}", headers=self.node.headers)
+        return response.raise_for_status().json()
 
 
 def kill(process: ManagedProcess) -> None:
-    """End the job's driver at once, as a crash would; Spark's JVM follows by itself."""
+    """Kill the driver to simulate a crash. The JVM then exits on its own."""
     os.kill(process.pid, signal.SIGKILL)
     assert process.wait(WAIT_SECONDS) is not None

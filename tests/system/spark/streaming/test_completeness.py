@@ -1,32 +1,31 @@
-"""From counts of nodes to loads and tiles: nothing is told before it is complete, and all of it is told."""
+"""The pipeline reports every counted message, and only reports complete intervals."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from random import Random
-from typing import Any
 
 import pytest
 
 from spark.streaming.state import LATE_MS, LoadState, LoadUpdate
 from spark.streaming.windows import KNOWN_AFTER, minute_of
-from tests.system.spark.nodes import START_MS, TICK_MS, Node, Rows, messages_of, sampled
-from tests.system.spark.streaming.oracle import MINUTE_MS, Message, rows_of
+from tests.system.spark.nodes import START_MS, TICK_MS, FakeDatabase, Node, count_messages, sampled
+from tests.system.spark.streaming.oracle import MINUTE_MS, Message, to_rows
 
 TOPIC, OTHER = 7, 8
 MESSAGES = 200
-"""That a node counts each tick."""
+"""Messages per node and tick."""
 INTERVALS = [(1, 5), (10, 60), (10, 20), (7, 30), (45, 60), (60, 60), (90, 120), (120, 120)]
-"""Seconds of loadReportInterval and rateWindow."""
+"""Pairs of loadReportIntervalSeconds and rateWindowSeconds."""
 
 
 class Pipeline:
-    """Some nodes, and the load report that reads their messages in the order in which they are published."""
+    """Simulated nodes that feed a `LoadState` in publish order."""
 
     def __init__(self, interval_ms: int, window_ms: int, *, skews_ms: Iterable[int] = (0, 0, 0)) -> None:
         other = sampled("other", OTHER, interval_ms=1_000, window_ms=5_000)
         topic = sampled("flights", TOPIC, interval_ms=interval_ms, window_ms=window_ms)
         self.now_ms = START_MS
-        self.rows = Rows({TOPIC: topic, OTHER: other})
+        self.rows = FakeDatabase({TOPIC: topic, OTHER: other})
         self.nodes = [
             Node(f"node-{skew_ms}-{n}", self.rows, self.clock(skew_ms)) for n, skew_ms in enumerate(skews_ms)
         ]
@@ -39,39 +38,39 @@ class Pipeline:
         return lambda: self.now_ms + skew_ms
 
     async def tick(self, *, late: Random | None = None) -> None:
-        """Let a tick pass; with `late` a node's loop is now and then not in time."""
+        """Advance the clock by one tick. With `late`, nodes randomly miss the tick."""
         self.now_ms += TICK_MS
         for node in self.nodes:
             if late is None or late.random() < 0.7:
                 self.publish(node, await node.work())
 
     def publish(self, node: Node, messages: list[Message]) -> None:
-        """Bring a node's messages to the load report, unless they are held up."""
+        """Deliver a node's messages, or buffer them while the node is disconnected."""
         if node in self.held:
             self.held[node] += messages
         elif messages:
-            rows = rows_of(messages, self.offset)
+            rows = to_rows(messages, self.offset)
             self.offset += len(messages)
             self.updates.append(self.state.step(rows, now_ms=self.now_ms))
 
     def count(self, segment_id: int = 0, *, messages: int = MESSAGES, incarnation: int = TOPIC) -> None:
-        """Count the same on each node."""
+        """Count the same number of messages on every node."""
         for node in self.nodes:
             node.count(incarnation, segment_id, messages)
 
     def loads(self, segment_id: int = 0) -> Iterator[tuple[int, float]]:
-        """The messages a second that were told of a segment, each with its watermark."""
+        """Yield the watermark and message rate of each report for a segment."""
         for update in self.updates:
             for load in update.loads:
                 if (load["incarnation"], load["segmentId"]) == (TOPIC, segment_id):
                     assert update.watermark_ms is not None
                     yield update.watermark_ms, load["msgRateIn"]
 
-    def told(self, of: str = "tiles") -> dict[int, float]:
-        """The messages of the topic that tiles or rows of the history tell, by minute."""
+    def reported(self, of: str = "tiles") -> dict[int, float]:
+        """Return the topic's message count per minute, from the rollups or the history rows."""
         found: dict[int, float] = defaultdict(float)
         entries = [entry for update in self.updates for entry in getattr(update, of)]
-        for (incarnation, _, minute_ms), messages in messages_of(entries).items():
+        for (incarnation, _, minute_ms), messages in count_messages(entries).items():
             if incarnation == TOPIC:
                 found[minute_ms] += messages
         return found
@@ -82,28 +81,26 @@ def seconds(number: float) -> range:
 
 
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
-async def test_a_steady_load_is_told_as_steady_whatever_else_makes_nodes_speak(
-    interval: int, window: int
-) -> None:
+async def test_steady_load_is_unaffected_by_other_topics(interval: int, window: int) -> None:
     pipeline = Pipeline(interval * 1000, window * 1000)
-    late, made = Random(interval), 1
+    late, created = Random(interval), 1
     pipeline.rows.make_segment(TOPIC, 0)
     for tick in seconds(400):
         pipeline.count()
         pipeline.count(incarnation=OTHER)
         if tick % 166 == 0:
-            pipeline.rows.make_segment(OTHER, made := made + 1)
+            pipeline.rows.make_segment(OTHER, created := created + 1)
         await pipeline.tick(late=late)
     rate = len(pipeline.nodes) * MESSAGES * 1000 / TICK_MS
-    told = list(pipeline.loads())
-    assert told
-    assert [found for _, found in told] == [pytest.approx(rate, rel=0.03)] * len(told)
+    reported = list(pipeline.loads())
+    assert reported
+    assert [found for _, found in reported] == [pytest.approx(rate, rel=0.03)] * len(reported)
     assert sum(update.late for update in pipeline.updates) == 0
 
 
 @pytest.mark.parametrize("of", ["tiles", "minutes"])
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
-async def test_all_messages_reach_the_tiles_and_the_history(interval: int, window: int, of: str) -> None:
+async def test_all_messages_reach_rollups_and_history(interval: int, window: int, of: str) -> None:
     pipeline, random = Pipeline(interval * 1000, window * 1000), Random(window)
     counted = 0
     for tick in range(1500):
@@ -114,25 +111,23 @@ async def test_all_messages_reach_the_tiles_and_the_history(interval: int, windo
         await pipeline.tick(late=random)
     for _ in seconds(2 * interval + 61):
         await pipeline.tick()
-    assert sum(pipeline.told(of).values()) == pytest.approx(counted)
-    minutes = pipeline.told(of)
+    assert sum(pipeline.reported(of).values()) == pytest.approx(counted)
+    minutes = pipeline.reported(of)
     assert sorted(minutes) == list(range(min(minutes), max(minutes) + 1, MINUTE_MS))
 
 
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
-async def test_a_new_segment_is_unknown_until_it_was_there_for_half_a_window(
-    interval: int, window: int
-) -> None:
+async def test_new_segment_is_reported_after_half_a_window(interval: int, window: int) -> None:
     pipeline = Pipeline(interval * 1000, window * 1000)
     born = {}
     for tick in seconds(3 * interval + 2 * window):
         pipeline.count()
-        if tick == 97:  # of no interval's end
+        if tick == 97:  # Not on an interval boundary.
             for child in (1, 2):
                 pipeline.rows.make_segment(TOPIC, child)
                 born[child] = pipeline.now_ms
         if tick > 97:
-            pipeline.count(1)  # the other one stays idle
+            pipeline.count(1)  # Segment 2 stays idle.
         await pipeline.tick()
     for child, born_ms in born.items():
         first_ms, rate = next(pipeline.loads(child))
@@ -141,7 +136,7 @@ async def test_a_new_segment_is_unknown_until_it_was_there_for_half_a_window(
 
 
 @pytest.mark.parametrize("seconds_more", [1, 13, 59])
-async def test_a_node_that_ends_tells_the_part_of_an_interval_as_a_part(seconds_more: int) -> None:
+async def test_stopping_node_reports_partial_interval(seconds_more: int) -> None:
     pipeline = Pipeline(60_000, 60_000, skews_ms=[0, 0])
     ending = pipeline.nodes[0]
     for _ in range((-START_MS % MINUTE_MS + 2 * MINUTE_MS) // TICK_MS + len(seconds(seconds_more))):
@@ -155,9 +150,9 @@ async def test_a_node_that_ends_tells_the_part_of_an_interval_as_a_part(seconds_
 
 
 class TestLateNodes:
-    """A node that was cut off publishes what it counted meanwhile when it comes back."""
+    """A disconnected node publishes its buffered samples when it reconnects."""
 
-    async def come_back(self, seconds_away: int) -> Pipeline:
+    async def reconnect_after(self, seconds_away: int) -> Pipeline:
         pipeline = Pipeline(10_000, 60_000)
         late = pipeline.nodes[0]
         for _ in seconds(95):
@@ -175,27 +170,25 @@ class TestLateNodes:
 
     @pytest.mark.parametrize("of", ["tiles", "minutes"])
     @pytest.mark.parametrize("seconds_away", [35, 100, 250])
-    async def test_its_messages_are_in_the_minutes_that_were_told_before(
-        self, seconds_away: int, of: str
-    ) -> None:
-        pipeline = await self.come_back(seconds_away)
-        whole = len(pipeline.nodes) * MESSAGES * MINUTE_MS / TICK_MS
-        minutes = [messages for _, messages in sorted(pipeline.told(of).items())]
-        assert minutes[1 : 2 + seconds_away // 60] == [pytest.approx(whole, rel=0.01)] * (
+    async def test_late_samples_update_reported_minutes(self, seconds_away: int, of: str) -> None:
+        pipeline = await self.reconnect_after(seconds_away)
+        per_minute = len(pipeline.nodes) * MESSAGES * MINUTE_MS / TICK_MS
+        minutes = [messages for _, messages in sorted(pipeline.reported(of).items())]
+        assert minutes[1 : 2 + seconds_away // 60] == [pytest.approx(per_minute, rel=0.01)] * (
             1 + seconds_away // 60
         )
         assert sum(update.late for update in pipeline.updates) == 0
 
-    async def test_a_minute_that_was_let_go_stays_as_it_was_told(self) -> None:
-        pipeline = await self.come_back(2 * LATE_MS // 1000)
-        told: dict[int, list[float]] = defaultdict(list)
+    async def test_evicted_minute_is_not_overwritten(self) -> None:
+        pipeline = await self.reconnect_after(2 * LATE_MS // 1000)
+        reported: dict[int, list[float]] = defaultdict(list)
         for update in pipeline.updates:
-            for (_, _, minute_ms), messages in messages_of(update.minutes).items():
-                told[minute_ms].append(messages)
-        assert all(again >= first for first, *more in told.values() for again in more)
+            for (_, _, minute_ms), messages in count_messages(update.minutes).items():
+                reported[minute_ms].append(messages)
+        assert all(again >= first for first, *more in reported.values() for again in more)
         assert sum(update.late for update in pipeline.updates) > 0
 
-    async def test_while_all_speak_no_minute_is_kept_that_has_ended(self) -> None:
+    async def test_finished_minutes_are_evicted_when_no_node_is_late(self) -> None:
         pipeline = Pipeline(1_000, 5_000)
         for _ in seconds(200):
             pipeline.count()
@@ -205,21 +198,21 @@ class TestLateNodes:
 
 
 class TestClocks:
-    """Nodes whose clocks differ from the others' and the reader's."""
+    """Clock skew between nodes and the streaming job."""
 
     @pytest.mark.parametrize("skew_seconds", [1, 45, 59, -20])
-    async def test_a_clock_that_differs_leaves_the_others_as_they_are(self, skew_seconds: int) -> None:
+    async def test_small_skew_does_not_affect_rates(self, skew_seconds: int) -> None:
         pipeline = Pipeline(10_000, 60_000, skews_ms=[0, 0, skew_seconds * 1000])
         for _ in seconds(400):
             pipeline.count()
             await pipeline.tick()
         rate = len(pipeline.nodes) * MESSAGES * 1000 / TICK_MS
-        told = [found for watermark_ms, found in pipeline.loads() if watermark_ms > START_MS + 200_000]
-        assert told == [pytest.approx(rate, rel=0.01)] * len(told)
+        reported = [found for watermark_ms, found in pipeline.loads() if watermark_ms > START_MS + 200_000]
+        assert reported == [pytest.approx(rate, rel=0.01)] * len(reported)
         assert pipeline.state.watermark_ms is not None
         assert pipeline.now_ms - 31_000 <= pipeline.state.watermark_ms <= pipeline.now_ms
 
-    async def test_a_clock_far_ahead_makes_loads_unknown_until_its_node_is_gone(self) -> None:
+    async def test_clock_far_ahead_holds_watermark_until_node_leaves(self) -> None:
         pipeline = Pipeline(10_000, 60_000)
         for _ in seconds(100):
             pipeline.count()
@@ -241,30 +234,29 @@ class TestClocks:
 
 
 @pytest.mark.parametrize("extra_ms", [1, 400, 9_999])
-@pytest.mark.parametrize("told", [{"everyMs": 10_000}, {}], ids=["told", "of an earlier version"])
-def test_a_message_between_two_others_makes_no_node_silent(extra_ms: int, told: dict[str, Any]) -> None:
+def test_off_schedule_message_does_not_shorten_node_timeout(extra_ms: int) -> None:
     state, numbers = LoadState(), {"quiet": 0, "other": 0}
 
-    def speak(node: str, at_ms: int) -> int | None:
-        head = {"node": node, "sequence": numbers[node], "atMs": at_ms, "complete": True, **told}
+    def publish(node: str, at_ms: int) -> int | None:
+        head = {"node": node, "sequence": numbers[node], "atMs": at_ms, "complete": True, "everyMs": 10_000}
         numbers[node] += 1
-        return state.step(rows_of([{**head, "samples": []}]), now_ms=START_MS + 10**6).watermark_ms
+        return state.step(to_rows([{**head, "samples": []}]), now_ms=START_MS + 10**6).watermark_ms
 
     for at_ms in range(START_MS, START_MS + 60_000, 10_000):
-        speak("quiet", at_ms)
+        publish("quiet", at_ms)
         last_ms = at_ms
-        speak("other", at_ms)
-    speak("quiet", last_ms + extra_ms)
+        publish("other", at_ms)
+    publish("quiet", last_ms + extra_ms)
     for later_ms in range(1_000, 15_000, 1_000):
-        assert speak("other", last_ms + extra_ms + later_ms) == last_ms + extra_ms
+        assert publish("other", last_ms + extra_ms + later_ms) == last_ms + extra_ms
 
 
-def test_what_is_passed_over_is_counted() -> None:
+def test_skipped_messages_are_counted() -> None:
     state = LoadState()
     head = {"node": "n", "everyMs": 1_000, "complete": True}
     numbers = [3, 4, 7, 7, 5, 8, 20]
     messages = [{**head, "sequence": n, "atMs": START_MS + n, "samples": []} for n in numbers]
-    rows = [{**row, "broken": row["sequence"] == 8} for row in rows_of(messages)]
+    rows = [{**row, "broken": row["sequence"] == 8} for row in to_rows(messages)]
     unreadable = dict.fromkeys([*rows[0]], None)
     update = state.step([*rows, unreadable], now_ms=START_MS + 10**6)
     assert (update.missing, update.repeats, update.messages) == (2 + 11, 2, 5)

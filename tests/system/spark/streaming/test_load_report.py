@@ -1,5 +1,6 @@
-"""The load report end to end: samples in a real topic, a real Spark, reports to a real node."""
+"""End-to-end tests of the load report with Spark and a real node."""
 
+import json
 import os
 import signal
 import subprocess
@@ -21,7 +22,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
 from tests.system.spark.cluster import Cluster
-from tests.system.spark.recorded import minute, record
+from tests.system.spark.recorded import DAY, minute, record
 from tests.system.spark.streaming.oracle import (
     Message,
     Oracle,
@@ -41,34 +42,32 @@ SEGMENTS = 4
 def reporter(
     live_node: LiveNode, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
 ) -> Reporter:
-    """The load report on a topic of samples of this test."""
     return Reporter(live_node, processes, java, tmp_path)
 
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:
-    """A topic to report loads of."""
     return make_topic("flights", segments=SEGMENTS)
 
 
 def recent_messages(topic: TopicRecord, *, seed: int, seconds: int = 100) -> list[Message]:
-    """Messages of samples that end about now, and touch at least one whole minute's end."""
+    """Generate sample messages that end about now and cross a minute boundary."""
     start_ms = (time.time_ns() // 1_000_000 - seconds * 1000) // 1000 * 1000
     refs = [(str(topic.name), topic.incarnation, segment_id) for segment_id in range(SEGMENTS)]
     return make_messages(Random(seed), refs=refs, start_ms=start_ms, seconds=seconds)
 
 
 def oracle_rates(topic: TopicRecord, messages: list[Message]) -> dict[int, SegmentRates]:
-    told_ms = expected_watermark(messages) // 1000 * 1000
+    complete_ms = expected_watermark(messages) // 1000 * 1000
     return {
-        segment_id: Oracle(messages, (topic.incarnation, segment_id)).rates(told_ms)
+        segment_id: Oracle(messages, (topic.incarnation, segment_id)).rates(complete_ms)
         for segment_id in range(SEGMENTS)
     }
 
 
 def check(reporter: Reporter, topic: TopicRecord, messages: list[Message]) -> None:
-    """Tiles are exact; loads are what was last written, so within the material change of the truth."""
-    reporter.check_tiles(topic, messages, expected_watermark(messages))
+    """Assert that rollups are exact and that rates are within the change threshold."""
+    reporter.check_rollups(topic, messages, expected_watermark(messages))
     found, expected = reporter.rates(topic), oracle_rates(topic, messages)
     assert found.keys() == expected.keys()
     for segment_id, rates in expected.items():
@@ -76,7 +75,7 @@ def check(reporter: Reporter, topic: TopicRecord, messages: list[Message]) -> No
 
 
 def check_history(reporter: Reporter, topic: TopicRecord) -> None:
-    """Each minute that ended is there once, with what the node tells of the topic."""
+    """Assert that each finished minute is recorded once, with the topic's layout."""
     rows = reporter.history()
     assert {row["segment_id"] for row in rows} == set(range(SEGMENTS))
     assert len({(row["segment_id"], row["minute_ms"]) for row in rows}) == len(rows)
@@ -86,7 +85,7 @@ def check_history(reporter: Reporter, topic: TopicRecord) -> None:
         assert (row["incarnation"], row["active_segments"]) == (topic.incarnation, SEGMENTS)
 
 
-def test_loads_and_tiles_are_the_oracles(
+def test_loads_and_rollups_match_oracle(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
     messages = recent_messages(topic, seed=1)
@@ -107,12 +106,12 @@ def test_loads_and_tiles_are_the_oracles(
 
 
 def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
-    """What the autoscaler says of loads that it does not know; None when it knows them."""
+    """Return the detail of the LOAD_UNKNOWN guard, or None if the load is known."""
     decision, _ = autoscaler.preview_decision(name=topic.name, override={"rateWindowSeconds": window_seconds})
     return next((guard.detail for guard in decision.held_by if guard.code is GuardCode.LOAD_UNKNOWN), None)
 
 
-def test_while_spark_is_down_samples_wait_and_the_autoscaler_says_since_when(
+def test_load_is_unknown_during_outage_and_recovers(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
     messages = recent_messages(topic, seed=3)
@@ -130,7 +129,7 @@ def test_while_spark_is_down_samples_wait_and_the_autoscaler_says_since_when(
     check(reporter, topic, messages)
 
 
-def test_files_of_its_own_that_cannot_be_written_hold_nothing_up(
+def test_unwritable_status_and_history_do_not_block_reports(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
     (reporter.directory / "status.partial").mkdir(parents=True)
@@ -142,7 +141,7 @@ def test_files_of_its_own_that_cannot_be_written_hold_nothing_up(
 
 
 def run_until_done(session: SparkSession, reporter: Reporter, messages: list[Message]) -> None:
-    """Let Spark run until it has read everything."""
+    """Publish the messages and run the query until it has processed them."""
     reporter.publish(messages)
     query = reporter.start_in(session)
     try:
@@ -151,7 +150,7 @@ def run_until_done(session: SparkSession, reporter: Reporter, messages: list[Mes
         query.stop()
 
 
-def test_a_killed_job_resumes_and_counts_nothing_twice(
+def test_killed_job_resumes_without_double_counting(
     reporter: Reporter, topic: TopicRecord, processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
     messages = recent_messages(topic, seed=4)
@@ -163,11 +162,11 @@ def test_a_killed_job_resumes_and_counts_nothing_twice(
     kill(job)
     killed_at = reporter.status()["batchId"]
     job = reporter.start(max_messages=20)
-    wait_for(lambda: reporter.status()["batchId"] > killed_at + 1, "the job to go on")
+    wait_for(lambda: reporter.status()["batchId"] > killed_at + 1, "the job to resume")
     node = reporter.node.process
     node.stop()
     reporter.publish(published[middle:])
-    time.sleep(1)  # the job meets a node that is away
+    time.sleep(1)  # Let the job's requests fail for a while.
     port = urlsplit(reporter.node.url).port
     assert port is not None
     node = processes.run(web_spec(port=port, environment=service_environment))
@@ -177,57 +176,41 @@ def test_a_killed_job_resumes_and_counts_nothing_twice(
     assert second.wait(WAIT_SECONDS) == 1
     node.stop()
     job.send_signal(signal.SIGTERM)
-    assert job.wait(30) == 0  # it does not wait for the node
+    assert job.wait(30) == 0  # Shutdown does not wait for the node.
 
 
-def test_a_job_that_is_refused_ends_with_an_error(reporter: Reporter, tmp_path: Path) -> None:
+def test_job_with_invalid_token_exits_with_error(reporter: Reporter, tmp_path: Path) -> None:
     forged = tmp_path / "forged"
     forged.write_text("forged")
     assert reporter.start(token_file=forged).wait(WAIT_SECONDS) == 1
 
 
 @pytest.mark.slow
-def test_the_same_job_runs_on_a_cluster(reporter: Reporter, topic: TopicRecord, cluster: Cluster) -> None:
-    messages = recent_messages(topic, seed=6)
-    reporter.publish(messages[:150])
-    job = reporter.start(master=cluster.master, max_messages=40, conf="spark.cores.max=2")
-    wait_for(lambda: reporter.status()["batchId"] >= 1, "some micro-batches")
-    assert cores_used(cluster) == 2
-    reporter.publish(messages[150:])
-    reporter.wait_for_watermark(expected_watermark(messages))
-    check(reporter, topic, messages)
-    job.send_signal(signal.SIGTERM)
-    assert job.wait(WAIT_SECONDS) == 0
-
-
-@pytest.mark.slow
-def test_it_leaves_a_clusters_cores_to_batch_jobs(
+@pytest.mark.timeout(600)
+def test_streaming_and_batch_jobs_share_a_cluster(
     reporter: Reporter, topic: TopicRecord, cluster: Cluster, java: dict[str, str], tmp_path: Path
 ) -> None:
-    reporter.publish(recent_messages(topic, seed=7))
+    """The load report and the policy replay are the two jobs that run Python code on executors."""
+    messages = recent_messages(topic, seed=6)
+    reporter.publish(messages)
     job = reporter.start(master=cluster.master)
-    wait_for(lambda: reporter.status()["batchId"] >= 0, "a micro-batch")
+    reporter.wait_for_watermark(expected_watermark(messages))
+    check(reporter, topic, messages)
     assert cores_used(cluster) == 1
-    minutes = [minute("public/default/a", 0, number, 60.0) for number in range(2)]
-    history = record(tmp_path / "minutes", minutes[:1], minutes[1:])
-    compaction = subprocess.run(
-        (
-            sys.executable,
-            "-m",
-            "spark.batch.compact",
-            "--history",
-            str(history),
-            "--directory",
-            str(tmp_path / "jobs"),
-        ),
-        env={**os.environ, **java, "SPARK_MASTER": cluster.master},
+
+    history = record(tmp_path / "history", [minute("public/default/a", 0, n, 60.0) for n in range(5)])
+    options = [f"--day={DAY}", f"--history={history}", "--profile=pip-483"]
+    output = subprocess.check_output(
+        [sys.executable, "-m", "spark.batch.policy_replay", *options],
+        env={**os.environ, **java, "SPARK_MASTER": cluster.master, "SCALABLE_DATA_DIR": str(tmp_path)},
         timeout=WAIT_SECONDS,
-        check=False,
     )
-    assert compaction.returncode == 0
+    assert [policy["topics"] for policy in json.loads(output)["policies"]] == [1]
+
     assert job.returncode is None
     job.send_signal(signal.SIGTERM)
     assert job.wait(WAIT_SECONDS) == 0
+    wait_for(lambda: len(cluster.status()["completedapps"]) == 2, "both jobs to release the cluster")
 
 
 def cores_used(cluster: Cluster) -> int:

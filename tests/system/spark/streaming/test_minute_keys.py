@@ -1,4 +1,4 @@
-"""Hot keys of a minute, united from samples of nodes that looked at different parts of their messages."""
+"""Merging hot keys from nodes with different sampling rates."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -14,8 +14,8 @@ NAMES = st.integers(0, 40).map(lambda number: f"k{number}")
 
 
 def minute_keys(samples: Sequence[tuple[int, Keys | None]]) -> HotKeys:
-    """Give what a minute tells of samples of a second each, as messages and hot keys."""
-    made = [
+    """Merge one-second samples, each given as a message count and its hot keys."""
+    series_samples = [
         Sample(MINUTE + 1000 * number, MINUTE + 1000 * (number + 1), (messages, 0, 0, 0), (0,) * PARTS, keys)
         for number, (messages, keys) in enumerate(samples)
     ]
@@ -27,7 +27,7 @@ def minute_keys(samples: Sequence[tuple[int, Keys | None]]) -> HotKeys:
         seen_until_ms=MINUTE,
         window_ms=5_000,
         interval_ms=1_000,
-        samples=made,
+        samples=series_samples,
     )
     return series.minute_keys(MINUTE)
 
@@ -36,41 +36,41 @@ def sketch(keys: Sequence[str]) -> Keys:
     """Count keys as a node does."""
     found = HotKeys()
     found.add(keys)
-    told = found.top(8)
-    return Keys(told.seen, told.error, told.counts)
+    top = found.top(8)
+    return Keys(top.seen, top.error, top.counts)
 
 
-def test_a_node_that_looks_at_a_tenth_weighs_as_its_messages() -> None:
+def test_samples_are_weighted_by_message_count() -> None:
     quiet, busy = Keys(1_000, 0, {"X": 1_000}), Keys(10_000, 0, {"Y": 10_000})
     found = minute_keys([(1_000, quiet), (100_000, busy), (5_000, None), (7, Keys(0, 0, {}))])
     assert (found.seen, found.error) == (11_000, 1)
     assert found.counts == {"X": 11_000 // 101, "Y": 11_000 * 100 // 101}
 
 
-def test_nodes_that_look_at_all_are_added_up_as_they_are() -> None:
+def test_samples_with_equal_rates_are_summed() -> None:
     found = minute_keys([(10, Keys(5, 1, {"X": 3, "Y": 1})), (30, Keys(15, 2, {"X": 7}))])
     assert (found.seen, found.error, found.counts) == (20, 3, {"X": 10, "Y": 1})
 
 
-def test_of_samples_without_a_message_keys_are_kept() -> None:
-    """Keys and counts of a node are told at slightly different times."""
+def test_keys_are_kept_when_message_count_is_zero() -> None:
+    """A node collects keys and message counts at slightly different times."""
     assert minute_keys([(0, Keys(5, 0, {"X": 5}))]).counts == {"X": 5}
     assert minute_keys([]) == HotKeys()
 
 
 @given(st.lists(st.tuples(st.lists(NAMES, max_size=60), st.integers(1, 50)), max_size=12))
-def test_the_bounds_hold_for_what_the_samples_stand_for(nodes: list[tuple[list[str], int]]) -> None:
-    """Each node looked at one of so many of its messages, and the others had the same keys."""
-    found = minute_keys([(len(keys) * each, sketch(keys)) for keys, each in nodes])
-    messages = sum(len(keys) * each for keys, each in nodes)
+def test_error_bounds_hold_after_weighting(nodes: list[tuple[list[str], int]]) -> None:
+    """Each node samples one in n messages, and the other messages have the same keys."""
+    found = minute_keys([(len(keys) * factor, sketch(keys)) for keys, factor in nodes])
+    messages = sum(len(keys) * factor for keys, factor in nodes)
     assert found.seen == sum(len(keys) for keys, _ in nodes)
     assert len(found.counts) <= KEYS_OF_A_MINUTE
     true: Counter[str] = Counter()
-    for keys, each in nodes:
+    for keys, factor in nodes:
         for key in keys:
-            true[key] += each
+            true[key] += factor
     for key, count in true.items():
         share = count * found.seen / messages
-        tolerance = 1e-3  # a weight is a whole number of millionths
+        tolerance = 1e-3  # Weights are rounded to millionths.
         assert found.counts.get(key, 0) <= share + tolerance
         assert share <= found.counts.get(key, 0) + found.error + tolerance

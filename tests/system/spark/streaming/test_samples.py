@@ -1,4 +1,4 @@
-"""Samples as Spark parses them: what breaks a rule is set apart, and the rest stays whole."""
+"""Parsing and validation of load samples in Spark SQL."""
 
 import json
 from typing import Any
@@ -8,7 +8,7 @@ from pyspark.sql import SparkSession
 
 from spark.streaming.samples import sample_rows
 
-pytestmark = pytest.mark.spark
+pytestmark = pytest.header.spark
 
 GOOD: dict[str, Any] = {
     "topic": "topic://public/default/flights",
@@ -36,7 +36,8 @@ BROKEN_SAMPLES: list[dict[str, Any]] = [
     {"topic": "topic://public/default/flights/more"},
     {"topic": "topic://public//flights"},
     {"incarnation": "seven"},
-    {"intervalMs": 9_001},  # it began before there was time
+    {"intervalMs": 9_001},  # Would start before the Unix epoch.
+    {"everyMs": None},
     {"everyMs": 0},
     {"everyMs": 3_600_001},
     {"msgIn": 2**53 + 1},
@@ -52,16 +53,17 @@ BROKEN_SAMPLES: list[dict[str, Any]] = [
     {"hotKeys": {"seen": 1, "error": 0}},
     {"hotKeys": {"seen": 1, "error": 0, "counts": {str(number): 1 for number in range(65)}}},
 ]
-UNREADABLE = [
+MALFORMED = [
     b"",
     b"no json",
+    b'{"node": "n", "sequence": 1, "atMs": 1, "complete": true, "samples": []}',
     b"[]",
     b"\xff\xfe",
-    b'{"node": "n", "sequence": -1, "atMs": 1, "complete": true, "samples": []}',
-    b'{"node": "n", "sequence": 1, "complete": true, "samples": []}',
-    b'{"node": "n", "sequence": 1, "atMs": 1, "samples": []}',
-    b'{"node": "n", "sequence": 1, "atMs": 253402300799001, "complete": true, "samples": []}',
-    b'{"sequence": 1, "atMs": 1, "complete": true, "samples": []}',
+    b'{"node": "n", "sequence": -1, "atMs": 1, "complete": true, "everyMs": 1, "samples": []}',
+    b'{"node": "n", "sequence": 1, "complete": true, "everyMs": 1, "samples": []}',
+    b'{"node": "n", "sequence": 1, "atMs": 1, "everyMs": 1, "samples": []}',
+    b'{"node": "n", "sequence": 1, "atMs": 253402300799001, "complete": true, "everyMs": 1, "samples": []}',
+    b'{"sequence": 1, "atMs": 1, "complete": true, "everyMs": 1, "samples": []}',
 ]
 
 
@@ -70,8 +72,8 @@ def message(*samples: dict[str, Any]) -> bytes:
     return json.dumps({**head, "samples": samples}).encode()
 
 
-def rows_of(session: SparkSession, values: list[bytes]) -> list[dict[str, Any]]:
-    """Parse values as the messages at offsets 0, 1, ..."""
+def parse(session: SparkSession, values: list[bytes]) -> list[dict[str, Any]]:
+    """Parse the values as messages at consecutive offsets."""
     messages = session.createDataFrame(
         [(0, offset, value) for offset, value in enumerate(values)],
         "segment_id bigint, offset bigint, value binary",
@@ -79,10 +81,10 @@ def rows_of(session: SparkSession, values: list[bytes]) -> list[dict[str, Any]]:
     return sorted((row.asDict() for row in sample_rows(messages).collect()), key=lambda row: row["offset"])
 
 
-def test_every_sample_is_a_row(session: SparkSession) -> None:
-    mark = {"segment_id": 0, "node": "n", "sequence": 3, "at_ms": 9000, "every_ms": 500, "complete": True}
-    head = {**mark, "broken": False, "hotKeys": None}
-    found = rows_of(session, [message(GOOD, {**GOOD, "segmentId": 1}), message()])
+def test_each_sample_becomes_a_row(session: SparkSession) -> None:
+    header = {"segment_id": 0, "node": "n", "sequence": 3, "at_ms": 9000, "every_ms": 500, "complete": True}
+    head = {**header, "broken": False, "hotKeys": None}
+    found = parse(session, [message(GOOD, {**GOOD, "segmentId": 1}), message()])
     assert found == [
         {**head, "offset": 0, **GOOD},
         {**head, "offset": 0, **GOOD, "segmentId": 1},
@@ -90,21 +92,14 @@ def test_every_sample_is_a_row(session: SparkSession) -> None:
     ]
 
 
-def test_a_node_of_an_earlier_version_tells_no_intervals(session: SparkSession) -> None:
-    sample = {name: value for name, value in GOOD.items() if name != "everyMs"}
-    told = {"node": "n", "sequence": 3, "atMs": 9000, "complete": True, "samples": [sample]}
-    (row,) = rows_of(session, [json.dumps(told).encode()])
-    assert (row["every_ms"], row["everyMs"], row["broken"], row["msgIn"]) == (None, None, False, 32)
-
-
 def test_hot_keys_are_read(session: SparkSession) -> None:
     keys = {"seen": 9, "error": 1, "counts": {"a": 5, "ß": 2}}
-    (row,) = rows_of(session, [message({**GOOD, "hotKeys": keys})])
+    (row,) = parse(session, [message({**GOOD, "hotKeys": keys})])
     assert row["hotKeys"].asDict() == keys
 
 
-def test_a_sample_that_breaks_a_rule_leaves_its_message_as_a_mark(session: SparkSession) -> None:
-    found = rows_of(session, [message(GOOD, {**GOOD, **broken}) for broken in BROKEN_SAMPLES])
+def test_invalid_sample_does_not_invalidate_message(session: SparkSession) -> None:
+    found = parse(session, [message(GOOD, {**GOOD, **broken}) for broken in BROKEN_SAMPLES])
     assert len(found) == 2 * len(BROKEN_SAMPLES)
     for number, broken in enumerate(BROKEN_SAMPLES):
         topics = [row["topic"] for row in found if row["offset"] == number]
@@ -113,5 +108,5 @@ def test_a_sample_that_breaks_a_rule_leaves_its_message_as_a_mark(session: Spark
     assert {(row["node"], row["sequence"], row["at_ms"]) for row in found} == {("n", 3, 9000)}
 
 
-def test_what_is_no_message_is_set_apart(session: SparkSession) -> None:
-    assert [row["node"] for row in rows_of(session, UNREADABLE)] == [None] * len(UNREADABLE)
+def test_malformed_message_has_null_node(session: SparkSession) -> None:
+    assert [row["node"] for row in parse(session, MALFORMED)] == [None] * len(MALFORMED)

@@ -1,4 +1,4 @@
-"""State files: the state before a micro-batch, whatever happened to later ones."""
+"""Saving and loading streaming state by micro-batch id."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ def location(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return directory.as_uri() if request.param == "uri" else str(directory)
 
 
-def test_a_repeated_micro_batch_finds_the_state_before_it(location: str) -> None:
+def test_replayed_micro_batch_loads_previous_state(location: str) -> None:
     files = StateFiles(location)
     files.save(0, b"after 0")
     files.save(1, b"after 1")
@@ -24,27 +24,27 @@ def test_a_repeated_micro_batch_finds_the_state_before_it(location: str) -> None
     assert again.load_before(2) == b"after 1, again"
 
 
-def test_there_is_none_before_the_first_and_behind_a_gap(location: str) -> None:
+def test_no_state_for_first_batch_or_after_gap(location: str) -> None:
     files = StateFiles(location)
     assert files.load_before(0) is None
     files.save(4, b"after 4")
     assert files.load_before(6) is None
 
 
-def test_few_are_kept(location: str, tmp_path: Path) -> None:
+def test_old_files_are_deleted(location: str, tmp_path: Path) -> None:
     files = StateFiles(location)
     for batch_id in range(20):
         files.save(batch_id, b"state")
     assert len(list((tmp_path / "not yet" / "state").iterdir())) == KEPT_FILES
 
 
-def test_one_that_was_not_written_whole_does_not_count(location: str, tmp_path: Path) -> None:
+def test_partial_file_is_ignored(location: str, tmp_path: Path) -> None:
     files = StateFiles(location)
     (tmp_path / "not yet" / "state" / "000000000000.state.partial").write_bytes(b"after")
     assert files.load_before(1) is None
 
 
-def test_a_new_query_in_the_same_place_starts_without_the_old_states(location: str) -> None:
+def test_new_query_discards_old_state(location: str) -> None:
     files = StateFiles(location)
     for batch_id in range(100, 103):
         files.save(batch_id, b"old")

@@ -1,4 +1,4 @@
-"""Files of the history whose data is damaged behind a sound footer, days that are none, days that fail."""
+"""Batch jobs with corrupt history files, invalid directories and write failures."""
 
 import errno
 import os
@@ -13,7 +13,7 @@ from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
 from spark.batch import compact, daily_report, policy_replay
-from spark.batch.runner import reason_of
+from spark.batch.runner import summarize_error
 from spark.history import DAY_MS, RecordedFiles, read_recorded, recorded_files
 from tests.system.spark.recorded import DAY, Row, minute, record
 
@@ -24,8 +24,8 @@ TOMORROW = DAY + timedelta(days=1)
 DAMAGED = f"day={DAY}/1.parquet"
 
 
-def minutes_of(topic: str, seed: int) -> list[Row]:
-    """Make rows that are not alike, so that their data is long."""
+def random_minutes(topic: str, seed: int) -> list[Row]:
+    """Build random rows, which compress poorly and so make a large file."""
     random = Random(seed)
     return [
         minute(topic, 0, number, random.random(), mean=[random.random() for _ in range(32)])
@@ -35,42 +35,40 @@ def minutes_of(topic: str, seed: int) -> list[Row]:
 
 @pytest.fixture
 def history(tmp_path: Path) -> Path:
-    """Three files of a day, of which the second is damaged between its beginning and its footer."""
+    """Three files for one day. The second has corrupt data but a valid footer."""
     topics = ("public/default/a", "public/default/b", "public/default/c")
-    made = record(tmp_path / "history", *(minutes_of(topic, seed) for seed, topic in enumerate(topics)))
-    with (made / DAMAGED).open("r+b") as file:
+    written = record(
+        tmp_path / "history", *(random_minutes(topic, seed) for seed, topic in enumerate(topics))
+    )
+    with (written / DAMAGED).open("r+b") as file:
         file.seek(4_000)
         file.write(Random(1).randbytes(26_000))
-    found = recorded_files(str(made), first=DAY, last=DAY)
+    found = recorded_files(str(written), first=DAY, last=DAY)
     assert (len(found.readable), found.unreadable) == (3, ())
-    return made
+    return written
 
 
 def next_day(history: Path) -> Path:
-    """Put two sound files into the day after it."""
+    """Add two valid files for the following day."""
     later = history / f"day={TOMORROW}"
     later.mkdir()
     for number in (0, 2):
         rows = pq.read_table(history / f"day={DAY}/{number}.parquet", partitioning=None)
-        place = rows.schema.get_field_index("minute_ms")
-        moved = rows.set_column(place, "minute_ms", pc.add(rows["minute_ms"], DAY_MS))
+        column = rows.schema.get_field_index("minute_ms")
+        moved = rows.set_column(column, "minute_ms", pc.add(rows["minute_ms"], DAY_MS))
         pq.write_table(moved, later / f"{number}.parquet")
     return later
 
 
-def test_the_daily_report_goes_on_without_a_damaged_file(
-    session: SparkSession, history: Path, tmp_path: Path
-) -> None:
+def test_daily_report_skips_corrupt_file(session: SparkSession, history: Path, tmp_path: Path) -> None:
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
     assert (result["topics"], result["minutes"], result["unreadable"]) == (2, 2 * MINUTES, [DAMAGED])
-    assert f"left out (1): {DAMAGED}." in Path(result["report"]).read_text()
+    assert f"skipped (1): {DAMAGED}." in Path(result["report"]).read_text()
 
 
 @pytest.mark.slow
-def test_a_replay_goes_on_without_a_damaged_file(
-    session: SparkSession, history: Path, tmp_path: Path
-) -> None:
+def test_replay_skips_corrupt_file(session: SparkSession, history: Path, tmp_path: Path) -> None:
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
     options = policy_replay.parse_options([*arguments, "--profile", "pip-483"], {})
     result = policy_replay.run(session.newSession(), options)
@@ -78,17 +76,17 @@ def test_a_replay_goes_on_without_a_damaged_file(
     assert result["unreadable"] == [DAMAGED]
 
 
-def test_compaction_leaves_a_damaged_file_and_goes_on(session: SparkSession, history: Path) -> None:
+def test_compaction_leaves_corrupt_file_in_place(session: SparkSession, history: Path) -> None:
     later = next_day(history)
-    told = compact.compact(session, str(history), before=TOMORROW + timedelta(days=1))
-    assert told == {"days": 2, "files": 4, "unreadable": [DAMAGED]}
+    summary = compact.compact(session, str(history), before=TOMORROW + timedelta(days=1))
+    assert summary == {"days": 2, "files": 4, "unreadable": [DAMAGED]}
     assert (history / DAMAGED).exists()
     assert len(list((history / f"day={DAY}").glob("*.parquet"))) == 2
-    (made,) = later.glob("*.parquet")
-    assert pq.read_table(made, partitioning=None).num_rows == 2 * MINUTES
+    (written,) = later.glob("*.parquet")
+    assert pq.read_table(written, partitioning=None).num_rows == 2 * MINUTES
 
 
-def test_a_day_that_fails_stops_no_later_one_and_is_told(
+def test_compaction_continues_after_failed_day(
     session: SparkSession, history: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     later = next_day(history)
@@ -102,13 +100,13 @@ def test_a_day_that_fails_stops_no_later_one_and_is_told(
         return merge(session, files, location, path, recorded)
 
     monkeypatch.setattr(compact, "_merge", on_a_full_disk)
-    with pytest.raises(OSError, match=f"not compacted: {DAY}; .*No space left on device"):
+    with pytest.raises(OSError, match=f"Could not compact {DAY}.*No space left on device"):
         compact.compact(session, str(history), before=TOMORROW + timedelta(days=1))
     assert len(list((history / f"day={DAY}").glob("*.parquet"))) == 3
     assert len(list(later.glob("*.parquet"))) == 1
 
 
-def test_what_is_named_like_no_day_is_passed_over(session: SparkSession, history: Path) -> None:
+def test_invalid_day_directories_are_ignored(session: SparkSession, history: Path) -> None:
     (history / "day=2026-13-45").mkdir()
     (history / "day=0000-01-01").mkdir()
     (history / "day=2026-01-01").write_text("no directory")
@@ -116,27 +114,32 @@ def test_what_is_named_like_no_day_is_passed_over(session: SparkSession, history
     assert compact.compact(session, str(history), before=TOMORROW)["days"] == 1
 
 
-def test_why_spark_fails_is_told_with_the_innermost_cause(session: SparkSession, history: Path) -> None:
+def test_error_summary_includes_root_cause(session: SparkSession, history: Path) -> None:
     damaged = RecordedFiles((DAMAGED,), ())
     with pytest.raises(Py4JJavaError) as failed:
         read_recorded(session, str(history), damaged).collect()
-    said = reason_of(failed.value)
+    message = summarize_error(failed.value)
     cause = failed.value.java_exception
     while cause.getCause() is not None:
         cause = cause.getCause()
-    assert "FAILED_READ_FILE" in said
-    assert said.endswith(cause.getMessage())
-    assert "\tat " not in said
+    assert "FAILED_READ_FILE" in message
+    assert message.endswith(cause.getMessage())
+    assert "\tat " not in message
 
 
-def test_a_full_disk_is_told_as_such() -> None:
-    said = (
+def test_error_summary_reports_full_disk_once() -> None:
+    message = (
         "An error occurred.\n: org.apache.spark.SparkException: [TASK_WRITE_FAILED] Task failed\n\tat a.b(c)"
         "\nCaused by: org.apache.parquet.CloseException: Unable to close resource\n\tat a.b(c:1)"
         "\nCaused by: org.apache.hadoop.fs.FSError: java.io.IOException: No space left on device\n\t... 9"
         "\nCaused by: java.io.IOException: No space left on device\n\tat a.b(c:1)\n\t... 9 more\n"
     )
-    told = "An error occurred.\n: org.apache.spark.SparkException: [TASK_WRITE_FAILED] Task failed"
-    assert reason_of(OSError(said)) == f"{told}: No space left on device"
-    assert reason_of(OSError(f"{told}: No space left on device\n\tat a.b(c:1)\n{said}")).count("space") == 1
-    assert reason_of(ValueError("no stack")) == "no stack"
+    summary = "An error occurred.\n: org.apache.spark.SparkException: [TASK_WRITE_FAILED] Task failed"
+    assert summarize_error(OSError(message)) == f"{summary}: No space left on device"
+    assert (
+        summarize_error(OSError(f"{summary}: No space left on device\n\tat a.b(c:1)\n{message}")).count(
+            "space"
+        )
+        == 1
+    )
+    assert summarize_error(ValueError("no stack")) == "no stack"

@@ -1,7 +1,4 @@
-"""Scalable topics switched off: no task of theirs does anything, and what they hold stays as it is.
-
-In read-only mode nothing new is begun; what is under way is finished.
-"""
+"""Task behaviour when topics are disabled or the server is read-only."""
 
 from __future__ import annotations
 
@@ -19,16 +16,22 @@ from tasks import jobs
 from tasks.app import app
 from tests.support.topology import make_topic, request
 
-OF_OTHERS = {"forget_old_audit", "forget_old_keys", "run_spark_job", "sweep_spark_jobs", "daily_load_report"}
-BEGINNERS = [
+NON_TOPIC_TASKS = {
+    "delete_expired_audit_events",
+    "delete_expired_idempotency_keys",
+    "run_spark_job",
+    "sweep_spark_jobs",
+    "daily_load_report",
+}
+SKIPPED_IF_READ_ONLY = [
     "autoscale_tick",
     "daily_load_report",
     "evaluate",
     "finish_namespace_deletions",
     "sweep_retention",
 ]
-FINISHERS = [
-    *("drive", "forget_old_audit", "forget_old_keys", "run_spark_job"),
+RUN_IF_READ_ONLY = [
+    *("drive", "delete_expired_audit_events", "delete_expired_idempotency_keys", "run_spark_job"),
     *("sweep_operations", "sweep_spark_jobs", "sweep_stores", "trim_topic_changes"),
 ]
 ARGUMENTS: dict[str, tuple[Any, ...]] = {"drive": (str(uuid.uuid4()),), "evaluate": (1,)}
@@ -36,8 +39,8 @@ PREFIX = f"{jobs.__name__}."
 NAMES = sorted(task.removeprefix(PREFIX) for task in app.tasks if task.startswith(PREFIX))
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in OF_OTHERS])
-def test_a_task_of_topics_does_not_even_look(
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in NON_TOPIC_TASKS])
+def test_topic_tasks_do_nothing_when_disabled(
     name: str, db: None, settings: Settings, django_assert_num_queries: DjangoAssertNumQueries
 ) -> None:
     settings.SCALABLE_TOPICS_ENABLED = False
@@ -45,12 +48,12 @@ def test_a_task_of_topics_does_not_even_look(
         getattr(jobs, name)(*ARGUMENTS.get(name, ()))
 
 
-def test_each_task_is_known_to_begin_or_to_finish_something() -> None:
-    assert sorted([*BEGINNERS, *FINISHERS]) == NAMES
+def test_every_task_is_classified_for_read_only_mode() -> None:
+    assert sorted([*SKIPPED_IF_READ_ONLY, *RUN_IF_READ_ONLY]) == NAMES
 
 
-@pytest.mark.parametrize("name", BEGINNERS)
-def test_read_only_mode_begins_nothing(
+@pytest.mark.parametrize("name", SKIPPED_IF_READ_ONLY)
+def test_read_only_mode_starts_no_new_work(
     name: str, db: None, settings: Settings, django_assert_num_queries: DjangoAssertNumQueries
 ) -> None:
     settings.SCALABLE_READ_ONLY = True
@@ -59,7 +62,7 @@ def test_read_only_mode_begins_nothing(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_read_only_mode_finishes_what_was_begun(settings: Settings) -> None:
+def test_read_only_mode_finishes_running_operations(settings: Settings) -> None:
     split = request(OperationKind.SPLIT, make_topic("finishing"))
     settings.SCALABLE_READ_ONLY = True
     jobs.drive(split.operation_id)
@@ -67,7 +70,7 @@ def test_read_only_mode_finishes_what_was_begun(settings: Settings) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_operation_waits_until_topics_are_switched_on_again(settings: Settings) -> None:
+def test_operation_resumes_when_topics_are_enabled(settings: Settings) -> None:
     split = request(OperationKind.SPLIT, make_topic("resting"))
     settings.SCALABLE_TOPICS_ENABLED = False
     jobs.drive(split.operation_id)

@@ -1,11 +1,11 @@
-"""The commands for jobs in `docs/how-to/cli.md`, pasted into a shell, with a real worker."""
+"""Run the job examples in docs/how-to/cli.md against a real worker."""
 
 from pathlib import Path
 
 import pytest
 
 from scalable.client import Admin
-from tests.integration.cli.shell import block_of, run_block
+from tests.integration.cli.shell import find_example, run_block
 from tests.support.processes import ProcessFactory
 from tests.system.spark.recorded import minute, record
 from tests.system.spark.waiting import wait_for
@@ -15,7 +15,7 @@ from tests.system.spark.waiting import wait_for
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.django_db(transaction=True)
-def test_the_commands_for_jobs_can_be_pasted(
+def test_documented_job_commands_work(
     processes: ProcessFactory, java: dict[str, str], tmp_path: Path
 ) -> None:
     record(tmp_path / "spark" / "load-report" / "history", [minute("public/default/a", 0, 0, 1.0)])
@@ -28,10 +28,12 @@ def test_the_commands_for_jobs_can_be_pasted(
         REAL_JAVA_HOME=java.get("REAL_JAVA_HOME", ""),
     )
     (folder := tmp_path / "here").mkdir()
-    run_block(block_of("jobs"), node, folder=folder, token_file=tmp_path / "token")
+    run_block(find_example("jobs"), node, folder=folder, token_file=tmp_path / "token")
     assert "<!doctype html>" in (folder / "report.html").read_text().lower()
     with Admin(node.url, node.admin_token) as admin:
         compaction, report = admin.list_jobs()
         assert (compaction["kind"], compaction["cancelRequested"]) == ("compact", True)
         assert (report["kind"], report["state"]) == ("daily_report", "SUCCEEDED")
-        wait_for(lambda: admin.get_job(compaction["jobId"])["endedAtMs"] is not None, "the end", seconds=120)
+        wait_for(
+            lambda: admin.get_job(compaction["jobId"])["endedAtMs"] is not None, "the job to end", seconds=120
+        )

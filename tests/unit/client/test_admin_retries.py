@@ -1,0 +1,50 @@
+"""`Admin` retries and failover with `retry_timeout_seconds`."""
+
+import httpx
+import pytest
+
+from scalable.client import Admin, ConnectionLost
+
+URLS = "http://a,http://b"
+TOPIC = "topic://public/default/orders"
+
+
+def respond_with(monkeypatch: pytest.MonkeyPatch, *statuses: int | None) -> list[httpx.Request]:
+    """Return the statuses in turn and record the requests. None refuses the connection."""
+    requests: list[httpx.Request] = []
+
+    def handle(_: httpx.HTTPTransport, request: httpx.Request) -> httpx.Response:
+        status = statuses[len(requests)]
+        requests.append(request)
+        if status is None:
+            raise httpx.ConnectError("Connection refused")
+        return httpx.Response(status, json={})
+
+    monkeypatch.setattr(httpx.HTTPTransport, "handle_request", handle)
+    return requests
+
+
+def test_load_report_is_retried_across_nodes_without_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = respond_with(monkeypatch, None, None, 503, 429, 200)
+    with Admin(URLS, "token", retry_timeout_seconds=60) as admin:
+        admin.report_loads({})
+    assert [request.url.host for request in requests] == ["a", "b", "a", "b", "a"]
+    assert not any("Idempotency-Key" in request.headers for request in requests)
+
+
+@pytest.mark.parametrize(("status", "retry_timeout_seconds"), [(503, 0), (400, 60)])
+def test_retry_needs_a_timeout_and_a_transient_error(
+    monkeypatch: pytest.MonkeyPatch, status: int, retry_timeout_seconds: float
+) -> None:
+    respond_with(monkeypatch, status, 200)
+    with (
+        Admin(URLS, "token", retry_timeout_seconds=retry_timeout_seconds) as admin,
+        pytest.raises(ConnectionLost),
+    ):
+        admin.get_topic(TOPIC)
+
+
+def test_change_is_not_retried_after_server_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    respond_with(monkeypatch, 503, 200)
+    with Admin(URLS, "token", retry_timeout_seconds=60) as admin, pytest.raises(ConnectionLost):
+        admin.create_topic(TOPIC)
