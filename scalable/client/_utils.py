@@ -1,7 +1,4 @@
-"""A bound on a wait that holds in a task that is being cancelled, too.
-
-A client is started once: a second session in one object would end the first, or own what nobody reads.
-"""
+"""Timeout and lifecycle helpers shared by producers, consumers and watches."""
 
 from __future__ import annotations
 
@@ -12,10 +9,10 @@ from contextlib import asynccontextmanager
 
 @asynccontextmanager
 async def time_limit(seconds: float | None) -> AsyncIterator[None]:
-    """Bound what is awaited inside; raises TimeoutError.
+    """Like `asyncio.timeout`, but safe to use while a cancelled task cleans up.
 
-    `asyncio.timeout` before Python 3.11.3 raises CancelledError in its place in a task that cleans up after
-    its cancellation (as by Ctrl-C), and who catches TimeoutError leaves out what follows: a leave, a close.
+    Before Python 3.11.3, `asyncio.timeout` raises CancelledError instead of TimeoutError in such a task,
+    which would skip the rest of the cleanup.
     """
     limit, requests = asyncio.timeout(seconds), _cancel_requests()
     try:
@@ -32,9 +29,9 @@ def _cancel_requests() -> int:
     return 0 if task is None else task.cancelling()
 
 
-def require_new(what: str, *, started: bool = False, ended: bool = False) -> None:
-    """Raise RuntimeError for a client that was started already, or that has ended."""
+def require_new(client_type: str, *, started: bool = False, ended: bool = False) -> None:
+    """Raise RuntimeError if the client was already started or closed."""
     if ended:
-        raise RuntimeError(f"this {what} has ended, and cannot be started again: make another one")
+        raise RuntimeError(f"This {client_type} is closed and cannot be restarted. Create a new one.")
     if started:
-        raise RuntimeError(f"this {what} was started already: use either start() or `async with`")
+        raise RuntimeError(f"This {client_type} is already started. Use either start() or `async with`.")

@@ -13,8 +13,8 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from scalable.client.connection import ConnectionLost, Urls
-from scalable.client.consumer.base import MessageKind, Receiver
-from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
+from scalable.client.consumer.base import BaseConsumer, MessageT
+from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
     AsyncMultiTopicStreamConsumer,
@@ -25,7 +25,7 @@ from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.queue.receive_queue import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
-from scalable.client.consumer.stream.group_member import Member
+from scalable.client.consumer.stream.group_member import GroupMember
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.producer.batches import MessageId
@@ -146,10 +146,10 @@ class Producer:
         return self._loop.run(lambda: self._producer.pending_bytes)
 
 
-class SyncReceiver(Generic[MessageKind]):
+class SyncReceiver(Generic[MessageT]):
     """What the faces of all consumers share; `_consumer` lives in the loop, and is called there only."""
 
-    _consumer: Receiver[MessageKind]
+    _consumer: BaseConsumer[MessageT]
 
     def _open(self, kind: Any, *arguments: Any, **options: Any) -> Any:
         """Make a consumer in a loop of its own and start it; gives it."""
@@ -170,11 +170,11 @@ class SyncReceiver(Generic[MessageKind]):
     ) -> None:
         self._loop.end(self._consumer.__aexit__(kind, error, trace))
 
-    def __iter__(self) -> Iterator[MessageKind]:
+    def __iter__(self) -> Iterator[MessageT]:
         while True:
             yield self.receive()
 
-    def receive(self, timeout_seconds: float | None = None) -> MessageKind:
+    def receive(self, timeout_seconds: float | None = None) -> MessageT:
         """Wait for the next message; raises TimeoutError, and what ended the consumer."""
         return self._loop.call(self._consumer.receive(timeout_seconds))
 
@@ -186,7 +186,7 @@ class SyncReceiver(Generic[MessageKind]):
 class _SyncMember(SyncReceiver[Message]):
     """What the faces of consumers share to which segments are assigned."""
 
-    _consumer: Member
+    _consumer: GroupMember
 
     @property
     def name(self) -> str:
@@ -348,10 +348,10 @@ def _copy(done: asyncio.Future[MessageId], durable: Future[MessageId]) -> None:
         durable.set_result(done.result())
 
 
-class _SyncMultiTopic(SyncReceiver[MessageKind]):
+class _SyncMultiTopic(SyncReceiver[MessageT]):
     """What both share."""
 
-    _consumer: MultiTopicReceiver[MessageKind, Any]
+    _consumer: BaseMultiTopicConsumer[MessageT, Any]
 
     @property
     def namespace(self) -> NamespaceName:
@@ -364,9 +364,9 @@ class _SyncMultiTopic(SyncReceiver[MessageKind]):
         return self._loop.run(lambda: self._consumer.topics)
 
     @property
-    def troubles(self) -> Mapping[TopicName, Exception]:
+    def topic_errors(self) -> Mapping[TopicName, Exception]:
         """Give the topics that cannot be read just now, with what is wrong; each is tried again."""
-        return self._loop.run(lambda: self._consumer.troubles)
+        return self._loop.run(lambda: self._consumer.topic_errors)
 
     def flush(self) -> None:
         """Wait until all acknowledgements are durable."""

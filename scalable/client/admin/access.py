@@ -1,11 +1,11 @@
-"""Grants and tokens by REST: who may do what, and what lets programs in."""
+"""Admin operations for permissions, tokens and the audit log."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Literal
 
-from scalable.client.admin.http import Json, RestClient, listed, quoted, topic_path
+from scalable.client.admin.http import Json, RestClient, join_path, page_items, topic_path
 from scalable.domain.names import TopicName
 
 Action = Literal["produce", "consume", "lookup", "admin"]
@@ -18,62 +18,130 @@ AUDIT_PATH = "/admin/v2/audit"
 
 
 class AccessAdmin(RestClient):
-    """What `Admin` does about grants and tokens; a role is the subject of a token, or `user:NAME`."""
+    """Access control methods of `Admin`."""
 
     def get_tenant_permissions(self, tenant: str) -> Permissions:
-        """Give the actions of each role in a tenant; raises TenantNotFound."""
+        """Return the actions granted on a tenant, by role.
+
+        Raises:
+            TenantNotFound: The tenant does not exist.
+        """
         return self._object("GET", _tenant_path(tenant))
 
     def grant_on_tenant(self, tenant: str, role: str, actions: Collection[Action]) -> None:
-        """Let a role do this and no more in a tenant; raises TenantNotFound, TenantProtected, AccessQuotaExceeded."""
+        """Grant actions on a tenant, replacing the role's previous grant.
+
+        Args:
+            tenant: The tenant name.
+            role: A token's subject, or `user:NAME` for a user.
+            actions: The actions to allow.
+
+        Raises:
+            TenantNotFound: The tenant does not exist.
+            TenantProtected: The tenant is built in and does not allow this change.
+            AccessQuotaExceeded: The limit on grants has been reached.
+        """
         self._call("POST", _tenant_path(tenant, role), json=list(actions))
 
     def revoke_on_tenant(self, tenant: str, role: str) -> None:
-        """Take away what a role was granted in a tenant; raises TenantNotFound."""
+        """Remove a role's grant on a tenant.
+
+        Raises:
+            TenantNotFound: The tenant does not exist.
+        """
         self._call("DELETE", _tenant_path(tenant, role))
 
     def get_namespace_permissions(self, namespace: str) -> Permissions:
-        """Give the actions of each role in `tenant/namespace`; raises NamespaceNotFound."""
+        """Return the actions granted on a namespace, by role.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
         return self._object("GET", _namespace_path(namespace))
 
     def grant_on_namespace(self, namespace: str, role: str, actions: Collection[Action]) -> None:
-        """Let a role do this, no more, in a namespace; raises NamespaceNotFound, TenantProtected, AccessQuotaExceeded."""
+        """Grant actions on a namespace, replacing the role's previous grant.
+
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            role: A token's subject, or `user:NAME` for a user.
+            actions: The actions to allow.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+            TenantProtected: The tenant is built in and does not allow this change.
+            AccessQuotaExceeded: The limit on grants has been reached.
+        """
         self._call("POST", _namespace_path(namespace, role), json=list(actions))
 
     def revoke_on_namespace(self, namespace: str, role: str) -> None:
-        """Take away what a role was granted in a namespace; raises NamespaceNotFound."""
+        """Remove a role's grant on a namespace.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
         self._call("DELETE", _namespace_path(namespace, role))
 
     def get_topic_permissions(self, topic: TopicName | str) -> Permissions:
-        """Give the actions of each role on a topic, with those of its namespace and tenant."""
+        """Return the actions granted on a topic, by role, including inherited ones."""
         return self._object("GET", topic_path(topic, "permissions"))
 
     def grant_on_topic(self, topic: TopicName | str, role: str, actions: Collection[Action]) -> None:
-        """Let a role do this and no more on a topic, which need not exist yet.
+        """Grant actions on a topic, replacing the role's previous grant.
 
-        Raises NamespaceNotFound, TenantProtected, AccessQuotaExceeded.
+        Args:
+            topic: The topic name. The topic does not have to exist yet.
+            role: A token's subject, or `user:NAME` for a user.
+            actions: The actions to allow.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+            TenantProtected: The tenant is built in and does not allow this change.
+            AccessQuotaExceeded: The limit on grants has been reached.
         """
         self._call("POST", topic_path(topic, "permissions", role), json=list(actions))
 
     def revoke_on_topic(self, topic: TopicName | str, role: str) -> None:
-        """Take away what a role was granted on a topic itself; raises NamespaceNotFound."""
+        """Remove a role's grant on a topic. Inherited grants remain.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
         self._call("DELETE", topic_path(topic, "permissions", role))
 
     def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> Json:
-        """Mint a token for a role, for ever or for a time: `id`, `token`, `expiresAtMs`."""
+        """Create a token. Unlike other writes, this is not retried if the response is lost.
+
+        Args:
+            role: The role that the token authenticates as.
+            ttl_seconds: How long the token is valid. By default it never expires.
+
+        Returns:
+            An object with `id`, `token` and `expiresAtMs`.
+        """
         return self._object("POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds})
 
     def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
-        """List the tokens that were minted, the newest first, without the tokens themselves."""
-        return listed(self._json("GET", TOKEN_ROOT, params={"limit": limit, "offset": offset}), "tokens")
+        """Return the metadata of minted tokens, newest first.
+
+        Args:
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        return page_items(self._json("GET", TOKEN_ROOT, params={"limit": limit, "offset": offset}), "tokens")
 
     def revoke_token(self, token_id: str, *, role: str | None = None) -> None:
-        """Revoke a token for ever, which closes the sockets that it opened; raises TokenNotFound.
+        """Revoke a token permanently and close its connections.
 
-        One that was not minted here, but signed by somebody else, is revoked with its `role`.
+        Args:
+            token_id: The `id` of the token.
+            role: The token's role. Required if the token was signed externally.
+
+        Raises:
+            TokenNotFound: The token does not exist.
         """
         params = {} if role is None else {"role": role}
-        self._call("DELETE", f"{TOKEN_ROOT}/{quoted(token_id)}", params=params)
+        self._call("DELETE", f"{TOKEN_ROOT}/{join_path(token_id)}", params=params)
 
     def list_audit_events(
         self,
@@ -84,30 +152,42 @@ class AccessAdmin(RestClient):
         outcome: str = "",
         from_ms: int | None = None,
         to_ms: int | None = None,
-        below_id: int | None = None,
+        before_id: int | None = None,
         limit: int = 100,
+        offset: int = 0,
     ) -> list[Json]:
-        """List what was done or tried, the newest first; read on with the last `eventId` as `below_id`.
+        """Return audit events, newest first. Requires a superuser.
 
-        `target` also finds what lies below it. Superusers only.
+        Args:
+            actor: Filter by actor.
+            action: Filter by action.
+            target: Filter by resource, including the resources below it.
+            outcome: Filter by outcome.
+            from_ms: The start of the period, as Unix time in milliseconds.
+            to_ms: The end of the period, as Unix time in milliseconds.
+            before_id: Include only entries older than the one with this id.
+            limit: The page size.
+            offset: The number of results to skip.
         """
-        given = {
+        filters = {
             "actor": actor,
             "action": action,
             "target": target,
             "outcome": outcome,
             "fromMs": from_ms,
             "toMs": to_ms,
-            "belowId": below_id,
+            "beforeId": before_id,
         }
-        params: Json = {name: value for name, value in given.items() if value not in ("", None)}
-        return listed(self._json("GET", AUDIT_PATH, params={**params, "limit": limit}), "events")
+        params: Json = {name: value for name, value in filters.items() if value not in ("", None)}
+        return page_items(
+            self._json("GET", AUDIT_PATH, params={**params, "limit": limit, "offset": offset}), "events"
+        )
 
 
 def _tenant_path(tenant: str, *role: str) -> str:
-    return f"{TENANT_ROOT}/{quoted(tenant, 'permissions', *role)}"
+    return f"{TENANT_ROOT}/{join_path(tenant, 'permissions', *role)}"
 
 
 def _namespace_path(namespace: str, *role: str) -> str:
     tenant, _, name = namespace.partition("/")
-    return f"{NAMESPACE_ROOT}/{quoted(tenant, name, 'permissions', *role)}"
+    return f"{NAMESPACE_ROOT}/{join_path(tenant, name, 'permissions', *role)}"

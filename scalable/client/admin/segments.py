@@ -1,17 +1,17 @@
-"""Single segments by REST, for the system role: what Pulsar's brokers ask of one another."""
+"""Admin operations on single segments, equivalent to Pulsar's broker-to-broker calls."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
-from scalable.client.admin.http import RestClient, quoted
+from scalable.client.admin.http import RestClient, join_path
 from scalable.domain.names import SegmentName
 
 SEGMENT_ROOT = "/admin/v2/segments"
 
 
 class SegmentAdmin(RestClient):
-    """What `Admin` does about single segments, which are `segment://tenant/namespace/topic/0000-7fff-1`."""
+    """Segment methods of `Admin`. They require the system role."""
 
     def ensure_segment(self, segment: SegmentName | str, *, subscriptions: Collection[str] = ()) -> None:
         """Make an active segment's store and cursors where they are missing.
@@ -50,7 +50,7 @@ class SegmentAdmin(RestClient):
         self._call("POST", _path(segment, "subscription", subscription, "skip-all"))
 
 
-def _path(segment: SegmentName | str, *more: str) -> str:
+def _path(segment: SegmentName | str, *suffix: str) -> str:
     name = segment if isinstance(segment, SegmentName) else SegmentName.parse(segment)
     topic = name.topic
-    return f"{SEGMENT_ROOT}/{quoted(topic.tenant, topic.namespace, topic.name, name.descriptor, *more)}"
+    return f"{SEGMENT_ROOT}/{join_path(topic.tenant, topic.namespace, topic.name, name.descriptor, *suffix)}"

@@ -1,10 +1,10 @@
-"""Subscriptions by REST: made, moved, looked into, deleted."""
+"""Admin operations for subscriptions."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-from scalable.client.admin.http import Json, RestClient, body_of, listed, topic_path
+from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 
@@ -13,11 +13,7 @@ Edge = Literal["earliest", "latest"]
 
 
 class SubscriptionAdmin(RestClient):
-    """What `Admin` does about subscriptions.
-
-    A start is `earliest`, `latest`, a time in milliseconds since the epoch, or a `Checkpoint`: segments that
-    it does not name are unread.
-    """
+    """Subscription methods of `Admin`."""
 
     def create_subscription(
         self,
@@ -40,12 +36,12 @@ class SubscriptionAdmin(RestClient):
             params["keyShared"] = "true"
         if not holds_pruning:
             params["holdsPruning"] = "false"
-        params |= _time_of(start)
-        self._call("PUT", _path(topic, subscription), params=params, json=_body_of(start))
+        params |= _timestamp_params(start)
+        self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(start))
 
     def list_subscriptions(self, topic: TopicName | str) -> list[Json]:
         """List the topic's subscriptions: name, type and settings."""
-        return listed(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
+        return page_items(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
 
     def get_subscription(self, topic: TopicName | str, subscription: str) -> Json:
         """Give a subscription with its backlog by segment and its consumers; raises SubscriptionNotFound."""
@@ -66,7 +62,14 @@ class SubscriptionAdmin(RestClient):
 
         Raises SubscriptionNotFound, SubscriptionTypeMismatch, SegmentNotFound, PositionInvalid.
         """
-        return self._move(topic, subscription, "seek", _time_of(start), preview=preview, body=_body_of(start))
+        return self._move(
+            topic,
+            subscription,
+            "seek",
+            _timestamp_params(start),
+            preview=preview,
+            body=_checkpoint_body(start),
+        )
 
     def clear_backlog(
         self, topic: TopicName | str, subscription: str, *, preview: bool = False
@@ -83,7 +86,7 @@ class SubscriptionAdmin(RestClient):
     def peek(self, topic: TopicName | str, subscription: str, *, count: int = 10) -> list[Json]:
         """Give the next messages with the beginnings of their values in base64; nothing is moved."""
         params = {"count": count}
-        return listed(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
+        return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
     def get_stats(self, topic: TopicName | str) -> Json:
         """Give layout, rates, and all subscriptions with backlogs, waits and consumers."""
@@ -93,24 +96,24 @@ class SubscriptionAdmin(RestClient):
         self,
         topic: TopicName | str,
         subscription: str,
-        door: str,
+        action: str,
         params: Json,
         *,
         preview: bool,
         body: Json | None = None,
     ) -> Json | None:
         params = {**params, **({"preview": "true"} if preview else {})}
-        answer = self._call("POST", _path(topic, subscription, door), params=params, json=body)
-        return dict(body_of(answer)) if preview else None
+        response = self._call("POST", _path(topic, subscription, action), params=params, json=body)
+        return dict(decode_body(response)) if preview else None
 
 
-def _path(topic: TopicName | str, subscription: str, *more: str) -> str:
-    return topic_path(topic, "subscriptions", subscription, *more)
+def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:
+    return topic_path(topic, "subscriptions", subscription, *suffix)
 
 
-def _time_of(start: Edge | int | Checkpoint) -> Json:
+def _timestamp_params(start: Edge | int | Checkpoint) -> Json:
     return {"timestamp": start} if isinstance(start, int) else {}
 
 
-def _body_of(start: Edge | int | Checkpoint) -> Json | None:
+def _checkpoint_body(start: Edge | int | Checkpoint) -> Json | None:
     return start.to_json() if isinstance(start, Checkpoint) else None

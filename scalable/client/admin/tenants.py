@@ -1,12 +1,11 @@
-"""Tenants, namespaces and what they set, and the nodes of the installation, by REST."""
+"""Admin operations for tenants, namespaces and nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
-from scalable.client.admin.http import Json, RestClient, body_of, listed, quoted, topic_path
-from scalable.domain.names import TopicName
+from scalable.client.admin.http import Json, RestClient, decode_body, join_path, page_items
 
 TENANT_ROOT = "/admin/v2/tenants"
 NAMESPACE_ROOT = "/admin/v2/namespaces"
@@ -17,7 +16,7 @@ TopicState = Literal["STEADY", "RESHAPING"]
 
 
 class TenantAdmin(RestClient):
-    """What `Admin` does about tenants and namespaces; a namespace is `tenant/namespace`."""
+    """Tenant, namespace and node methods of `Admin`."""
 
     def list_tenants(self, *, limit: int = 1_000, offset: int = 0) -> list[str]:
         """Name the tenants in which the caller may do anything, a page of them."""
@@ -42,7 +41,7 @@ class TenantAdmin(RestClient):
 
     def list_namespaces(self, tenant: str, *, limit: int = 1_000, offset: int = 0) -> list[str]:
         """Name a tenant's namespaces in which the caller may do anything, as `tenant/namespace`."""
-        path, params = f"{NAMESPACE_ROOT}/{quoted(tenant)}", {"limit": limit, "offset": offset}
+        path, params = f"{NAMESPACE_ROOT}/{join_path(tenant)}", {"limit": limit, "offset": offset}
         names: list[str] = self._json("GET", path, params=params)
         return names
 
@@ -50,22 +49,72 @@ class TenantAdmin(RestClient):
         """Give all that a namespace sets for its topics; raises NamespaceNotFound."""
         return self._object("GET", _namespace_path(namespace))
 
-    def namespace_lifetimes(self, namespace: str) -> Json:
-        """Give how long a namespace lets messages and sessions be kept; raises NamespaceNotFound."""
-        return self._object("GET", _namespace_path(namespace, "lifetimes"))
+    def get_namespace_retention(self, namespace: str) -> Json:
+        """Return the retention of a namespace.
 
-    def remove_namespace_lifetimes(self, namespace: str) -> None:
-        """Let a namespace set nothing of that; raises NamespaceNotFound."""
-        self._call("DELETE", _namespace_path(namespace, "lifetimes"))
+        Returns:
+            `retentionSeconds` (None if inherited), and `effective` with its `value` and `source`.
 
-    def remove_lifetimes(self, topic: TopicName | str) -> None:
-        """Let a topic inherit how long messages and sessions are kept; raises TopicNotFound."""
-        self._call("DELETE", topic_path(topic, "lifetimes"))
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        return self._object("GET", _namespace_path(namespace, "retentionPolicy"))
+
+    def set_namespace_retention(self, namespace: str, seconds: int) -> None:
+        """Set the retention that the topics of a namespace inherit.
+
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            seconds: How long to keep messages after every subscription has consumed them. -1 is forever.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        self._call("POST", _namespace_path(namespace, "retentionPolicy"), json={"retentionSeconds": seconds})
+
+    def remove_namespace_retention(self, namespace: str) -> None:
+        """Make a namespace inherit its retention from the server default.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        self._call("DELETE", _namespace_path(namespace, "retentionPolicy"))
+
+    def get_namespace_session_grace(self, namespace: str) -> Json:
+        """Return the session grace of a namespace.
+
+        Returns:
+            `sessionGraceSeconds` (None if inherited), and `effective` with its `value` and `source`.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        return self._object("GET", _namespace_path(namespace, "sessionGrace"))
+
+    def set_namespace_session_grace(self, namespace: str, seconds: float) -> None:
+        """Set the session grace that the topics of a namespace inherit.
+
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            seconds: How long a disconnected consumer keeps its segments.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        self._call("POST", _namespace_path(namespace, "sessionGrace"), json={"sessionGraceSeconds": seconds})
+
+    def remove_namespace_session_grace(self, namespace: str) -> None:
+        """Make a namespace inherit its session grace from the server default.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
+        self._call("DELETE", _namespace_path(namespace, "sessionGrace"))
 
     def get_namespace_policy(self, namespace: str) -> Json | None:
         """Give what a namespace sets of the auto-scale policy, or None; raises NamespaceNotFound."""
-        answer = self._call("GET", _policy_path(namespace))
-        return None if answer.status_code == 204 else dict(body_of(answer))
+        response = self._call("GET", _policy_path(namespace))
+        return None if response.status_code == 204 else dict(decode_body(response))
 
     def set_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> None:
         """Replace it; raises NamespaceNotFound, MalformedPolicy, PolicyInvalid, UnknownField."""
@@ -106,16 +155,16 @@ class TenantAdmin(RestClient):
         }
         if state is not None:
             params["state"] = state
-        return self._object("GET", f"{COLLECTION_ROOT}/{quoted(tenant, name)}", params=params)
+        return self._object("GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params)
 
     def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
         """List the web nodes, the oldest first."""
-        return listed(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
+        return page_items(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
 
     def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[Json]:
         """List the topics that a node leads; raises NodeNotFound."""
-        path, params = f"{NODE_ROOT}/{quoted(node_id, 'topics')}", {"limit": limit, "offset": offset}
-        return listed(self._json("GET", path, params=params), "topics")
+        path, params = f"{NODE_ROOT}/{join_path(node_id, 'topics')}", {"limit": limit, "offset": offset}
+        return page_items(self._json("GET", path, params=params), "topics")
 
     def get_metrics(self) -> str:
         """Give a node's figures in the text form of Prometheus."""
@@ -123,12 +172,12 @@ class TenantAdmin(RestClient):
 
 
 def _tenant_path(tenant: str) -> str:
-    return f"{TENANT_ROOT}/{quoted(tenant)}"
+    return f"{TENANT_ROOT}/{join_path(tenant)}"
 
 
-def _namespace_path(namespace: str, *more: str) -> str:
+def _namespace_path(namespace: str, *suffix: str) -> str:
     tenant, _, name = namespace.partition("/")
-    return f"{NAMESPACE_ROOT}/{quoted(tenant, name, *more)}"
+    return f"{NAMESPACE_ROOT}/{join_path(tenant, name, *suffix)}"
 
 
 def _policy_path(namespace: str) -> str:

@@ -1,13 +1,4 @@
-"""What every consumer is to its application: a context that gives messages until it is left or fails.
-
-Which topic and which subscription a consumer joined: another life of either name is none of its own.
-
-How many messages of one segment may wait in memory.
-
-Where a batch lies that cannot be read: who has to pass over it needs its place.
-
-Where a subscription begins that a consumer makes by registering.
-"""
+"""The consumer base class, and shared helpers for identity, prefetching and start positions."""
 
 from __future__ import annotations
 
@@ -26,14 +17,17 @@ from scalable.client.connection import ConnectionLost
 from scalable.domain.errors import BatchInvalid, InvalidParameter, SubscriptionNotFound, TopicDeleted
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.wire.frames.control import PROTOCOL_VERSION, CheckpointBody, Hello, Register
+from scalable.wire.frames import PROTOCOL_VERSION, CheckpointBody, Hello, Register
 from scalable.wire.loads import MAX_TIME_MS
 
-MessageKind = TypeVar("MessageKind")
+MessageT = TypeVar("MessageKind")
+
+Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
+"""A start position. A time is an aware `datetime` or Unix time in milliseconds."""
 
 
-class Receiver(ABC, Generic[MessageKind]):
-    """Hands out messages that arrive beside the application; each kind of consumer says from where."""
+class BaseConsumer(ABC, Generic[MessageT]):
+    """Base class of the asyncio consumers. Subclasses fetch messages in background tasks."""
 
     def __init__(self) -> None:
         self._changed = asyncio.Event()
@@ -41,26 +35,32 @@ class Receiver(ABC, Generic[MessageKind]):
         self._leaving = False
         self._started = False
         self.on_change: Callable[[], None] | None = None
-        """Called in the event loop whenever there may be a message, or the consumer ended.
+        """Called in the event loop when a message may be available or the consumer stops.
 
-        What it raises ends the consumer.
+        An exception in the callback stops the consumer.
         """
         self._callback_failed = False
 
     @abstractmethod
     async def start(self, timeout_seconds: float = 30.0) -> None:
-        """Connect, and wait until messages can come."""
+        """Connect and join the subscription."""
 
     @abstractmethod
     async def close(self, timeout_seconds: float = 10.0) -> None:
-        """Make durable what is done, and leave."""
+        """Flush acknowledgements, leave the subscription and disconnect.
+
+        Unacknowledged messages are redelivered.
+
+        Args:
+            timeout_seconds: How long to wait for pending acknowledgements. Leaving a stream subscription
+                or checkpoint group can take up to 5 seconds more.
+        """
 
     @abstractmethod
-    def _next_message(self) -> MessageKind | None:
-        """Hand out a message that waits, or None."""
+    def _next_message(self) -> MessageT | None:
+        """Return the next prefetched message, if any."""
 
-    def _begin(self) -> None:
-        """Note that this consumer starts; raises RuntimeError when it did already, or has ended."""
+    def _mark_started(self) -> None:
         self._require_open()
         require_new("consumer", started=self._started)
         self._started = True
@@ -73,12 +73,24 @@ class Receiver(ABC, Generic[MessageKind]):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
 
-    async def receive(self, timeout_seconds: float | None = None) -> MessageKind:
-        """Wait for the next message; raises TimeoutError, and what ended the consumer, as TopicDeleted."""
+    async def receive(self, timeout_seconds: float | None = None) -> MessageT:
+        """Wait for the next message.
+
+        Args:
+            timeout_seconds: How long to wait. `None` waits indefinitely.
+
+        Returns:
+            The next message.
+
+        Raises:
+            TimeoutError: No message arrived in time.
+            ConnectionLost: The consumer is closed.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
         message = self._take_message()
         if message is not None:
             return message
@@ -88,20 +100,19 @@ class Receiver(ABC, Generic[MessageKind]):
                 await self._changed.wait()
         return message
 
-    def _take_message(self) -> MessageKind | None:
-        """Hand out a message that waits; after a callback failed none, though more may arrive."""
+    def _take_message(self) -> MessageT | None:
         return None if self._callback_failed else self._next_message()
 
     async def _wait_for_failure(self) -> BaseException:
-        """Wait until the consumer ends, and give what ended it."""
+        """Wait until the consumer stops and return the cause."""
         while self._failure is None:
             await self._changed.wait()
         return self._failure
 
-    def __aiter__(self) -> AsyncIterator[MessageKind]:
+    def __aiter__(self) -> AsyncIterator[MessageT]:
         return self._messages()
 
-    async def _messages(self) -> AsyncIterator[MessageKind]:
+    async def _messages(self) -> AsyncIterator[MessageT]:
         while not self._leaving:
             try:
                 yield await self.receive()
@@ -109,14 +120,16 @@ class Receiver(ABC, Generic[MessageKind]):
                 if not self._leaving:
                     raise
 
-    def _pulse(self) -> None:
+    def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
         if self.on_change is None:
             return
         try:
             self.on_change()
-        except Exception as error:  # here, where no session takes it for a loss that a new connection mends
+        except (
+            Exception
+        ) as error:  # Caught here so that the retry loop cannot mistake it for a network error.
             self.on_change = None
             self._callback_failed = True
             self._fail(error)
@@ -124,7 +137,7 @@ class Receiver(ABC, Generic[MessageKind]):
     def _fail(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-        self._pulse()
+        self._notify()
 
     def _raise_failure(self) -> None:
         if self._failure is not None:
@@ -133,11 +146,10 @@ class Receiver(ABC, Generic[MessageKind]):
 
 @dataclass(slots=True)
 class Membership:
-    """A consumer of a subscription, and the lives of the topic's and the subscription's name, once told.
+    """The identity of a consumer, shared by all its connections.
 
-    All sockets of a consumer share it, so that none joins what was made under these names since; `session_id`
-    tells them from those of a namesake.
-    Raises InvalidName for names that no consumer or subscription can have.
+    The topic incarnation and subscription id are pinned on first contact, so the consumer never reconnects
+    to a topic or subscription that was recreated. `session_id` distinguishes consumers with the same name.
     """
 
     consumer: str
@@ -152,7 +164,7 @@ class Membership:
         validate_part(self.subscription, "subscription")
 
     def hello(self) -> Hello:
-        """Give the frame that opens a socket: it names what is known, which is then joined or nothing."""
+        """Build the handshake frame. The server rejects it if the pinned ids no longer match."""
         return Hello(
             protocol=PROTOCOL_VERSION,
             client="python",
@@ -162,51 +174,39 @@ class Membership:
             subscription_id=self.subscription_id,
         )
 
-    def may_be(self, subscription_id: int) -> bool:
-        """Tell whether this is the subscription that was joined, as far as both are known."""
-        return not (self.subscription_id and subscription_id) or self.subscription_id == subscription_id
-
-    def learn(self, incarnation: int, subscription_id: int) -> None:
-        """Keep the first lives that are told; raises TopicDeleted, SubscriptionNotFound for others.
-
-        A `subscription_id` of 0 tells nothing: it is a node of an earlier version.
-        """
+    def pin(self, incarnation: int, subscription_id: int) -> None:
+        """Record the ids on first contact. Later, raise if the topic or subscription was recreated."""
         if self.incarnation not in {None, incarnation}:
             raise TopicDeleted(topic=str(self.topic))
         self.incarnation = incarnation
-        if not subscription_id:
-            return
         if self.subscription_id not in {None, subscription_id}:
             raise SubscriptionNotFound(subscription=self.subscription)
         self.subscription_id = subscription_id
 
 
 class Prefetch:
-    """The same number for each segment."""
+    """A fixed limit on the messages buffered per segment."""
 
     def __init__(self, messages: int) -> None:
-        """Take the number; raises ValueError when it is not at least 1."""
         if messages < 1:
-            raise ValueError("prefetch_messages is not at least 1")
+            raise ValueError("prefetch_messages must be at least 1.")
         self._messages = messages
 
     @classmethod
-    def of(cls, given: int | Prefetch) -> Prefetch:
-        """Give what an option names; raises ValueError."""
-        return given if isinstance(given, Prefetch) else cls(given)
+    def of(cls, value: int | Prefetch) -> Prefetch:
+        return value if isinstance(value, Prefetch) else cls(value)
 
     @property
     def per_segment(self) -> int:
-        """Give how many messages of one segment may wait now."""
         return self._messages
 
     def within(self, permits: int) -> int:
-        """Give how many may wait now where a node's welcome tells what it permits at most; 0: no limit."""
+        """Return the per-segment limit, capped at the node's `permits` (0 means no cap)."""
         return min(self.per_segment, permits or self.per_segment)
 
 
 class SharedPrefetch(Prefetch):
-    """An even share of what the segments of several consumers may hold together, at least one each."""
+    """A total limit divided evenly among the segments of several consumers, at least one message each."""
 
     def __init__(self, messages: int) -> None:
         super().__init__(messages)
@@ -215,70 +215,69 @@ class SharedPrefetch(Prefetch):
 
     @property
     def per_segment(self) -> int:
-        """Give the share of one segment now."""
         return max(1, self._messages // max(1, self._total))
 
-    def note(self, consumer: object, segments: int) -> None:
-        """Note how many segments a consumer reads now; none when it is closed."""
+    def set_segment_count(self, consumer: object, segments: int) -> None:
+        """Record how many segments a consumer reads. Pass 0 when it closes."""
         self._total += segments - self._segments.pop(consumer, 0)
         if segments:
             self._segments[consumer] = segments
 
 
 def permits_due(prefetch: int, outstanding: int) -> int:
-    """Give the permits to grant now, so that `prefetch` may wait; 0 until half of these are used up."""
+    """Return the permits needed to refill `prefetch`, or 0 until half of it has been consumed."""
     permits = prefetch - outstanding
     return permits if permits > 0 and permits * 2 >= prefetch else 0
 
 
 @contextmanager
-def place_named(segment_id: int, base_offset: int) -> Iterator[None]:
-    """Read a batch that was delivered; raises BatchInvalid, which names its segment and first offset."""
+def locate_batch_errors(segment_id: int, base_offset: int) -> Iterator[None]:
+    """Add the segment and offset to a BatchInvalid error, so that an operator can skip the batch."""
     try:
         yield
     except BatchInvalid as error:
-        place = f"it lies in segment {segment_id} at offset {base_offset}"
-        raise BatchInvalid(problem=f"{error.fields['problem']} ({place})") from error
-
-
-Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
-"""A time is a `datetime` with a zone, or milliseconds since 1970."""
+        location = f"in segment {segment_id} at offset {base_offset}"
+        raise BatchInvalid(problem=f"{error.fields['problem']} ({location})") from error
 
 
 def registration(start: Start, *, kind: Literal["STREAM", "CHECKPOINT"] = "STREAM") -> Register:
-    """Give the frame that begins there; raises InvalidParameter."""
+    """Build the `register` frame for a start position, or raise InvalidParameter."""
     if isinstance(start, Checkpoint):
         return Register(kind=kind, checkpoint=checkpoint_body(start))
     if isinstance(start, datetime):
-        return Register(kind=kind, start_time_ms=_checked(_milliseconds(start)))
+        return Register(kind=kind, start_time_ms=_validate_time_ms(_to_unix_ms(start)))
     if isinstance(start, int):
-        return Register(kind=kind, start_time_ms=_checked(start))
+        return Register(kind=kind, start_time_ms=_validate_time_ms(start))
     if start not in ("earliest", "latest"):
-        raise InvalidParameter(parameter="start", value=start, problem="it is no start position")
+        raise InvalidParameter(
+            parameter="start", value=start, problem="use 'earliest', 'latest', a time or a checkpoint"
+        )
     return Register(kind=kind, initial_position=start)
 
 
 def checkpoint_body(checkpoint: Checkpoint) -> CheckpointBody:
-    """Give a checkpoint as it travels in frames."""
     positions = {str(segment_id): position for segment_id, position in checkpoint.positions.items()}
     return CheckpointBody(
         incarnation=checkpoint.incarnation, positions=positions, restored=checkpoint.restored
     )
 
 
-def checkpoint_of(body: CheckpointBody) -> Checkpoint:
-    """Read a checkpoint from a frame."""
+def parse_checkpoint_body(body: CheckpointBody) -> Checkpoint:
     positions = {int(key): position for key, position in body.positions.items()}
     return Checkpoint(body.incarnation, positions, body.restored)
 
 
-def _checked(time_ms: int) -> int:
+def _validate_time_ms(time_ms: int) -> int:
     if not 0 <= time_ms <= MAX_TIME_MS:
-        raise InvalidParameter(parameter="start", value=time_ms, problem="it is before 1970 or after 9999")
+        raise InvalidParameter(
+            parameter="start", value=time_ms, problem="the year must be between 1970 and 9999"
+        )
     return time_ms
 
 
-def _milliseconds(moment: datetime) -> int:
-    if moment.tzinfo is None:
-        raise InvalidParameter(parameter="start", value=moment.isoformat(), problem="it has no time zone")
-    return int(moment.timestamp() * 1000)
+def _to_unix_ms(timestamp: datetime) -> int:
+    if timestamp.tzinfo is None:
+        raise InvalidParameter(
+            parameter="start", value=timestamp.isoformat(), problem="the datetime must have a time zone"
+        )
+    return int(timestamp.timestamp() * 1000)

@@ -1,4 +1,4 @@
-"""What a producer holds before it is durable: entries, lanes of entries, and batches cut from them."""
+"""Pending messages and the rules for grouping them into batches."""
 
 from __future__ import annotations
 
@@ -11,28 +11,31 @@ from typing import Any
 from scalable.domain.errors import StreamBroken
 from scalable.domain.keyspace import HashRange
 from scalable.wire.records.batch import NO_SEQUENCE, Record
-from scalable.wire.records.deduplication import Mark, bounds
+from scalable.wire.records.deduplication import SequenceRange, bounds
 
 LENGTH_BYTES = 2
-"""Before each name and value of a property stands its length."""
+"""The length prefix of each property name and value."""
 ENTRY_OVERHEAD_BYTES = 200
-"""What an entry takes in memory beside its key, value and properties."""
+"""The estimated memory used by an entry in addition to its key, value and properties."""
 MAX_SPAN = 2**32 - 1
-"""How far apart the first and the last sequence of a batch may lie."""
+"""The largest allowed difference between sequence ids in one batch."""
 RECORDS_PER_SUB_BLOCK = 32
-"""How many records a sub-block has on average at least."""
-TRIED_AGAIN = frozenset(
+"""The minimum average number of records in a sub-block."""
+TRANSIENT_ERROR_CODES = frozenset(
     {"internal", "unavailable", "too_many_requests", "segment_store_missing", "no_leader", "lease_lost"}
 )
-"""Refusals that pass."""
+"""Transient errors after which a batch is retried with backoff."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class MessageId:
-    """Where a message lies: segment, offset within it, index within its batch.
+    """The location of a stored message.
 
-    The offset is -1 when an earlier attempt had stored the message and its place is not known. `duplicate`:
-    a message with this sequence was stored before, and nothing was stored now.
+    Attributes:
+        segment_id: The segment that holds the message.
+        offset: The offset in the segment, or -1 for a duplicate whose original offset is unknown.
+        index: The index of the message in its batch.
+        duplicate: Whether this sequence id was already stored, so that nothing was written.
     """
 
     segment_id: int
@@ -42,23 +45,25 @@ class MessageId:
 
 
 def utf8_size(text: str) -> int:
-    """Give the bytes of a text in UTF-8."""
     return len(text) if text.isascii() else len(text.encode())
 
 
 def properties_size(properties: Mapping[str, str]) -> int:
-    """Give the bytes of properties in a batch, their lengths included."""
+    """Return the encoded size in bytes, including length prefixes."""
     texts = (text for pair in properties.items() for text in pair)
     return sum(utf8_size(text) + LENGTH_BYTES for text in texts)
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """One message on its way: `hash16` routes it.
+    """A message that the server has not confirmed yet.
 
-    The sequence is given when a batch is first cut, or (`numbered`) by the application. A `doubtful` one was
-    sent, and nobody knows whether it is stored. `handle` is whatever waits for the outcome. Consumers of
-    QUEUE subscriptions get it at `deliver_at_ms`; 0: at once.
+    Attributes:
+        hash16: The hash that selects the segment.
+        handle: The future that receives the result.
+        sequence: Assigned when the entry is first batched, unless `explicit_sequence` is set.
+        maybe_stored: Whether the entry was sent with an unknown result.
+        deliver_at_ms: The earliest delivery time on QUEUE subscriptions; 0 for no delay.
     """
 
     key: str | None
@@ -69,11 +74,11 @@ class Entry:
     event_time_ms: int = 0
     added_at: float = 0.0
     sequence: int = NO_SEQUENCE
-    numbered: bool = False
-    doubtful: bool = False
+    explicit_sequence: bool = False
+    maybe_stored: bool = False
     deliver_at_ms: int = 0
     size: int = field(init=False)
-    """The bytes that the entry takes in memory, and at most in a batch."""
+    """The estimated size in memory, in bytes. Also an upper bound on the encoded size."""
 
     def __post_init__(self) -> None:
         extra = 0
@@ -83,22 +88,20 @@ class Entry:
 
     @property
     def is_new(self) -> bool:
-        """Tell whether it cannot be stored: a number of the producer's own that never arrived."""
-        return not (self.doubtful or self.numbered)
+        """Whether the server cannot have stored this entry before."""
+        return not (self.maybe_stored or self.explicit_sequence)
 
     @property
     def keyless(self) -> bool:
-        """Tell whether the message has no key."""
         return self.key is None
 
     def record(self) -> Record:
-        """Give what goes into the batch."""
         return Record(self.key, self.value, self.sequence, self.event_time_ms, self.properties)
 
 
 @dataclass(slots=True, eq=False)
 class Batch:
-    """Entries that are sent together to one segment; `restart` mends a stream that broke at the server."""
+    """Entries sent together to one segment. `restart` resumes the stream after a send error."""
 
     segment_id: int
     entries: list[Entry]
@@ -106,46 +109,54 @@ class Batch:
     restart: bool = False
 
     def halves(self) -> list[Batch]:
-        """Cut it in two; raises ValueError for a single entry."""
+        """Split the batch in two."""
         middle = len(self.entries) // 2
         if not middle:
-            raise ValueError("a single entry has no halves")
+            raise ValueError("Cannot split a batch with a single entry.")
         parts = self.entries[:middle], self.entries[middle:]
         return [Batch(self.segment_id, part) for part in parts]
 
-    def doubt(self) -> None:
-        """Note that nobody knows whether it is stored."""
+    def mark_maybe_stored(self) -> None:
         for entry in self.entries:
-            entry.doubtful = True
+            entry.maybe_stored = True
 
-    def note_refusal(self, code: str, refusal: Mapping[str, Any]) -> None:
-        """Doubt whether it is stored after a failure that may have come with its commit, or its group's.
+    def record_error(self, code: str, error: Mapping[str, Any]) -> None:
+        """Mark the batch as possibly stored if the error may have occurred during the commit.
 
-        The server stores several batches by one commit, and names the failure for the first of them only.
+        The server commits batches in groups. It reports the cause for the first batch and `stream_broken`
+        for the rest.
         """
-        broken_by = refusal.get("fields", {}).get("problem") if code == StreamBroken.code else code
-        if broken_by in TRIED_AGAIN:
-            self.doubt()
+        broken_by = error.get("fields", {}).get("problem") if code == StreamBroken.code else code
+        if broken_by in TRANSIENT_ERROR_CODES:
+            self.mark_maybe_stored()
 
     @property
     def deliver_at_ms(self) -> int:
-        """Give from when its messages are due; 0 for at once."""
+        """The delivery time shared by all entries; 0 for no delay."""
         return self.entries[0].deliver_at_ms
 
     @property
     def first_sequence(self) -> int:
-        """Give the lowest sequence."""
         return self.entries[0].sequence
 
     @property
     def keyless_hash(self) -> int | None:
-        """Give the hash that routes a keyless batch; None for a keyed one."""
+        """The routing hash of a keyless batch, or None for a keyed one."""
         return self.entries[0].hash16 if self.entries[0].keyless else None
 
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """When a batch is full, and how long a message waits for company; raises ValueError out of its bounds."""
+    """A producer sends a batch as soon as it reaches one of these limits.
+
+    Attributes:
+        max_records: The number of messages, at least 1.
+        max_bytes: The uncompressed size, at least 1. A larger message is sent on its own.
+        linger_seconds: How long the oldest message may wait for the batch to fill.
+
+    Raises:
+        ValueError: A limit is out of range.
+    """
 
     max_records: int = 1_000
     max_bytes: int = 256 * 1024
@@ -153,13 +164,13 @@ class BatchLimits:
 
     def __post_init__(self) -> None:
         if min(self.max_records, self.max_bytes) < 1:
-            raise ValueError("max_records and max_bytes: one is not at least 1")
-        if not 0 <= self.linger_seconds < inf:  # NaN, too
-            raise ValueError(f"linger_seconds is not a finite number from 0: {self.linger_seconds}")
+            raise ValueError("max_records and max_bytes must be at least 1.")
+        if not 0 <= self.linger_seconds < inf:  # also rejects NaN
+            raise ValueError(f"linger_seconds must be finite and at least 0, got {self.linger_seconds}.")
 
 
-class Lane:
-    """Entries without sequence in the order of their keys' messages; batches are cut from the front."""
+class EntryQueue:
+    """A FIFO queue of unsent entries from which batches are taken."""
 
     def __init__(self) -> None:
         self._entries: deque[Entry] = deque()
@@ -170,43 +181,39 @@ class Lane:
 
     @property
     def oldest_at(self) -> float:
-        """Give when the first entry was added."""
+        """The time at which the first entry was added."""
         return self._entries[0].added_at
 
     @property
-    def is_numbered(self) -> bool:
-        """Tell whether the application gave the numbers of its entries."""
-        return self._entries[0].numbered
+    def has_explicit_sequences(self) -> bool:
+        return self._entries[0].explicit_sequence
 
     def push(self, entry: Entry) -> None:
-        """Add behind all others."""
         self._entries.append(entry)
         self._bytes += entry.size
 
     def push_before(self, entries: Sequence[Entry]) -> None:
-        """Add in front of all others, keeping the order of the new ones."""
+        """Insert entries at the front, preserving their order."""
         self._entries.extendleft(reversed(entries))
         self._bytes += sum(entry.size for entry in entries)
 
     def is_full(self, limits: BatchLimits) -> bool:
-        """Tell whether a whole batch can be cut."""
         return len(self._entries) >= limits.max_records or self._bytes >= limits.max_bytes
 
     def take(self, limits: BatchLimits) -> list[Entry]:
-        """Remove and give the entries of the next batch, at least one."""
+        """Remove and return the entries of the next batch."""
         taken: list[Entry] = []
-        room = limits.max_bytes
+        remaining_bytes = limits.max_bytes
         while self._entries and len(taken) < limits.max_records:
             size = self._entries[0].size
-            if taken and (size > room or not _share_batch(taken[0], self._entries[0])):
+            if taken and (size > remaining_bytes or not _can_share_batch(taken[0], self._entries[0])):
                 break
             taken.append(self._entries.popleft())
             self._bytes -= size
-            room -= size
+            remaining_bytes -= size
         return taken
 
     def take_all(self) -> list[Entry]:
-        """Remove and give everything."""
         taken = list(self._entries)
         self._entries.clear()
         self._bytes = 0
@@ -214,27 +221,32 @@ class Lane:
 
 
 def sub_block_starts(entry_bucket_splits: Sequence[int], records: int) -> Sequence[int]:
-    """Choose where the sub-blocks of a batch begin: at entry buckets, so that each has enough records.
+    """Choose the bucket boundaries at which to divide a batch into sub-blocks.
 
-    Sub-blocks of few records cost more time and space than a co-owner saves by not getting its neighbours'.
+    Small batches use fewer boundaries, because a tiny sub-block costs more than it saves a key-shared
+    consumer.
     """
     step = -(-RECORDS_PER_SUB_BLOCK * (len(entry_bucket_splits) + 1) // records)
     return entry_bucket_splits[step - 1 :: step]
 
 
-def is_duplicate(entry: Entry, marks: Sequence[Mark]) -> bool:
-    """Tell whether the marks of a segment say that an entry is stored."""
-    place = HashRange(entry.hash16, entry.hash16)
-    return entry.sequence <= bounds(marks, place)[1]
+def is_duplicate(entry: Entry, last_sequences: Sequence[SequenceRange]) -> bool:
+    """Return whether the segment's deduplication state shows that the entry is stored."""
+    point = HashRange(entry.hash16, entry.hash16)
+    return entry.sequence <= bounds(last_sequences, point)[1]
 
 
-def cut(
-    entries: Iterable[Entry], segment_id: int, limits: BatchLimits, marks: Sequence[Mark] = ()
+def make_batches(
+    entries: Iterable[Entry],
+    segment_id: int,
+    limits: BatchLimits,
+    last_sequences: Sequence[SequenceRange] = (),
 ) -> Iterator[Batch]:
-    """Cut entries of ascending sequence into batches that the server accepts.
+    """Group entries, sorted by sequence id, into batches that the server will accept.
 
-    Keyed and keyless entries, and keyless ones of different hashes, never share a batch. The span of hashes
-    of a batch overlaps no mark at or above its first sequence, else the server would have to refuse it.
+    A batch is either keyed, or keyless with a single hash. Its hash span must not overlap a range in
+    `last_sequences` that has reached its first sequence id, or it would be rejected as a partial
+    duplicate.
     """
     batch: list[Entry] = []
     span = HashRange(0, 0)
@@ -242,7 +254,9 @@ def cut(
     for entry in entries:
         full = len(batch) >= limits.max_records or size + entry.size > limits.max_bytes
         wider = _widen(span, entry) if batch else HashRange(entry.hash16, entry.hash16)
-        if batch and (full or not _share_batch(batch[0], entry) or _meets_mark(batch[0], wider, marks)):
+        if batch and (
+            full or not _can_share_batch(batch[0], entry) or _overlaps_stored(batch[0], wider, last_sequences)
+        ):
             yield Batch(segment_id, batch)
             batch, size, wider = [], 0, HashRange(entry.hash16, entry.hash16)
         batch.append(entry)
@@ -256,14 +270,16 @@ def _widen(span: HashRange, entry: Entry) -> HashRange:
     return HashRange(min(span.start, entry.hash16), max(span.end, entry.hash16))
 
 
-def _share_batch(first: Entry, entry: Entry) -> bool:
+def _can_share_batch(first: Entry, entry: Entry) -> bool:
     if first.deliver_at_ms != entry.deliver_at_ms or entry.sequence - first.sequence > MAX_SPAN:
         return False
     if first.keyless or entry.keyless:
-        alike = first.hash16 == entry.hash16 or (not entry.numbered and entry.sequence == NO_SEQUENCE)
-        return first.keyless and entry.keyless and alike
+        same_route = first.hash16 == entry.hash16 or (
+            not entry.explicit_sequence and entry.sequence == NO_SEQUENCE
+        )
+        return first.keyless and entry.keyless and same_route
     return True
 
 
-def _meets_mark(first: Entry, span: HashRange, marks: Sequence[Mark]) -> bool:
-    return bool(marks) and bounds(marks, span)[1] >= first.sequence
+def _overlaps_stored(first: Entry, span: HashRange, last_sequences: Sequence[SequenceRange]) -> bool:
+    return bool(last_sequences) and bounds(last_sequences, span)[1] >= first.sequence

@@ -1,4 +1,4 @@
-"""A bound on what a producer holds in memory: senders wait in line while it is used up."""
+"""Backpressure for producers: limit the memory held by pending messages."""
 
 from __future__ import annotations
 
@@ -7,25 +7,24 @@ from collections import deque
 
 
 class MemoryLimiter:
-    """Bytes and messages that may be held at once; waiters are served in the order in which they came."""
+    """A first-in, first-out semaphore that counts both bytes and messages."""
 
     def __init__(self, *, max_bytes: int, max_messages: int) -> None:
-        """Raises ValueError for a bound below 1, under which only one message at a time would be held."""
         if min(max_bytes, max_messages) < 1:
-            raise ValueError("max_pending_bytes and max_pending_messages: one is not at least 1")
+            raise ValueError("max_pending_bytes and max_pending_messages must be at least 1.")
         self._max_bytes, self._max_messages = max_bytes, max_messages
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._failure: Exception | None = None
-        self._called = 0
-        """Those that were let in but did not run since: whoever comes now must not overtake them."""
+        self._admitted = 0
+        """Waiters that were admitted but have not resumed yet. New callers must not overtake them."""
         self.used_bytes = 0
         self.used_messages = 0
 
-    async def take(self, size: int) -> None:
-        """Wait for room for one message; one that is larger than the whole room gets it alone."""
+    async def acquire(self, size: int) -> None:
+        """Reserve capacity for one message. An oversized message is admitted when nothing else is pending."""
         self._raise_failure()
-        if not self._waiting and not self._called and self._fits(size):
-            self._use(size)
+        if not self._waiting and not self._admitted and self._fits(size):
+            self._reserve(size)
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((size, waiter))
@@ -34,20 +33,19 @@ class MemoryLimiter:
         except asyncio.CancelledError:
             self._abandon(size, waiter)
             raise
-        self._called -= 1
-        if self._failure is not None:  # since it was let in: nobody takes the message any more
-            self.give(size)
+        self._admitted -= 1
+        if self._failure is not None:  # The producer failed after this waiter was admitted.
+            self.release(size)
         self._raise_failure()
-        self._serve()
+        self._admit_waiters()
 
-    def give(self, size: int) -> None:
-        """Return the room of one message."""
+    def release(self, size: int) -> None:
         self.used_bytes -= size
         self.used_messages -= 1
-        self._serve()
+        self._admit_waiters()
 
     def fail(self, error: Exception) -> None:
-        """Refuse all that wait and all that come."""
+        """Raise `error` in all current and future waiters."""
         self._failure = error
         while self._waiting:
             _, waiter = self._waiting.popleft()
@@ -63,23 +61,23 @@ class MemoryLimiter:
             return True
         return self.used_bytes + size <= self._max_bytes and self.used_messages < self._max_messages
 
-    def _use(self, size: int) -> None:
+    def _reserve(self, size: int) -> None:
         self.used_bytes += size
         self.used_messages += 1
 
-    def _serve(self) -> None:
+    def _admit_waiters(self) -> None:
         while self._waiting and self._fits(self._waiting[0][0]):
             size, waiter = self._waiting.popleft()
             if not waiter.done():
-                self._use(size)
-                self._called += 1
+                self._reserve(size)
+                self._admitted += 1
                 waiter.set_result(None)
 
     def _abandon(self, size: int, waiter: asyncio.Future[None]) -> None:
-        """A waiter that was cancelled gives its room back if it had been served, else leaves the line."""
+        """Remove a cancelled waiter, releasing its capacity if it was already admitted."""
         if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
-            self._called -= 1
-            self.give(size)
+            self._admitted -= 1
+            self.release(size)
         else:
             self._waiting = deque(item for item in self._waiting if item[1] is not waiter)
-            self._serve()
+            self._admit_waiters()

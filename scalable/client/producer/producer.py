@@ -1,4 +1,4 @@
-"""The producer: keyed and keyless messages into whatever segments the topic has at the moment."""
+"""The asyncio producer."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, Literal, Unpack
+from typing import Any, Literal
 
 import msgspec
 
@@ -19,16 +20,16 @@ from scalable.client.connection import (
     ConnectionLost,
     ServiceAddress,
     Urls,
-    error_of,
-    first_to_end,
-    keep_running,
+    error_from_frame,
     logger,
     open_connection,
+    race,
+    run_with_retries,
 )
-from scalable.client.producer.accumulator import MessageAccumulator, Settled
+from scalable.client.producer.accumulator import MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
 from scalable.client.producer.memory_limit import MemoryLimiter
-from scalable.client.producer.validation import MessageLimits, MessageOptions, Numbering, codec_of, make_entry
+from scalable.client.producer.validation import MessageLimits, SequenceValidator, make_entry, parse_codec
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
     PermitsExceeded,
@@ -38,7 +39,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PARTS,
     PROTOCOL_VERSION,
     ErrorFrame,
@@ -54,16 +55,29 @@ from scalable.wire.records.batch import NO_SEQUENCE, encode_batch
 
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000
-SUBMITS_PER_TURN = 200
+MAX_SUBMITS_WITHOUT_YIELD = 200
 
 
 class AsyncProducer:
-    """Sends messages to a topic; use it as `async with Producer(url, topic, token) as producer`.
+    """Publishes messages to a topic.
 
-    Messages of one key stay in order, whatever splits, merges and reconnects happen between. `send` waits
-    until the message is durable, `submit` only until there is room for it. What was sent again is recognised
-    by (name, sequence), so nothing is stored twice; the application may give the sequences. One producer at
-    a time may use a name: of two, one ends by StreamBroken. Options out of bounds raise ValueError.
+    Messages with the same key are stored in order, even across splits, merges and reconnects (PIP-460).
+    The server deduplicates retries by producer name and sequence id.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        token: The bearer token.
+        name: The producer name; random by default. If two running producers share a name, one fails with
+            `StreamBroken`.
+        limits: The batch size and linger time.
+        max_pending_bytes: Sending waits while unconfirmed messages use this much memory.
+        max_pending_messages: Sending waits while this many messages are unconfirmed.
+        compression: The codec applied to each batch.
+
+    Raises:
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -80,56 +94,66 @@ class AsyncProducer:
     ) -> None:
         self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
         self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
-        self._endpoint = ServiceAddress(url, token)
-        self._codec = codec_of(compression)
-        self._numbering = Numbering()
-        self._outbox = MessageAccumulator(limits or BatchLimits(), producer=self.name)
-        self._room = MemoryLimiter(max_bytes=max_pending_bytes, max_messages=max_pending_messages)
-        self._watch = AsyncTopologyWatch(
-            self._endpoint, self.topic, client=self.name, on_change=self._reroute
-        )
+        self._address = ServiceAddress(url, token)
+        self._codec = parse_codec(compression)
+        self._sequences = SequenceValidator()
+        self._accumulator = MessageAccumulator(limits or BatchLimits(), producer=self.name)
+        self._memory = MemoryLimiter(max_bytes=max_pending_bytes, max_messages=max_pending_messages)
+        self._watch = AsyncTopologyWatch(self._address, self.topic, client=self.name, on_change=self._reroute)
         self._routes: Topology | None = None
         self._wake = asyncio.Event()
         self._backoff = Backoff()
-        self._undelivered: dict[Entry, None] = {}
+        self._pending: dict[Entry, None] = {}
         self._delivered = asyncio.Event()
         self._limits = MessageLimits(0, 0)
         self._last_sequence = NO_SEQUENCE
-        self._unsent_turns = 0
+        self._submits_since_yield = 0
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
         self._closing = self._abandoned = False
         self._failure: Exception | None = None
-        self._goodbye = ConnectionLost(1000, "the producer was closed")
+        self._closed_error = ConnectionLost(1000, "the producer was closed")
 
     @property
     def topology(self) -> Topology | None:
-        """The newest layout that the producer routes by."""
+        """The layout currently used to route messages."""
         return self._routes
 
     @property
     def pending_messages(self) -> int:
-        """Count the messages that are not durable yet."""
-        return self._room.used_messages
+        """The number of messages that the server has not confirmed yet."""
+        return self._memory.used_messages
 
     @property
     def pending_bytes(self) -> int:
-        """Count the bytes that are held for messages that are not durable yet."""
-        return self._room.used_bytes
+        """The estimated memory used by unconfirmed messages."""
+        return self._memory.used_bytes
 
     @property
     def last_sequence(self) -> int:
-        """The highest sequence that was stored under this name before the producer started; -1 for none.
+        """The highest sequence id stored under this name when the producer started, or -1.
 
-        An application that numbers its messages sends again, in their order, those that it does not know to
-        be stored, and goes on above this number. What is stored already is acknowledged as a duplicate.
+        Lower ids may be missing. After a crash, resend all unconfirmed messages in order; the server
+        ignores those that it already has.
         """
         return self._last_sequence
 
-    # Life
+    # Lifecycle
 
     async def start(self, timeout_seconds: float = 30.0) -> None:
-        """Connect; raises TopicNotFound, Unauthenticated, Forbidden, ConnectionLost, TimeoutError."""
+        """Fetch the topic's layout and connect.
+
+        Args:
+            timeout_seconds: How long to keep trying to connect.
+
+        Raises:
+            TopicNotFound: The topic does not exist.
+            Unauthenticated: The token was rejected.
+            Forbidden: The token's role lacks the required permission.
+            ConnectionLost: No node could be reached in time.
+            TimeoutError: The node did not respond in time.
+            RuntimeError: The producer was already started.
+        """
         require_new("producer", started=self._task is not None, ended=self._closing)
         await self._watch.start(timeout_seconds)
         self._welcomed = asyncio.get_running_loop().create_future()
@@ -146,7 +170,7 @@ class AsyncProducer:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if error is None:
             await self.close()
@@ -154,15 +178,22 @@ class AsyncProducer:
             await self._stop()
 
     async def close(self, timeout_seconds: float = 60.0) -> None:
-        """Deliver what was taken in, then disconnect; raises what made that impossible, TimeoutError.
+        """Flush pending messages and disconnect.
 
-        Closing one that is closed already does nothing, unless messages were left behind then.
+        Closing again has no effect, unless the first call left messages unsent.
+
+        Args:
+            timeout_seconds: How long to wait for pending messages.
+
+        Raises:
+            TimeoutError: Some messages were not confirmed in time. They may still have been stored.
+            ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
         self._closing = True
         try:
             await self.flush(timeout_seconds)
         except ConnectionLost as error:
-            if error is not self._goodbye or self._abandoned:
+            if error is not self._closed_error or self._abandoned:
                 raise
         finally:
             await self._stop()
@@ -173,40 +204,97 @@ class AsyncProducer:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         await self._watch.close()
-        self._fail(self._goodbye)
+        self._fail(self._closed_error)
 
     # Sending
 
-    async def send(self, key: str | None, value: bytes, **options: Unpack[MessageOptions]) -> MessageId:
-        """Send a message and wait until it is durable; the options are those of `MessageOptions`.
+    async def send(
+        self,
+        key: str | None,
+        value: bytes,
+        *,
+        properties: Mapping[str, str] | None = None,
+        event_time_ms: int = 0,
+        sequence: int | None = None,
+        deliver_at: datetime | None = None,
+        deliver_after: timedelta | None = None,
+    ) -> MessageId:
+        """Publish a message and wait until it is stored durably.
 
-        Raises MessageTooLarge, BatchInvalid (the key, the value or an option), BatchTooLarge (more than the
-        server takes, with its many properties), and what ended the producer, as TopicDeleted.
+        Args:
+            key: The routing key, at most 65,535 bytes. Messages without one are spread over all segments.
+            value: The payload. With the properties, it must fit the server's limit (5 MiB by default).
+            properties: Application metadata. Each name and value may have up to 65,535 bytes.
+            event_time_ms: When the event occurred, as Unix time in milliseconds.
+            sequence: An increasing id, used to deduplicate across restarts. Set it on all of a producer's
+                messages or on none.
+            deliver_at: Withhold the message from QUEUE subscriptions until this aware `datetime`. Other
+                subscriptions receive it immediately.
+            deliver_after: The same as a delay from now. Cannot be combined with `deliver_at`.
+
+        Returns:
+            The segment and offset of the stored message.
+
+        Raises:
+            BatchInvalid: An argument has an invalid type or value.
+            MessageTooLarge: The message exceeds the server's size limit.
+            BatchTooLarge: The encoded message exceeds the server's batch size limit.
+            ConnectionLost: The producer is closed.
+            ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
-        delivered = await self.submit(key, value, **options)
+        delivered = await self.submit(
+            key,
+            value,
+            properties=properties,
+            event_time_ms=event_time_ms,
+            sequence=sequence,
+            deliver_at=deliver_at,
+            deliver_after=deliver_after,
+        )
         return await delivered
 
     async def submit(
-        self, key: str | None, value: bytes, **options: Unpack[MessageOptions]
+        self,
+        key: str | None,
+        value: bytes,
+        *,
+        properties: Mapping[str, str] | None = None,
+        event_time_ms: int = 0,
+        sequence: int | None = None,
+        deliver_at: datetime | None = None,
+        deliver_after: timedelta | None = None,
     ) -> asyncio.Future[MessageId]:
-        """Take a message in and give a future of its id; waits while `max_pending_*` is used up.
+        """Queue a message without waiting for it to be stored.
 
-        Messages of a key are delivered in the order in which their calls were made. Raises as `send`.
+        The call waits only while `max_pending_bytes` or `max_pending_messages` is reached. The arguments
+        and exceptions are those of `send`.
+
+        Returns:
+            A future that resolves to the message id, or fails with the server's error.
         """
         self._require_open()
-        sequence = options.get("sequence")
-        self._numbering.check(sequence)
+        self._sequences.check(sequence)
         handle = asyncio.get_running_loop().create_future()
-        entry = make_entry(key, value, handle=handle, limits=self._limits, **options)
-        with self._numbering.using(sequence):
-            await self._room.take(entry.size)
+        entry = make_entry(
+            key,
+            value,
+            handle=handle,
+            limits=self._limits,
+            properties=properties,
+            event_time_ms=event_time_ms,
+            sequence=sequence,
+            deliver_at=deliver_at,
+            deliver_after=deliver_after,
+        )
+        with self._sequences.using(sequence):
+            await self._memory.acquire(entry.size)
         entry.added_at = _now()
-        self._undelivered[entry] = None
-        self._outbox.add(entry)
+        self._pending[entry] = None
+        self._accumulator.add(entry)
         self._wake.set()
-        self._unsent_turns += 1
-        if self._unsent_turns >= SUBMITS_PER_TURN:
-            # A caller that never waits for anything else must not keep the socket's tasks from running.
+        self._submits_since_yield += 1
+        if self._submits_since_yield >= MAX_SUBMITS_WITHOUT_YIELD:
+            # Yield, so that a tight submit loop cannot starve the socket's tasks.
             await asyncio.sleep(0)
         future: asyncio.Future[MessageId] = entry.handle
         return future
@@ -215,29 +303,37 @@ class AsyncProducer:
         if self._failure is not None:
             raise self._failure
         if self._closing or self._task is None:
-            raise RuntimeError("the producer is not open")
+            raise RuntimeError("The producer is not open. Send only between start() and close().")
 
     async def flush(self, timeout_seconds: float | None = None) -> None:
-        """Wait until all that was taken in before this call is settled; raises what ended the producer."""
-        last = next(reversed(self._undelivered), None)
-        self._outbox.urge(_now())
+        """Wait until every message submitted so far is stored or rejected.
+
+        Args:
+            timeout_seconds: How long to wait. `None` waits indefinitely.
+
+        Raises:
+            TimeoutError: Some messages were not confirmed in time. They remain pending.
+            ScalableError: The producer has failed, for example with `TopicDeleted`.
+        """
+        last = next(reversed(self._pending), None)
+        self._accumulator.flush(_now())
         self._wake.set()
         async with time_limit(timeout_seconds):
-            while last is not None and self._is_before(last) and self._failure is None:
+            while last is not None and self._has_pending_up_to(last) and self._failure is None:
                 await self._delivered.wait()
         if self._failure is not None:
             raise self._failure
 
-    def _is_before(self, last: Entry) -> bool:
-        """Tell whether an entry that was added no later than `last` is still undelivered."""
-        oldest = next(iter(self._undelivered), None)
+    def _has_pending_up_to(self, last: Entry) -> bool:
+        """Return whether `last` or any earlier entry is still pending."""
+        oldest = next(iter(self._pending), None)
         return oldest is not None and oldest.added_at <= last.added_at
 
-    # The socket
+    # Connection
 
     async def _run(self) -> None:
         try:
-            await keep_running(self._session, backoff=self._backoff, what=f"producer {self.name}")
+            await run_with_retries(self._session, backoff=self._backoff, label=f"producer {self.name}")
         except TopicNotFound as error:
             known = self._welcomed is not None and self._welcomed.done()
             self._fail(TopicDeleted(topic=str(self.topic)) if known else error)
@@ -246,37 +342,41 @@ class AsyncProducer:
 
     async def _session(self) -> None:
         known = self._watch.current
-        life = None if known is None else known.incarnation
-        hello = Hello(protocol=PROTOCOL_VERSION, client="python", producer=self.name, incarnation=life)
-        connection = await open_connection(self._endpoint, "produce", self.topic, hello=hello)
+        incarnation = None if known is None else known.incarnation
+        hello = Hello(protocol=PROTOCOL_VERSION, client="python", producer=self.name, incarnation=incarnation)
+        connection = await open_connection(self._address, "produce", self.topic, hello=hello)
         try:
-            self._adopt(connection)
-            await first_to_end(self._send_batches(connection), self._take_answers(connection), self._follow())
+            self._on_welcome(connection)
+            await race(
+                self._send_batches(connection),
+                self._receive_responses(connection),
+                self._propagate_watch_failure(),
+            )
         finally:
-            self._outbox.on_connection_lost()
+            self._accumulator.on_connection_lost()
             await connection.close()
 
-    def _adopt(self, connection: Connection) -> None:
+    def _on_welcome(self, connection: Connection) -> None:
         welcome = connection.welcome
         self._limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
-        self._outbox.bound_batches(welcome.max_message_bytes)
+        self._accumulator.limit_batch_size(welcome.max_message_bytes)
         if self._welcomed is not None and not self._welcomed.done():
             self._last_sequence = welcome.last_sequence
-            self._outbox.resume_after(welcome.last_sequence)
+            self._accumulator.resume_after(welcome.last_sequence)
             self._welcomed.set_result(None)
-        self._outbox.check_stored(welcome.last_sequence)
+        self._accumulator.check_name_conflict(welcome.last_sequence)
         self._backoff.reset()
 
-    async def _follow(self) -> None:
-        """End with the watch: without a layout nothing can be routed."""
+    async def _propagate_watch_failure(self) -> None:
+        """Raise when the topology watch fails, since routing depends on it."""
         await self._watch.wait_for(lambda _: False)
 
     async def _send_batches(self, connection: Connection) -> None:
         permits = connection.welcome.permits
         while True:
             self._wake.clear()
-            self._unsent_turns = 0
-            batch = self._outbox.take(_now(), permits)
+            self._submits_since_yield = 0
+            batch = self._accumulator.take(_now(), permits)
             if batch is None:
                 await self._wait_for_work(permits)
             else:
@@ -284,7 +384,7 @@ class AsyncProducer:
 
     async def _wait_for_work(self, permits: int) -> None:
         now = _now()
-        due = self._outbox.next_due(now) if self._outbox.in_flight_count < permits else None
+        due = self._accumulator.next_due(now) if self._accumulator.in_flight_count < permits else None
         wait_seconds = None if due is None else max(0.0, due - now)
         with suppress(TimeoutError):
             async with time_limit(wait_seconds):
@@ -299,78 +399,80 @@ class AsyncProducer:
             keyless_hash=batch.keyless_hash,
             deliver_at_ms=batch.deliver_at_ms,
         )
-        parts = self._parts_of(batch)
+        parts = self._count_by_part(batch)
         return encode_publish(Publish(batch.request_id, batch.segment_id, batch.restart, data, parts))
 
-    def _segment_of(self, batch: Batch) -> SegmentFrame | None:
+    def _find_segment(self, batch: Batch) -> SegmentFrame | None:
         return None if self._routes is None else self._routes.segments.get(batch.segment_id)
 
     def _bucket_starts(self, batch: Batch) -> Sequence[int]:
-        segment = self._segment_of(batch)
+        segment = self._find_segment(batch)
         return () if segment is None else sub_block_starts(segment.entryBucketSplits, len(batch.entries))
 
-    def _parts_of(self, batch: Batch) -> tuple[int, ...] | None:
-        """Count a batch by 1/32 of its segment's range, for the map; keyless messages count evenly."""
-        segment = self._segment_of(batch)
+    def _count_by_part(self, batch: Batch) -> tuple[int, ...] | None:
+        """Count a batch's messages per 1/32 of the segment's range, spreading keyless ones evenly."""
+        segment = self._find_segment(batch)
         if segment is None:
             return None
         hash_range = HashRange(segment.start, segment.end)
         if batch.keyless_hash is None:
             return count_parts(hash_range, [entry.hash16 for entry in batch.entries])
-        each, more = divmod(len(batch.entries), PARTS)
-        return tuple(each + (part < more) for part in range(PARTS))
+        per_part, remainder = divmod(len(batch.entries), PARTS)
+        return tuple(per_part + (part < remainder) for part in range(PARTS))
 
-    async def _take_answers(self, connection: Connection) -> None:
+    async def _receive_responses(self, connection: Connection) -> None:
         while True:
             frame = await connection.receive()
             if isinstance(frame, Receipt):
-                self._settle(self._on_receipt(frame))
+                self._complete(self._on_receipt(frame))
             elif isinstance(frame, SendError):
-                self._settle(self._on_refused(frame))
+                self._complete(self._on_send_error(frame))
             elif isinstance(frame, ErrorFrame):
-                # A close with the error's code follows where the connection is broken.
-                logger.warning("producer %s: %s", self.name, error_of(frame))
+                # If the error is fatal, the server closes the socket next.
+                logger.warning("producer %s: %s", self.name, error_from_frame(frame))
 
-    def _on_receipt(self, frame: Receipt) -> list[Settled]:
-        return self._outbox.on_receipt(
+    def _on_receipt(self, frame: Receipt) -> list[SendResult]:
+        return self._accumulator.on_receipt(
             frame.segment_id, frame.request_id, frame.base_offset, duplicate=frame.duplicate
         )
 
-    def _on_refused(self, frame: SendError) -> list[Settled]:
+    def _on_send_error(self, frame: SendError) -> list[SendResult]:
         body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
         if frame.code == PermitsExceeded.code:
             raise error_from_json(body)
-        settled = self._outbox.on_refused(frame.segment_id, frame.request_id, frame.code, body, _now())
+        completed = self._accumulator.on_send_error(
+            frame.segment_id, frame.request_id, frame.code, body, _now()
+        )
         if frame.fields.get("successors"):
-            self._go_on_to(frame.fields)
-        return settled
+            self._route_to_successors(frame.fields)
+        return completed
 
-    def _go_on_to(self, fields: Mapping[str, Any]) -> None:
-        """Route by what came of a sealed segment, without waiting for the watch."""
+    def _route_to_successors(self, fields: Mapping[str, Any]) -> None:
+        """Route to the successors named in a send error, without waiting for the watch."""
         successors = msgspec.convert(fields["successors"], list[SegmentFrame])
-        after = with_successors(self._routes, fields["epoch"], successors) if self._routes else None
-        if after is not None:
-            self._reroute(after)
+        updated = with_successors(self._routes, fields["epoch"], successors) if self._routes else None
+        if updated is not None:
+            self._reroute(updated)
 
     def _reroute(self, topology: Topology) -> None:
-        """Follow a layout, unless a refusal told of a later one already."""
+        """Apply a layout, unless a send error has already supplied a newer one."""
         if self._routes is None or topology.epoch >= self._routes.epoch:
             self._routes = topology
-            self._outbox.set_topology(topology)
+            self._accumulator.set_topology(topology)
             self._wake.set()
 
-    # Outcomes
+    # Results
 
-    def _settle(self, outcomes: list[Settled]) -> None:
-        for settled in outcomes:
-            self._finish(settled.entry, settled.result)
+    def _complete(self, outcomes: list[SendResult]) -> None:
+        for completed in outcomes:
+            self._finish(completed.entry, completed.result)
         self._wake.set()
         self._delivered.set()
         self._delivered = asyncio.Event()
 
     def _finish(self, entry: Entry, result: MessageId | Exception) -> None:
-        del self._undelivered[entry]
-        self._room.give(entry.size)
+        del self._pending[entry]
+        self._memory.release(entry.size)
         future: asyncio.Future[MessageId] = entry.handle
         if future.done():
             return
@@ -380,20 +482,20 @@ class AsyncProducer:
             future.set_exception(result)
 
     def _fail(self, error: Exception) -> None:
-        """End for good: all that wait get the error."""
+        """Stop permanently and fail all pending messages with `error`."""
         if self._failure is None:
             self._failure = error
             if not isinstance(error, ConnectionLost):
-                logger.error("producer %s ended: %s", self.name, error)
+                logger.error("Producer %s failed: %s", self.name, error)
         if self._welcomed is not None and not self._welcomed.done():
             self._welcomed.set_exception(error)
             self._welcomed.exception()
-        self._room.fail(error)
-        left = self._outbox.drain()
-        self._abandoned = self._abandoned or bool(left)
-        self._settle([Settled(entry, error) for entry in left])
-        for entry in left:
-            # `close` raises the error; a log line for each future that nobody looks at would tell no more.
+        self._memory.fail(error)
+        pending = self._accumulator.drain()
+        self._abandoned = self._abandoned or bool(pending)
+        self._complete([SendResult(entry, error) for entry in pending])
+        for entry in pending:
+            # Mark the exception as retrieved. `close` raises it, so asyncio need not log it per message.
             entry.handle.cancelled() or entry.handle.exception()
 
 

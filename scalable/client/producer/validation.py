@@ -1,4 +1,4 @@
-"""What a message must be before a producer takes it in."""
+"""Validate messages before the producer queues them."""
 
 from __future__ import annotations
 
@@ -7,87 +7,70 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from operator import index
-from typing import Any, NamedTuple, SupportsIndex, TypedDict
+from typing import Any, NamedTuple, SupportsIndex
 
 from scalable.client.producer.batches import LENGTH_BYTES, Entry, utf8_size
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.wire.records.batch import NO_SEQUENCE, Codec, Record, encode_batch, too_long
+from scalable.wire.records.batch import NO_SEQUENCE, Codec, Record, describe_if_oversized, encode_batch
 
 COMPRESSIONS = tuple(codec.name.lower() for codec in Codec)
 MAX_SEQUENCE = MAX_TIME_MS = 2**63 - 1
-HEAD_SHARE = 16
-"""Of a frame, one part of so many is left to what stands around the key, the value and the properties."""
-NUMBERED_PER_HASH = 1_000
-"""So many numbers in a row of keyless messages have one hash, so that they share batches."""
-
-
-class MessageOptions(TypedDict, total=False):
-    """What may be said of a message beside its key and value.
-
-    `event_time_ms`: milliseconds since 1970. `deliver_at` (with a time zone) or `deliver_after`: consumers of
-    QUEUE subscriptions get the message then, all others at once. `sequence`: a number of the application's;
-    they must rise, see `Producer.last_sequence`.
-    """
-
-    properties: Mapping[str, str] | None
-    event_time_ms: int
-    sequence: int | None
-    deliver_at: datetime | None
-    deliver_after: timedelta | None
+HEADER_RESERVE_DIVISOR = 16
+"""One sixteenth of a frame is reserved for headers."""
+SEQUENCES_PER_HASH = 1_000
+"""Keyless messages with explicit sequence ids share a hash in runs of this length, so they can be batched."""
 
 
 class MessageLimits(NamedTuple):
-    """How many bytes a message may have, less its key, and a frame with all that there is of it."""
+    """The server's size limits for a message (value and properties) and for a frame."""
 
     message_bytes: int
     frame_bytes: int
 
     def check(self, size: int, extra: int) -> None:
-        """Compare the size of a value with its properties, and of what else is sent.
-
-        Raises MessageTooLarge.
-        """
+        """Raise MessageTooLarge unless the message fits. `extra` counts the key and length prefixes."""
         if size > self.message_bytes:
             raise MessageTooLarge(size_bytes=size, limit_bytes=self.message_bytes)
-        room = self.frame_bytes - self.frame_bytes // HEAD_SHARE
-        if size + extra > room:
-            raise MessageTooLarge(size_bytes=size + extra, limit_bytes=room)
+        available = self.frame_bytes - self.frame_bytes // HEADER_RESERVE_DIVISOR
+        if size + extra > available:
+            raise MessageTooLarge(size_bytes=size + extra, limit_bytes=available)
 
 
-class Numbering:
-    """Who numbers a producer's messages, the application or the producer, and the last number given."""
+class SequenceValidator:
+    """Checks that explicit sequence ids increase and are set on all messages or on none."""
 
     def __init__(self) -> None:
-        self._by_application: bool | None = None
+        self._explicit: bool | None = None
         self._last = NO_SEQUENCE
 
     @property
-    def by_application(self) -> bool:
-        """Tell whether the application gives the numbers."""
-        return bool(self._by_application)
+    def explicit(self) -> bool:
+        return bool(self._explicit)
 
     def check(self, sequence: int | None) -> None:
-        """Refuse a number that does not rise, and numbers for some messages only; raises BatchInvalid."""
-        by_application = sequence is not None
-        if self._by_application not in {None, by_application}:
-            raise BatchInvalid(problem="either all messages of a producer have a sequence or none has")
-        if by_application and not isinstance(sequence, SupportsIndex):
-            raise BatchInvalid(problem=f"the sequence {sequence} is no whole number")
+        """Raise BatchInvalid if `sequence` cannot follow the previous message."""
+        explicit = sequence is not None
+        if self._explicit not in {None, explicit}:
+            raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
+        if explicit and not isinstance(sequence, SupportsIndex):
+            raise BatchInvalid(problem=f"sequence must be an integer, got {sequence!r}")
         if sequence is not None and not self._last < sequence <= MAX_SEQUENCE:
-            raise BatchInvalid(problem=f"the sequence {sequence} does not rise above {self._last}")
+            raise BatchInvalid(
+                problem=f"sequence must be greater than {self._last} and below 2**63, got {sequence}"
+            )
 
     @contextmanager
     def using(self, sequence: int | None) -> Iterator[None]:
-        """Take a number that was checked; if the block fails, and no later one was taken, it is free."""
-        before = self._by_application, self._last
-        self._by_application = sequence is not None
+        """Reserve a sequence id. If the block fails, free it unless a later one has been reserved."""
+        before = self._explicit, self._last
+        self._explicit = sequence is not None
         taken = self._last = self._last if sequence is None else sequence
         try:
             yield
         except BaseException:
             if sequence is not None and self._last == taken:
-                self._by_application, self._last = before
+                self._explicit, self._last = before
             raise
 
 
@@ -103,14 +86,14 @@ def make_entry(
     deliver_at: datetime | None = None,
     deliver_after: timedelta | None = None,
 ) -> Entry:
-    """Check a message and make the entry of it; raises MessageTooLarge, BatchInvalid.
+    """Validate a message and build its entry, or raise MessageTooLarge or BatchInvalid.
 
-    What the format cannot hold must not be found out when it shares a batch with others.
+    Validating early prevents one invalid message from failing a whole batch.
     """
-    value, pairs = _octets(value), _pairs(properties)
+    value, pairs = _to_bytes(value), _copy_properties(properties)
     texts = [text for pair in pairs.items() for text in pair]
-    size = len(value) + sum(len(_utf8(text, "property")) for text in texts)
-    if key is not None and (problem := _utf8(key, "key") and too_long("its key", key)):
+    size = len(value) + sum(len(_encode_utf8(text, "property")) for text in texts)
+    if key is not None and (problem := _encode_utf8(key, "key") and describe_if_oversized("the key", key)):
         raise BatchInvalid(problem=problem)
     limits.check(size, utf8_size(key or "") + 2 * LENGTH_BYTES * len(pairs))
     _check_time(event_time_ms)
@@ -124,58 +107,57 @@ def make_entry(
         properties=pairs,
         event_time_ms=event_time_ms,
         sequence=NO_SEQUENCE if sequence is None else sequence,
-        numbered=sequence is not None,
+        explicit_sequence=sequence is not None,
         deliver_at_ms=_deliver_at_ms(deliver_at, deliver_after),
     )
 
 
-def _pairs(properties: object) -> dict[str, str]:
-    """Copy the properties: the application may go on with its mapping while the message waits."""
+def _copy_properties(properties: object) -> dict[str, str]:
+    """Copy the properties, because the caller may modify them while the message is pending."""
     if properties is None:
         return {}
     if not isinstance(properties, Mapping):
-        raise BatchInvalid(problem=f"its properties are of the type {type(properties).__name__}, no mapping")
+        raise BatchInvalid(problem=f"properties must be a mapping, got {type(properties).__name__}")
     return dict(properties)
 
 
 def _check_time(event_time_ms: object) -> None:
     if not isinstance(event_time_ms, SupportsIndex):
-        raise BatchInvalid(problem=f"its event time {event_time_ms!r} is no whole number of milliseconds")
+        raise BatchInvalid(problem=f"event_time_ms must be an integer, got {event_time_ms!r}")
     if not -MAX_TIME_MS - 1 <= index(event_time_ms) <= MAX_TIME_MS:
-        raise BatchInvalid(problem=f"its event time {event_time_ms} is beyond what 64 bits hold")
+        raise BatchInvalid(problem=f"event_time_ms must fit in 64 bits, got {event_time_ms}")
 
 
-def _octets(value: object) -> bytes:
+def _to_bytes(value: object) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
-    raise BatchInvalid(problem=f"its value is of the type {type(value).__name__}, not bytes")
+    raise BatchInvalid(problem=f"value must be bytes, got {type(value).__name__}")
 
 
-def _utf8(text: object, what: str) -> bytes:
+def _encode_utf8(text: object, field: str) -> bytes:
     if not isinstance(text, str):
-        raise BatchInvalid(problem=f"its {what} is of the type {type(text).__name__}, not text")
+        raise BatchInvalid(problem=f"{field} must be a string, got {type(text).__name__}")
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise BatchInvalid(problem=f"its {what} has no form in UTF-8: {error}") from error
+        raise BatchInvalid(problem=f"{field} cannot be encoded as UTF-8: {error}") from error
 
 
 def _hash(key: str | None, sequence: int | None) -> int:
-    """Route by the key, or by the number: sent again, a message must come to where it was.
+    """Hash the key, or else the sequence id, so that a resent message reaches the same hash range.
 
-    A keyless message without a number gets its hash from the segments' turns.
+    The accumulator assigns the hash of a message that has neither.
     """
     if key is not None:
         return segment_hash(key_hash(key))
-    return 0 if sequence is None else segment_hash(key_hash(str(sequence // NUMBERED_PER_HASH)))
+    return 0 if sequence is None else segment_hash(key_hash(str(sequence // SEQUENCES_PER_HASH)))
 
 
-def codec_of(compression: str) -> Codec:
-    """Give the codec of that name; raises ValueError for one that there is not."""
+def parse_codec(compression: str) -> Codec:
     if compression not in COMPRESSIONS:
-        raise ValueError(f"compression is not one of {', '.join(COMPRESSIONS)}: {compression!r}")
+        raise ValueError(f"compression must be one of {', '.join(COMPRESSIONS)}, got {compression!r}.")
     return Codec[compression.upper()]
 
 
@@ -183,18 +165,18 @@ def _deliver_at_ms(at: object, after: object) -> int:
     if at is None and after is None:
         return 0
     if at is not None and after is not None:
-        raise BatchInvalid(problem="it has two times of delivery")
+        raise BatchInvalid(problem="deliver_at and deliver_after cannot be combined")
     if not isinstance(at, datetime | None):
-        raise BatchInvalid(problem=f"its time of delivery {at!r} is no datetime")
+        raise BatchInvalid(problem=f"deliver_at must be a datetime, got {at!r}")
     if not isinstance(after, timedelta | None):
-        raise BatchInvalid(problem=f"its delay {after!r} is no timedelta")
+        raise BatchInvalid(problem=f"deliver_after must be a timedelta, got {after!r}")
     if at is not None and at.utcoffset() is None:
-        raise BatchInvalid(problem="its time of delivery has no time zone")
+        raise BatchInvalid(problem="deliver_at must have a time zone")
     try:
         due = at if after is None else datetime.fromtimestamp(time.time(), UTC) + after
     except OverflowError as error:
-        raise BatchInvalid(problem=f"its delay of {after} is too long") from error
+        raise BatchInvalid(problem=f"deliver_after is too long: {after}") from error
     due_ms = 0 if due is None else int(due.timestamp() * 1000)
     if due_ms <= 0:
-        raise BatchInvalid(problem=f"its time of delivery {due} is before 1970")
+        raise BatchInvalid(problem=f"the delivery time {due} is before 1970")
     return due_ms

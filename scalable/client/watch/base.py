@@ -1,4 +1,4 @@
-"""What the watches of topics and of namespaces share: a task that follows, and waiting for what it tells."""
+"""The base class of the topology and namespace watches."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from collections.abc import Callable
 from typing import Generic, Self, TypeVar
 
 from scalable.client._utils import time_limit
-from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, keep_running, logger
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger, run_with_retries
 
 State = TypeVar("State")
-News = TypeVar("News")
+Update = TypeVar("News")
 CLOSED = 1000
 
 
 class CallbackFailed(Exception):
-    """The application's own callback raised `error`; no new connection mends that, of whatever kind it is."""
+    """Wraps an exception from an application callback so that the retry loop does not catch it."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__(str(error))
@@ -25,10 +25,10 @@ class CallbackFailed(Exception):
 
 
 class Watch(Generic[State]):
-    """Follows something over one socket, which is opened again when it is lost."""
+    """Tracks server state over a WebSocket and reconnects automatically."""
 
-    def __init__(self, endpoint: ServiceAddress, followed: object, *, client: str) -> None:
-        self._endpoint, self._followed, self._client = endpoint, followed, client
+    def __init__(self, address: ServiceAddress, resource: object, *, client: str) -> None:
+        self._address, self._resource, self._client = address, resource, client
         self._session_id = uuid.uuid4().hex
         self.backoff = Backoff()
         self._changed = asyncio.Event()
@@ -36,19 +36,31 @@ class Watch(Generic[State]):
 
     @abstractmethod
     async def _session(self) -> None:
-        """Open a socket and adopt what it tells, until it ends."""
+        """Connect and apply updates until the connection closes."""
 
     @abstractmethod
     def _state(self) -> State | None:
-        """Give what is known, or None before anything is."""
+        """Return the current state, or None before the first update."""
 
     async def start(self, timeout_seconds: float = 30.0) -> State:
-        """Begin to watch and wait until something is known.
+        """Connect and wait for the initial state.
 
-        Raises TopicNotFound or NamespaceNotFound, Unauthenticated, Forbidden, ConnectionLost, TimeoutError.
+        Args:
+            timeout_seconds: How long to keep trying to connect.
+
+        Returns:
+            The initial state.
+
+        Raises:
+            TopicNotFound: The watched topic does not exist.
+            NamespaceNotFound: The watched namespace does not exist.
+            Unauthenticated: The token was rejected.
+            Forbidden: The token's role lacks the required permission.
+            ConnectionLost: No node could be reached in time.
+            TimeoutError: The node did not respond in time.
         """
-        self._task = asyncio.create_task(self._run(), name=f"watch {self._followed}")
-        # Who waits is told of the error; an owner that is dropped without a close has nobody who waits.
+        self._task = asyncio.create_task(self._run(), name=f"watch {self._resource}")
+        # Mark the exception as retrieved, so asyncio does not log it if the watch is never awaited.
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             async with self.backoff.within(timeout_seconds):
@@ -70,45 +82,56 @@ class Watch(Generic[State]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def wait_for(self, holds: Callable[[State], bool], timeout_seconds: float | None = None) -> State:
-        """Wait until a condition on what is known holds.
+    async def wait_for(
+        self, predicate: Callable[[State], bool], timeout_seconds: float | None = None
+    ) -> State:
+        """Wait until the watched state satisfies a condition.
 
-        Raises what ended the watch, which may be an error of its callback; TimeoutError.
+        If the watch has failed, this raises the cause, which may be an exception from `on_change`.
+
+        Args:
+            predicate: Called with the current state and again after each change.
+            timeout_seconds: How long to wait. `None` waits indefinitely.
+
+        Returns:
+            The state that satisfied the condition.
+
+        Raises:
+            TimeoutError: The condition was not met in time.
+            ConnectionLost: The watch is closed.
         """
         async with time_limit(timeout_seconds):
             while True:
                 changed = self._changed
                 state = self._state()
-                if state is not None and holds(state):
+                if state is not None and predicate(state):
                     return state
                 self._raise_if_ended()
                 await changed.wait()
 
     def _raise_if_ended(self) -> None:
         if self._task is None:
-            raise RuntimeError("the watch was not started")
+            raise RuntimeError("The watch was not started. Call start() or use `async with`.")
         if self._task.done():
             if not self._task.cancelled():
                 self._task.result()
             raise ConnectionLost(CLOSED, "the watch was closed")
 
-    async def _keep_following(self) -> None:
-        """Follow until an error ends it that no new connection mends."""
-        await keep_running(self._session, backoff=self.backoff, what=f"watch of {self._followed}")
+    async def _run_with_retries(self) -> None:
+        await run_with_retries(self._session, backoff=self.backoff, label=f"watch of {self._resource}")
 
-    def _tell(self, callback: Callable[[News], None] | None, news: News) -> None:
-        """Call what the application gave; raises CallbackFailed, which ends the watch."""
+    def _invoke_callback(self, callback: Callable[[Update], None] | None, update: Update) -> None:
         if callback is None:
             return
         try:
-            callback(news)
+            callback(update)
         except Exception as error:
             raise CallbackFailed(error) from error
 
-    async def _follow_to_the_end(self) -> None:
-        """Follow; raises what a callback raised as it is, with its own cause and context."""
+    async def _run_unwrapping_errors(self) -> None:
+        """Run the watch. Re-raise a callback's exception with its original cause and context."""
         try:
-            await self._keep_following()
+            await self._run_with_retries()
         except CallbackFailed as failed:
             error = failed.error
         else:
@@ -117,14 +140,14 @@ class Watch(Generic[State]):
 
     async def _run(self) -> None:
         try:
-            await self._follow_to_the_end()
+            await self._run_unwrapping_errors()
         except Exception as error:
-            logger.info("watch of %s ended: %s", self._followed, error)
+            logger.info("Watch of %s stopped: %s", self._resource, error)
             raise
         finally:
-            # The task is not done before this returns: waiters must look after it is.
-            asyncio.get_running_loop().call_soon(self._pulse)
+            # Waiters check `task.done()`, so wake them only after this coroutine has returned.
+            asyncio.get_running_loop().call_soon(self._notify)
 
-    def _pulse(self) -> None:
+    def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()

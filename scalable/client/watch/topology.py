@@ -1,4 +1,4 @@
-"""The DAG watch: a topic's layout as the server pushes it (PIP-468, DAG Watch Sessions)."""
+"""Watch the layout of a topic (PIP-468, DAG Watch Sessions)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scalable.client.watch.base import CLOSED, Watch
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Delta,
     Hello,
@@ -26,12 +26,24 @@ from scalable.wire.frames.control import (
 
 
 class RevisionGap(Exception):
-    """A delta does not follow the revision that is held; a fresh snapshot is needed."""
+    """A delta does not apply to the current revision, so the watch needs a new snapshot."""
 
 
 @dataclass(frozen=True)
 class Topology:
-    """One revision of a topic's layout, as a watcher sees it."""
+    """A snapshot of a topic's layout.
+
+    Attributes:
+        incarnation: Increases when the topic is deleted and recreated.
+        epoch: Increases with each layout change.
+        revision: Increases with each change that watchers are sent.
+        term: The leadership term of the topic's controller.
+        next_segment_id: The id that the next new segment will get.
+        controller_url: The URL of the controller's node, if there is one.
+        controller_url_tls: The TLS URL of that node, if there is one.
+        segments: The active and sealed segments by id.
+        detail: Operations, loads and autoscaler state, for a watch with `detail="full"`.
+    """
 
     incarnation: int
     epoch: int
@@ -45,37 +57,36 @@ class Topology:
 
     @cached_property
     def active(self) -> tuple[SegmentFrame, ...]:
-        """The segments that take messages, by the start of their ranges; they cover the whole hash space."""
-        found = (segment for segment in self.segments.values() if segment.state == "ACTIVE")
-        return tuple(sorted(found, key=lambda segment: segment.start))
+        """The segments that accept messages, sorted by hash range."""
+        selected = (segment for segment in self.segments.values() if segment.state == "ACTIVE")
+        return tuple(sorted(selected, key=lambda segment: segment.start))
 
     @cached_property
     def _starts(self) -> list[int]:
         return [segment.start for segment in self.active]
 
     def find_active(self, hash16: int) -> SegmentFrame:
-        """Give the active segment whose range has the hash (0..65535)."""
+        """Return the active segment that covers a hash between 0 and 65535."""
         return self.active[bisect_right(self._starts, hash16) - 1]
 
     def is_active(self, segment_id: int) -> bool:
-        """Tell whether the segment takes messages; a pruned one does not."""
+        """Return whether the segment exists and accepts messages."""
         segment = self.segments.get(segment_id)
         return segment is not None and segment.state == "ACTIVE"
 
     @property
     def is_complete(self) -> bool:
-        """Tell whether the active segments cover the hash space, each hash once."""
+        """Whether the active segments cover the hash space without gaps or overlaps."""
         ends = [segment.end for segment in self.active]
         return bool(ends) and [0, *(end + 1 for end in ends)] == [*self._starts, FULL_RANGE.end + 1]
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """What orders two states of one name: a later life of the topic, a later revision, a later leader."""
+        """A sort key that orders snapshots of a topic from oldest to newest."""
         return self.incarnation, self.revision, self.term
 
 
 def from_snapshot(frame: Snapshot) -> Topology:
-    """Read a snapshot frame."""
     return Topology(
         incarnation=frame.incarnation,
         epoch=frame.epoch,
@@ -90,9 +101,9 @@ def from_snapshot(frame: Snapshot) -> Topology:
 
 
 def apply_delta(topology: Topology, frame: Delta) -> Topology:
-    """Give the topology that follows; raises RevisionGap when the delta was made for another revision."""
+    """Return the updated topology, or raise RevisionGap if the delta has a different base revision."""
     if (frame.incarnation, frame.base_revision) != (topology.incarnation, topology.revision):
-        raise RevisionGap(f"at revision {topology.revision}, the delta follows {frame.base_revision}")
+        raise RevisionGap(f"delta is based on revision {frame.base_revision}, expected {topology.revision}")
     changed = {segment.segmentId: segment for segment in frame.segments}
     kept = {key: value for key, value in topology.segments.items() if key not in set(frame.removed)}
     return Topology(
@@ -109,39 +120,46 @@ def apply_delta(topology: Topology, frame: Delta) -> Topology:
 
 
 def with_successors(topology: Topology, epoch: int, successors: Iterable[SegmentFrame]) -> Topology | None:
-    """Put what came of a sealed segment, as of an epoch, into an earlier layout.
+    """Add the successors of a sealed segment to an older topology.
 
-    None when nothing of it is new, or when it does not fit: then a part is missing, which the watch brings.
+    Return None if nothing changes or the result is incomplete. The watch then supplies the new layout.
     """
-    found = {segment.segmentId: segment for segment in successors}
-    segments = {**topology.segments, **found}
-    for parent_id in {parent_id for segment in found.values() for parent_id in segment.parentIds}:
+    selected = {segment.segmentId: segment for segment in successors}
+    segments = {**topology.segments, **selected}
+    for parent_id in {parent_id for segment in selected.values() for parent_id in segment.parentIds}:
         parent = segments.get(parent_id)
         if parent is not None:
             segments[parent_id] = msgspec.structs.replace(parent, state="SEALED", nodeUrl=None)
-    after = replace(topology, epoch=epoch, segments=segments)
-    fits = epoch >= topology.epoch and after.is_complete
-    return after if fits and after.active != topology.active else None
+    updated = replace(topology, epoch=epoch, segments=segments)
+    fits = epoch >= topology.epoch and updated.is_complete
+    return updated if fits and updated.active != topology.active else None
 
 
 class AsyncTopologyWatch(Watch[Topology]):
-    """Follows a topic's layout over one socket; reconnects by itself and never goes back to an older state.
+    """Tracks the layout of a topic. Use it with `async with`.
 
-    `on_change` is called in the event loop with each newer topology; what it raises ends the watch.
-    With `detail="full"` it also tells operations, loads, policy and the autoscaler's last decision
-    (`Topology.detail`).
+    The watch reconnects automatically and never goes back to an older layout.
+
+    Args:
+        address: The nodes and token.
+        topic: The topic to watch.
+        client: The client name reported to the server.
+        detail: With `"full"`, `Topology.detail` includes operations, loads, the policy and the
+            autoscaler's last decision.
+        on_change: Called in the event loop with each new topology. An exception in the callback stops the
+            watch.
     """
 
     def __init__(
         self,
-        endpoint: ServiceAddress,
+        address: ServiceAddress,
         topic: TopicName,
         *,
         client: str = "python",
         detail: Literal["layout", "full"] = "layout",
         on_change: Callable[[Topology], None] | None = None,
     ) -> None:
-        super().__init__(endpoint, topic, client=client)
+        super().__init__(address, topic, client=client)
         self._topic = topic
         self._detail: Literal["layout", "full"] = detail
         self._on_change = on_change
@@ -149,19 +167,31 @@ class AsyncTopologyWatch(Watch[Topology]):
 
     @property
     def current(self) -> Topology | None:
-        """The newest topology heard of, or None before the first."""
+        """The latest topology, or `None` before the watch has started."""
         return self._current
 
     async def wait_for_epoch(self, above: int, timeout_seconds: float | None = None) -> Topology:
-        """Wait for a layout newer than the epoch `above`; raises TopicDeleted, TimeoutError."""
+        """Wait for a layout change.
+
+        Args:
+            above: The epoch that the layout must exceed.
+            timeout_seconds: How long to wait. `None` waits indefinitely.
+
+        Returns:
+            The newer topology.
+
+        Raises:
+            TimeoutError: The layout did not change in time.
+            TopicDeleted: The topic was deleted.
+        """
         return await self.wait_for(lambda topology: topology.epoch > above, timeout_seconds)
 
     def _state(self) -> Topology | None:
         return self._current
 
-    async def _keep_following(self) -> None:
+    async def _run_with_retries(self) -> None:
         try:
-            await super()._keep_following()
+            await super()._run_with_retries()
         except TopicNotFound as error:
             if self._current is not None:
                 raise TopicDeleted(topic=str(self._topic)) from error
@@ -174,7 +204,7 @@ class AsyncTopologyWatch(Watch[Topology]):
             session_id=self._session_id,
             detail=self._detail,
         )
-        connection = await open_connection(self._endpoint, "lookup", self._topic, hello=hello)
+        connection = await open_connection(self._address, "lookup", self._topic, hello=hello)
         try:
             await self._follow(connection)
         except RevisionGap as gap:
@@ -183,28 +213,28 @@ class AsyncTopologyWatch(Watch[Topology]):
             await connection.close()
 
     async def _follow(self, connection: Connection) -> None:
-        """Adopt what this connection tells; its deltas chain on its own snapshot."""
-        held: Topology | None = None
+        """Apply updates. Deltas build on this connection's snapshot, which may be older than `current`."""
+        topology: Topology | None = None
         while True:
             frame = await connection.receive()
             if isinstance(frame, Snapshot):
-                held = from_snapshot(frame)
+                topology = from_snapshot(frame)
                 self.backoff.reset()
-            elif isinstance(frame, Delta) and held is not None:
-                held = apply_delta(held, frame)
+            elif isinstance(frame, Delta) and topology is not None:
+                topology = apply_delta(topology, frame)
             else:
                 continue
-            self._adopt(held)
+            self._on_update(topology)
 
-    def _adopt(self, topology: Topology) -> None:
+    def _on_update(self, topology: Topology) -> None:
         current = self._current
         if current is not None and topology.incarnation != current.incarnation:
-            # Another topic has the name by now; what was routed to the old one must not end in the new one.
+            # The topic was recreated. Messages meant for the old topic must not reach the new one.
             if topology.incarnation > current.incarnation:
                 raise TopicDeleted(topic=str(self._topic))
             return
         if current is not None and topology.order <= current.order:
             return
         self._current = topology
-        self._pulse()
-        self._tell(self._on_change, topology)
+        self._notify()
+        self._invoke_callback(self._on_change, topology)

@@ -1,4 +1,4 @@
-"""A live node, a worker for splits and merges, and a topic of the test's own."""
+"""Fixtures for SDK tests that run against a live node."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
 
 
 @pytest.fixture
-def reshaping(celery_worker_process: ManagedProcess) -> ManagedProcess:
+def worker(celery_worker_process: ManagedProcess) -> ManagedProcess:
     """The worker that runs splits and merges."""
     return celery_worker_process
 
 
 @pytest.fixture
 def topic(admin: Admin) -> str:
-    """A new topic of one segment, which the autoscaler leaves alone."""
+    """A new single-segment topic with autoscaling disabled."""
     name = f"topic://public/default/client-{next(_numbers)}"
     admin.create_topic(name)
     admin.set_policy(name, {"enabled": False})

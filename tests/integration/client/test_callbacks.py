@@ -1,4 +1,4 @@
-"""What a callback of the application raises ends its client with that error, also an error of the network."""
+"""An exception in an application callback stops the client, even if its type is normally retried."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ WAIT_SECONDS = 20
 CAUSE = KeyError("why")
 ERRORS = (
     OSError(28, "No space left on device"),
-    TimeoutError("of its own"),
+    TimeoutError("from the callback"),
     ValueError("no such thing"),
     TopicNotFound(topic="topic://of/its/own"),
-    Internal(reference="of its own"),
+    Internal(reference="from the callback"),
 )
 
 
-class Raising:
-    """A callback that fails, and counts how often it was called for it."""
+class FailingCallback:
+    """A callback that counts its calls and raises an error."""
 
     def __init__(self, error: Exception) -> None:
         self.calls = 0
@@ -45,8 +45,8 @@ class Raising:
         raise self._error from CAUSE
 
 
-Watching = Callable[[LiveNode, str, Raising], AsyncTopologyWatch | AsyncNamespaceWatch]
-WATCHES: dict[str, Watching] = {
+WatchFactory = Callable[[LiveNode, str, FailingCallback], AsyncTopologyWatch | AsyncNamespaceWatch]
+WATCHES: dict[str, WatchFactory] = {
     "topic": lambda node, topic, callback: AsyncTopologyWatch(
         ServiceAddress(node.url, node.admin_token), TopicName.parse(topic), on_change=callback
     ),
@@ -58,8 +58,10 @@ WATCHES: dict[str, Watching] = {
 
 @pytest.mark.parametrize("kind", WATCHES)
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
-async def test_it_ends_a_watch(live_node: LiveNode, topic: str, kind: str, error: Exception) -> None:
-    callback = Raising(error)
+async def test_callback_error_stops_watch(
+    live_node: LiveNode, topic: str, kind: str, error: Exception
+) -> None:
+    callback = FailingCallback(error)
     async with WATCHES[kind](live_node, topic, callback) as watch:
         for _ in range(2):
             with pytest.raises(type(error)) as raised:
@@ -73,15 +75,15 @@ CONSUMERS: dict[str, Callable[[LiveNode, str], Any]] = {
     "stream": lambda node, topic: AsyncStreamConsumer(node.url, topic, "s", node.admin_token),
     "key-shared": lambda node, topic: AsyncKeySharedConsumer(node.url, topic, "k", node.admin_token),
     "queue": lambda node, topic: AsyncQueueConsumer(node.url, topic, "q", node.admin_token),
-    "streams of a namespace": lambda node, _: AsyncMultiTopicStreamConsumer(
+    "multi-topic": lambda node, _: AsyncMultiTopicStreamConsumer(
         node.url, "public/default", "n", node.admin_token
     ),
 }
 
 
 @pytest.mark.parametrize("kind", CONSUMERS)
-async def test_it_ends_a_consumer(live_node: LiveNode, topic: str, kind: str) -> None:
-    callback = Raising(ERRORS[0])
+async def test_callback_error_stops_consumer(live_node: LiveNode, topic: str, kind: str) -> None:
+    callback = FailingCallback(ERRORS[0])
     async with (
         CONSUMERS[kind](live_node, topic) as consumer,
         AsyncProducer(live_node.url, topic, live_node.admin_token) as producer,
@@ -100,8 +102,8 @@ async def _receive_all(consumer: Any) -> None:
         await consumer.receive()
 
 
-async def test_what_waits_is_not_handed_out_after_it(live_node: LiveNode, topic: str) -> None:
-    """Else a consumer that always has messages would never tell."""
+async def test_callback_error_takes_priority_over_buffered_messages(live_node: LiveNode, topic: str) -> None:
+    """Otherwise a busy consumer would never report the error."""
     async with (
         AsyncStreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer,
         AsyncProducer(live_node.url, topic, live_node.admin_token) as producer,

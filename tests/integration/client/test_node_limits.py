@@ -1,4 +1,4 @@
-"""A node's own limits, which its welcome tells: clients keep to them, whatever they were asked for."""
+"""Clients respect the limits in the node's `welcome` frame."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scalable.domain.errors import MessageTooLarge
 from tests.support.processes import LiveNode, ProcessFactory
 
 TOPIC = "topic://public/default/narrow"
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 MESSAGES = 40
 FRAME_BYTES = 65_536
 SETTINGS = {
@@ -31,7 +31,7 @@ SETTINGS = {
 
 
 @pytest.fixture
-def narrow(processes: ProcessFactory) -> LiveNode:
+def limited_node(processes: ProcessFactory) -> LiveNode:
     node = processes.node(**SETTINGS)
     with Admin(node.url, node.admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
@@ -43,15 +43,15 @@ def narrow(processes: ProcessFactory) -> LiveNode:
     [AsyncStreamConsumer, AsyncKeySharedConsumer, AsyncQueueConsumer, AsyncCheckpointConsumer],
     ids=lambda kind: kind.__name__,
 )
-async def test_no_consumer_asks_for_more_than_a_node_permits(narrow: LiveNode, kind: Any) -> None:
-    async with AsyncProducer(narrow.url, TOPIC, narrow.admin_token) as producer:
+async def test_prefetch_is_capped_at_node_permits(limited_node: LiveNode, kind: Any) -> None:
+    async with AsyncProducer(limited_node.url, TOPIC, limited_node.admin_token) as producer:
         for number in range(MESSAGES):
             await producer.send(str(number), b"")
     keys = []
     name = "group" if kind is AsyncCheckpointConsumer else "subscription"
-    async with kind(narrow.url, TOPIC, token=narrow.admin_token, **{name: "g"}) as consumer:
+    async with kind(limited_node.url, TOPIC, token=limited_node.admin_token, **{name: "g"}) as consumer:
         for _ in range(MESSAGES):
-            message = await consumer.receive(PATIENCE_SECONDS)
+            message = await consumer.receive(TIMEOUT_SECONDS)
             keys.append(message.key)
             if kind is not AsyncCheckpointConsumer:
                 consumer.acknowledge(message)
@@ -60,27 +60,28 @@ async def test_no_consumer_asks_for_more_than_a_node_permits(narrow: LiveNode, k
 
 @pytest.mark.parametrize("key_bytes", [10, 60_000])
 @pytest.mark.parametrize("compression", ["none", "zstd"])
-async def test_what_fits_into_no_frame_ends_the_message_alone(
-    narrow: LiveNode, key_bytes: int, compression: Literal["none", "zstd"]
+async def test_oversized_message_fails_without_stopping_producer(
+    limited_node: LiveNode, key_bytes: int, compression: Literal["none", "zstd"]
 ) -> None:
-    """The largest that is taken fits; one byte more is refused before anything is sent."""
-    async with AsyncProducer(narrow.url, TOPIC, narrow.admin_token, compression=compression) as producer:
+    async with AsyncProducer(
+        limited_node.url, TOPIC, limited_node.admin_token, compression=compression
+    ) as producer:
         limit = min(FRAME_BYTES * 7 // 8, FRAME_BYTES * 15 // 16 - key_bytes)
         with pytest.raises(MessageTooLarge):
             await producer.send("k" * key_bytes, bytes(limit + 1))
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await producer.send("k" * key_bytes, bytes(limit))
             await producer.send("next", b"")
 
 
 @pytest.mark.parametrize("text", ["x", "ж", "語", "\N{GRINNING FACE}", ""], ids=ascii)
-async def test_batches_of_any_texts_fit_into_frames(narrow: LiveNode, text: str) -> None:
-    """Keys and properties count by their bytes, and so do empty ones."""
+async def test_batches_with_multibyte_text_fit_frames(limited_node: LiveNode, text: str) -> None:
+    """Sizes are counted in encoded bytes, including the length prefixes of empty strings."""
     async with AsyncProducer(
-        narrow.url, TOPIC, narrow.admin_token, limits=BatchLimits(max_bytes=1 << 30)
+        limited_node.url, TOPIC, limited_node.admin_token, limits=BatchLimits(max_bytes=1 << 30)
     ) as producer:
         sent = [
             await producer.submit(text * 800, b"", properties={f"{name}{text}": text for name in range(90)})
             for _ in range(200)
         ]
-        await asyncio.wait_for(asyncio.gather(*sent), PATIENCE_SECONDS)
+        await asyncio.wait_for(asyncio.gather(*sent), TIMEOUT_SECONDS)

@@ -1,4 +1,4 @@
-"""A TCP relay in front of a node, whose connections a test can cut or hold up."""
+"""A TCP proxy for injecting network faults between a client and a node."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 CHUNK_BYTES = 65_536
 
 
-class Relay:
-    """Listens on a free port; `url` stands for the node's, which may be named later."""
+class TcpProxy:
+    """Listens at `url` and forwards to `target_url`, which can be set later."""
 
     def __init__(self, target_url: str = "") -> None:
         self.target_url = target_url
@@ -19,8 +19,8 @@ class Relay:
         self._tasks: set[asyncio.Task[None]] = set()
         self._open = asyncio.Event()
         self._open.set()
-        self._losing = False
-        self._shut: tuple[bytes, ...] = ()
+        self._dropping = False
+        self._blocked: tuple[bytes, ...] = ()
         self.lost = asyncio.Event()
         self.connections = 0
         self.url = ""
@@ -31,7 +31,7 @@ class Relay:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._server.close()
         self.cut()
@@ -40,56 +40,57 @@ class Relay:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def cut(self) -> None:
-        """Reset every connection; new ones are let in."""
-        self._losing = False
+        """Reset all open connections. New ones are still accepted."""
+        self._dropping = False
         for writer in list(self._writers):
             writer.transport.abort()
 
-    def shut(self, *requests: str) -> None:
-        """Reset every connection, and each new one as soon as it asks for what one of these is a part of."""
-        self._shut = tuple(request.encode() for request in requests)
+    def block(self, *requests: str) -> None:
+        """Reset all open connections, and any new one whose request contains one of these strings."""
+        self._blocked = tuple(request.encode() for request in requests)
         self.cut()
 
-    def let_in(self, *but: str) -> None:
-        """Reset new connections that ask for one of these alone, and leave the others as they are."""
-        self._shut = tuple(request.encode() for request in but)
+    def unblock_except(self, *still_blocked: str) -> None:
+        """Replace the blocked strings without resetting open connections."""
+        self._blocked = tuple(request.encode() for request in still_blocked)
 
-    def hold(self) -> None:
-        """Let nothing come back from the node until `let_go`."""
+    def pause_responses(self) -> None:
+        """Withhold data from the node until `resume_responses`."""
         self._open.clear()
 
-    def lose(self) -> None:
-        """Let nothing more reach the node until `cut`; `lost` is set when something did not."""
-        self._losing = True
+    def drop_requests(self) -> None:
+        """Discard data sent to the node until `cut`, and set `lost` when that first happens."""
+        self._dropping = True
 
-    def let_go(self) -> None:
-        """Let answers pass again."""
+    def resume_responses(self) -> None:
         self._open.set()
 
-    def passed(self, data: bytes, *, answers: bool) -> None:
-        """Be told of what goes to the node, or of what it answers."""
+    def on_data(self, data: bytes, *, from_node: bool) -> None:
+        """Called with each forwarded chunk. Override it to observe traffic."""
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
         target = urlsplit(self.target_url)
-        there_reader, there_writer = await asyncio.open_connection(target.hostname, target.port)
-        self._writers |= {writer, there_writer}
-        for source, sink, answers in ((reader, there_writer, False), (there_reader, writer, True)):
-            task = asyncio.create_task(self._copy(source, sink, answers=answers))
+        upstream_reader, upstream_writer = await asyncio.open_connection(target.hostname, target.port)
+        self._writers |= {writer, upstream_writer}
+        for source, sink, from_node in ((reader, upstream_writer, False), (upstream_reader, writer, True)):
+            task = asyncio.create_task(self._copy(source, sink, from_node=from_node))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _copy(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, answers: bool) -> None:
+    async def _copy(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, from_node: bool
+    ) -> None:
         try:
             while data := await source.read(CHUNK_BYTES):
-                if answers:
+                if from_node:
                     await self._open.wait()
-                elif any(request in data for request in self._shut):
+                elif any(request in data for request in self._blocked):
                     break
-                elif self._losing:
+                elif self._dropping:
                     self.lost.set()
                     continue
-                self.passed(data, answers=answers)
+                self.on_data(data, from_node=from_node)
                 sink.write(data)
                 await sink.drain()
         except OSError:

@@ -1,4 +1,4 @@
-"""A model of the server's side of producing: segments, marks, seals, streams that break."""
+"""An in-memory model of the server's produce path: segments, deduplication and send errors."""
 
 from __future__ import annotations
 
@@ -20,31 +20,31 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.operations import OperationKind
 from scalable.domain.topics.segment import Segment, SegmentState
-from scalable.wire.frames.control import SegmentFrame
-from scalable.wire.records.deduplication import Mark, Verdict, clip, flatten, judge
+from scalable.wire.frames import SegmentFrame
+from scalable.wire.records.deduplication import SequenceRange, Verdict, classify_batch, clip, flatten
 
 
 @dataclass
 class ModelSegment:
-    """A log with its producer marks: those inherited, and the producer's own last batch."""
+    """A segment's log and deduplication state."""
 
     hash_range: HashRange
-    inherited: list[Mark] = field(default_factory=list)
+    inherited: list[SequenceRange] = field(default_factory=list)
     own: int = -1
     log: list[tuple[str | None, bytes, int]] = field(default_factory=list)
     terminated: bool = False
 
     @property
-    def marks(self) -> list[Mark]:
-        own = [Mark(self.hash_range.start, self.hash_range.end, self.own)] if self.own >= 0 else []
+    def marks(self) -> list[SequenceRange]:
+        own = [SequenceRange(self.hash_range.start, self.hash_range.end, self.own)] if self.own >= 0 else []
         return [*self.inherited, *own]
 
 
 class ModelServer:
-    """One topic and one producer's connection to it; a batch of more than `most_records` is too large."""
+    """One topic with one producer connection. Batches above `max_records` are rejected."""
 
     def __init__(self) -> None:
-        self.most_records = 65_535
+        self.max_records = 65_535
         self.layout = Layout.initial(1, 0)
         self.segments = {0: ModelSegment(HashRange(0, 65535))}
         self.broken: set[int] = set()
@@ -61,7 +61,7 @@ class ModelServer:
             segments={key: _frame(value) for key, value in self.layout.segments.items()},
         )
 
-    def reshape(self, kind: OperationKind, segment_ids: list[int]) -> None:
+    def change_layout(self, kind: OperationKind, segment_ids: list[int]) -> None:
         if kind is OperationKind.SPLIT:
             plan = self.layout.plan_split(segment_ids[0])
         else:
@@ -75,30 +75,32 @@ class ModelServer:
         self.layout = self.layout.reserve(plan).apply(plan, 0)
 
     def publish(self, batch: Batch) -> int | ScalableError:
-        """Store a batch: its base offset, or the refusal."""
+        """Store a batch and return its base offset, or return the error."""
         if batch.restart:
             self.broken.discard(batch.segment_id)
         if batch.segment_id in self.broken:
-            return StreamBroken(producer="p", segment_id=batch.segment_id, problem="an earlier refusal")
-        answer = self._too_large(batch) or self._append(self.segments[batch.segment_id], batch)
-        if isinstance(answer, ScalableError):
+            return StreamBroken(
+                producer="p", segment_id=batch.segment_id, problem="an earlier batch was rejected"
+            )
+        result = self._too_large(batch) or self._append(self.segments[batch.segment_id], batch)
+        if isinstance(result, ScalableError):
             self.broken.add(batch.segment_id)
-        return answer
+        return result
 
     def _too_large(self, batch: Batch) -> ScalableError | None:
-        size, limit = len(batch.entries), self.most_records
+        size, limit = len(batch.entries), self.max_records
         return BatchTooLarge(size_bytes=size, limit_bytes=limit) if size > limit else None
 
     def _append(self, segment: ModelSegment, batch: Batch) -> int | ScalableError:
         if segment.terminated:
-            successors = [msgspec.to_builtins(frame) for frame in self._line(batch.segment_id)]
+            successors = [msgspec.to_builtins(frame) for frame in self._descendants(batch.segment_id)]
             return SegmentTerminated(
                 segment_id=batch.segment_id, epoch=self.layout.epoch, successors=successors
             )
         assert all(segment.hash_range.contains(entry.hash16) for entry in batch.entries), "wrong segment"
         hashes = [entry.hash16 for entry in batch.entries]
         first, last = batch.entries[0].sequence, batch.entries[-1].sequence
-        verdict = judge(segment.marks, HashRange(min(hashes), max(hashes)), first, last)
+        verdict = classify_batch(segment.marks, HashRange(min(hashes), max(hashes)), first, last)
         if verdict is Verdict.NEW:
             base_offset = len(segment.log)
             segment.log += [(entry.key, entry.value, entry.sequence) for entry in batch.entries]
@@ -107,17 +109,18 @@ class ModelServer:
         if verdict is Verdict.DUPLICATE:
             return -1
         return BatchPartlyDuplicate(
-            segment_id=batch.segment_id, sequence=first, marks=[list(mark) for mark in flatten(segment.marks)]
+            segment_id=batch.segment_id,
+            sequence=first,
+            sequence_ranges=[list(mark) for mark in flatten(segment.marks)],
         )
 
-    def _line(self, segment_id: int) -> list[SegmentFrame]:
-        """What came of a segment."""
+    def _descendants(self, segment_id: int) -> list[SegmentFrame]:
         children = self.layout.segments[segment_id].child_ids
-        below = {frame.segmentId: frame for child in children for frame in self._line(child)}
+        below = {frame.segmentId: frame for child in children for frame in self._descendants(child)}
         return [*(_frame(self.layout.segments[child]) for child in children), *below.values()]
 
     def stored(self) -> dict[str | None, list[bytes]]:
-        """Everything by key, parents before children."""
+        """Return the stored values by key, parent segments first."""
         found: dict[str | None, list[bytes]] = {}
         for segment_id in sorted(self.segments):
             for key, value, _ in self.segments[segment_id].log:

@@ -1,4 +1,4 @@
-"""Reads a whole topic from outside the client's consumers: by REST, parents before children."""
+"""Read a topic through the REST API, independently of the consumers under test."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from scalable.wire.records.batch import Record, decode_batch
 
 
 def stored_records(admin: Admin, topic: str) -> list[Record]:
-    """Every stored record, parents before children, by offset within a segment."""
+    """Return all records in offset order, parent segments first."""
     segments = admin.get_positions(topic)["segments"]
     return [
         record for segment_id in sorted(segments, key=int) for record in _segment(admin, topic, segment_id)
@@ -24,7 +24,6 @@ def _segment(admin: Admin, topic: str, segment_id: str) -> list[Record]:
 
 
 def values_by_key(records: list[Record]) -> dict[str | None, list[bytes]]:
-    """The values of each key in their stored order."""
     found: dict[str | None, list[bytes]] = {}
     for record in records:
         found.setdefault(record.key, []).append(record.value)

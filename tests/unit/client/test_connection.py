@@ -1,4 +1,4 @@
-"""Addresses, pauses, and what a user is told when the node is not there."""
+"""Service addresses, backoff and connection errors."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from scalable.client import (
     ServiceAddress,
 )
 from scalable.client.connection import (
-    LONGEST_PAUSE_SECONDS,
+    MAX_RETRY_AFTER_SECONDS,
     Backoff,
-    keep_running,
-    least_pause_seconds,
     open_connection,
+    requested_delay_seconds,
+    run_with_retries,
 )
 from scalable.domain.errors import (
     NotLeader,
@@ -38,34 +38,34 @@ from scalable.domain.errors import (
     UnrecognisedError,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import SUBPROTOCOL, ErrorFrame, Hello, Welcome, encode
+from scalable.wire.frames import SUBPROTOCOL, ErrorFrame, Hello, Welcome, encode
 
 TOPIC = "topic://public/default/t"
 
 
 @pytest.mark.parametrize("url", ["", "127.0.0.1:8080", "ftp://host", "http://"])
-def test_what_is_no_url_of_a_node_is_refused_at_once(url: str) -> None:
-    with pytest.raises(ValueError, match="URL of a node"):
+def test_invalid_url_is_rejected(url: str) -> None:
+    with pytest.raises(ValueError, match="valid node URL"):
         AsyncProducer(url, TOPIC, "token")
 
 
-def test_names_are_quoted_in_socket_addresses_and_the_token_never_is_in_one() -> None:
-    endpoint = ServiceAddress("https://host:8443/prefix", "secret-token")
-    url = endpoint.socket_url("consume", TopicName("a b", "n?", "t#ü"), "s/1")
+def test_socket_url_quotes_names_and_omits_token() -> None:
+    address = ServiceAddress("https://host:8443/prefix", "secret-token")
+    url = address.socket_url("consume", TopicName("a b", "n?", "t#ü"), "s/1")
     assert url == "wss://host:8443/prefix/ws/v2/scalable/consume/a%20b/n%3F/t%23%C3%BC/s%2F1"
-    assert "secret-token" not in url + repr(endpoint)
-    assert endpoint.headers == {"Authorization": "Bearer secret-token"}
+    assert "secret-token" not in url + repr(address)
+    assert address.headers == {"Authorization": "Bearer secret-token"}
 
 
 @pytest.mark.parametrize("name", ["SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"])
-def test_a_file_of_the_environment_that_is_of_no_use_is_named(
+def test_tls_file_error_names_the_variable(
     name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv(name, str(tmp_path / "missing"))
     with pytest.raises(FileNotFoundError, match=f"{name}: .*missing"):
         ServiceAddress("https://host:8443", "secret-token")
     if name == "SCALABLE_TLS_KEY":
-        return  # of which nothing is read without a certificate
+        return  # the key is not parsed without a certificate
     junk = tmp_path / "junk"
     junk.write_text("no certificate")
     monkeypatch.setenv(name, str(junk))
@@ -73,7 +73,7 @@ def test_a_file_of_the_environment_that_is_of_no_use_is_named(
         ServiceAddress("https://host:8443", "secret-token")
 
 
-def test_pauses_grow_with_jitter_up_to_a_limit_and_start_again_after_a_success() -> None:
+def test_backoff_grows_with_jitter_and_resets() -> None:
     backoff = Backoff(first_seconds=1.0, limit_seconds=8.0)
     waits = [backoff.next_seconds() for _ in range(50)]
     for attempt, wait in enumerate(waits):
@@ -84,37 +84,37 @@ def test_pauses_grow_with_jitter_up_to_a_limit_and_start_again_after_a_success()
     assert backoff.next_seconds() <= 1.0
 
 
-async def test_a_session_runs_again_after_what_a_new_connection_may_mend_and_ends_by_anything_else() -> None:
-    ends: list[Exception] = [ConnectionLost(1006, "cut"), ReaderTooSlow(limit=1), TopicDeleted(topic=TOPIC)]
+async def test_session_is_restarted_only_after_retriable_errors() -> None:
+    errors: list[Exception] = [ConnectionLost(1006, "cut"), ReaderTooSlow(limit=1), TopicDeleted(topic=TOPIC)]
 
     async def session() -> None:
-        raise ends.pop(0)
+        raise errors.pop(0)
 
     with pytest.raises(TopicDeleted):
-        await keep_running(session, backoff=Backoff(first_seconds=0.001), what="test")
-    assert not ends
+        await run_with_retries(session, backoff=Backoff(first_seconds=0.001), label="test")
+    assert not errors
 
 
-async def test_who_asks_too_often_comes_back_when_told_and_who_counts_wrongly_does_not() -> None:
-    ends: list[Exception] = [TooManyRequests(limit=1, retry_after_seconds=0.2), PermitsExceeded(limit=1)]
+async def test_rate_limit_is_retried_but_permit_violation_is_fatal() -> None:
+    errors: list[Exception] = [TooManyRequests(limit=1, retry_after_seconds=0.2), PermitsExceeded(limit=1)]
 
     async def session() -> None:
-        raise ends.pop(0)
+        raise errors.pop(0)
 
     began = asyncio.get_running_loop().time()
     with pytest.raises(PermitsExceeded):
-        await keep_running(session, backoff=Backoff(first_seconds=0.001), what="test")
-    assert not ends
+        await run_with_retries(session, backoff=Backoff(first_seconds=0.001), label="test")
+    assert not errors
     assert asyncio.get_running_loop().time() - began >= 0.2
 
 
-def test_the_pause_that_a_server_asks_for_is_bounded() -> None:
-    assert least_pause_seconds(ReaderTooSlow(limit=1)) == 0
-    for asked, kept in ((-1.0, 0.0), (3.0, 3.0), (1e9, LONGEST_PAUSE_SECONDS)):
-        assert least_pause_seconds(TooManyRequests(limit=1, retry_after_seconds=asked)) == kept
+def test_retry_after_is_capped() -> None:
+    assert requested_delay_seconds(ReaderTooSlow(limit=1)) == 0
+    for requested, expected in ((-1.0, 0.0), (3.0, 3.0), (1e9, MAX_RETRY_AFTER_SECONDS)):
+        assert requested_delay_seconds(TooManyRequests(limit=1, retry_after_seconds=requested)) == expected
 
 
-async def test_a_frame_above_the_servers_limit_is_not_sent_again() -> None:
+async def test_oversized_frame_is_not_retried() -> None:
     connections = 0
 
     async def count(socket: ServerConnection) -> None:
@@ -130,26 +130,26 @@ async def test_a_frame_above_the_servers_limit_is_not_sent_again() -> None:
 
 
 @pytest.mark.parametrize("url", ["", "node-1"])
-async def test_a_node_that_does_not_lead_and_names_no_address_is_asked_again(url: str) -> None:
-    asked_thrice = asyncio.Event()
+async def test_redirect_without_valid_url_is_retried(url: str) -> None:
+    third_attempt = asyncio.Event()
     hellos = 0
 
-    async def refuse(socket: ServerConnection) -> None:
+    async def reject(socket: ServerConnection) -> None:
         nonlocal hellos
         hellos += "hello" in str(await socket.recv())
         error = NotLeader(topic=TOPIC, url=url)
         await socket.send(encode(ErrorFrame(**error.to_json())))
         if hellos == 3:
-            asked_thrice.set()
+            third_attempt.set()
 
-    async with serve(refuse, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
+    async with serve(reject, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
         port = server.sockets[0].getsockname()[1]
         consumer = AsyncCheckpointConsumer(f"http://127.0.0.1:{port}", TOPIC, "token", group="g")
         starting = asyncio.create_task(consumer.start(timeout_seconds=60))
         await asyncio.wait(
-            {starting, asyncio.create_task(asked_thrice.wait())}, return_when="FIRST_COMPLETED"
+            {starting, asyncio.create_task(third_attempt.wait())}, return_when="FIRST_COMPLETED"
         )
-        assert asked_thrice.is_set()
+        assert third_attempt.is_set()
         starting.cancel()
         await asyncio.wait({starting})
 
@@ -159,25 +159,23 @@ async def test_a_node_that_does_not_lead_and_names_no_address_is_asked_again(url
     ("close_code", "final"),
     [(4409, True), (4418, True), (4408, False), (4421, False), (4429, False), (4503, False)],
 )
-async def test_an_error_of_a_later_version_counts_by_its_close(
+async def test_unknown_error_is_classified_by_close_code(
     close_code: int, final: bool, welcomed: bool
 ) -> None:
     async def end(socket: ServerConnection) -> None:
         await socket.recv()
         if welcomed:
             await socket.send(encode(Welcome(protocol=1, node="", max_frame_bytes=1, max_message_bytes=1)))
-        await socket.send(encode(ErrorFrame(code="of_tomorrow", reason="it is late")))
-        await socket.close(close_code, "of_tomorrow")
+        await socket.send(encode(ErrorFrame(code="future_error", reason="unknown error")))
+        await socket.close(close_code, "future_error")
 
     async def connect() -> None:
-        connection = await open_connection(
-            endpoint, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=1)
-        )
+        connection = await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=1))
         while True:
             await connection.receive()
 
     async with serve(end, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
-        endpoint = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
+        address = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
         with pytest.raises(UnrecognisedError if final else ConnectionLost):
             await connect()
 
@@ -185,21 +183,21 @@ async def test_an_error_of_a_later_version_counts_by_its_close(
 @pytest.mark.parametrize(
     ("status", "final"), [(403, True), (418, True), (421, False), (429, False), (503, False)]
 )
-async def test_a_refused_handshake_of_a_later_version_counts_by_its_status(status: int, final: bool) -> None:
-    def refuse(socket: ServerConnection, request: Request) -> Response:
-        body = {"code": "of_tomorrow", "reason": "it is late", "fields": {}, "hint": ""}
+async def test_unknown_handshake_error_is_classified_by_status(status: int, final: bool) -> None:
+    def reject(socket: ServerConnection, request: Request) -> Response:
+        body = {"code": "future_error", "reason": "unknown error", "fields": {}, "hint": ""}
         return socket.respond(HTTPStatus(status), json.dumps(body))
 
     async def nothing(socket: ServerConnection) -> None:
         await socket.wait_closed()
 
-    async with serve(nothing, "127.0.0.1", 0, process_request=refuse) as server:
-        endpoint = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
+    async with serve(nothing, "127.0.0.1", 0, process_request=reject) as server:
+        address = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
         with pytest.raises(UnrecognisedError if final else ConnectionLost):
-            await open_connection(endpoint, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=1))
+            await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=1))
 
 
-async def test_a_node_that_is_not_there_is_named_as_the_reason() -> None:
+async def test_unreachable_node_raises_connection_lost() -> None:
     url = f"http://127.0.0.1:{free_port()}"
     with pytest.raises(ConnectionLost, match=r"refused|failed"):
         await AsyncProducer(url, TOPIC, "token").start(timeout_seconds=0.5)

@@ -1,6 +1,6 @@
-"""What makes no sense for a type of consumer is not there: neither at run time nor for the type checker.
+"""Each consumer type exposes only the operations that apply to it.
 
-An ignored complaint that is not made is itself an error of the type checker (`warn_unused_ignores`).
+The `type: ignore` comments check the same statically, because mypy reports unused ones.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NAMESPACE = "public/default"
 URL, TOPIC = "http://localhost", "topic://public/default/t"
 
 
-def test_a_queue_consumer_has_no_order_to_acknowledge_by() -> None:
+def test_queue_consumer_has_no_cumulative_ack() -> None:
     consumer = AsyncQueueConsumer(URL, TOPIC, "s", "token")
     with pytest.raises(AttributeError):
         consumer.acknowledge_all()  # type: ignore[attr-defined]
@@ -43,7 +43,7 @@ def test_a_queue_consumer_has_no_order_to_acknowledge_by() -> None:
     assert not hasattr(QueueMessage, "generation")
 
 
-def test_a_stream_consumer_gives_nothing_back_and_keeps_no_checkpoint() -> None:
+def test_stream_consumer_has_no_nack_or_checkpoint() -> None:
     consumer = AsyncStreamConsumer(URL, TOPIC, "s", "token")
     with pytest.raises(AttributeError):
         consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
@@ -53,7 +53,7 @@ def test_a_stream_consumer_gives_nothing_back_and_keeps_no_checkpoint() -> None:
         consumer.checkpoint()  # type: ignore[attr-defined]
 
 
-def test_a_key_shared_consumer_has_no_position_in_a_segment() -> None:
+def test_key_shared_consumer_has_no_positions() -> None:
     consumer = AsyncKeySharedConsumer(URL, TOPIC, "s", "token")
     with pytest.raises(AttributeError):
         consumer.positions()  # type: ignore[attr-defined]
@@ -63,7 +63,7 @@ def test_a_key_shared_consumer_has_no_position_in_a_segment() -> None:
         consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
 
 
-def test_a_checkpoint_consumer_acknowledges_nothing() -> None:
+def test_checkpoint_consumer_has_no_acks() -> None:
     consumer = AsyncCheckpointConsumer(URL, TOPIC, "token", group="g")
     with pytest.raises(AttributeError):
         consumer.acknowledge(None)  # type: ignore[attr-defined]
@@ -73,7 +73,7 @@ def test_a_checkpoint_consumer_acknowledges_nothing() -> None:
         consumer.flush()  # type: ignore[attr-defined]
 
 
-def test_a_consumer_has_a_topic_or_a_namespace() -> None:
+def test_consumer_takes_either_topic_or_namespace() -> None:
     with pytest.raises(TypeError):
         AsyncStreamConsumer(URL, TOPIC, "s", "token", namespace=NAMESPACE)  # type: ignore[call-arg]
     with pytest.raises(TypeError):
@@ -84,7 +84,7 @@ def test_a_consumer_has_a_topic_or_a_namespace() -> None:
         AsyncMultiTopicQueueConsumer(URL, NAMESPACE, "s", "token", topic=TOPIC)  # type: ignore[call-arg]
 
 
-def test_a_multi_topic_stream_consumer_gives_nothing_back_and_keeps_no_checkpoint() -> None:
+def test_multi_topic_stream_consumer_has_no_nack_or_checkpoint() -> None:
     consumer = AsyncMultiTopicStreamConsumer(URL, NAMESPACE, "s", "token")
     with pytest.raises(AttributeError):
         consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
@@ -94,7 +94,7 @@ def test_a_multi_topic_stream_consumer_gives_nothing_back_and_keeps_no_checkpoin
         _ = consumer.topic  # type: ignore[attr-defined]
 
 
-def test_a_multi_topic_queue_consumer_has_no_order_to_acknowledge_by() -> None:
+def test_multi_topic_queue_consumer_has_no_cumulative_ack() -> None:
     consumer = AsyncMultiTopicQueueConsumer(URL, NAMESPACE, "s", "token")
     with pytest.raises(AttributeError):
         consumer.acknowledge_cumulative(None)  # type: ignore[attr-defined]
@@ -105,7 +105,7 @@ def test_a_multi_topic_queue_consumer_has_no_order_to_acknowledge_by() -> None:
     assert not hasattr(MultiTopicQueueMessage, "generation")
 
 
-def test_synchronous_faces_have_no_more_than_what_they_stand_before() -> None:
+def test_blocking_consumers_have_same_restrictions() -> None:
     with pytest.raises(AttributeError):
         _ = StreamConsumer.negative_acknowledge  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):

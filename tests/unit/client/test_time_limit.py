@@ -1,4 +1,4 @@
-"""Bounded waits of a task that is being cancelled, and of one that is not."""
+"""`time_limit` in normal and cancelled tasks."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from scalable.client._utils import time_limit
 SHORT_SECONDS = 0.01
 
 
-async def wait_for_nothing(seconds: float | None) -> None:
+async def wait_forever(seconds: float | None) -> None:
     async with time_limit(seconds):
         await asyncio.Event().wait()
 
 
-async def in_a_clean_up(clean_up: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-    """Cancel a task that then cleans up, and give it."""
+async def cancel_with_cleanup(clean_up: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+    """Return a cancelled task that is running `clean_up`."""
     begun, cleaning = asyncio.Event(), asyncio.Event()
 
     async def work() -> None:
@@ -36,31 +36,31 @@ async def in_a_clean_up(clean_up: Callable[[], Awaitable[None]]) -> asyncio.Task
     return task
 
 
-async def test_a_wait_ends() -> None:
+async def test_raises_timeout() -> None:
     with pytest.raises(TimeoutError):
-        await wait_for_nothing(SHORT_SECONDS)
+        await wait_forever(SHORT_SECONDS)
 
 
-async def test_what_ends_in_time_is_left_alone() -> None:
+async def test_does_not_raise_within_limit() -> None:
     async with time_limit(60), time_limit(None):
         await asyncio.sleep(0)
 
 
-async def test_a_wait_ends_in_a_task_that_is_being_cancelled() -> None:
-    task = await in_a_clean_up(lambda: wait_for_nothing(SHORT_SECONDS))
+async def test_raises_timeout_during_cancellation_cleanup() -> None:
+    task = await cancel_with_cleanup(lambda: wait_forever(SHORT_SECONDS))
     with pytest.raises(TimeoutError):
         await task
 
 
 @pytest.mark.parametrize("seconds", [60, None])
-async def test_a_second_cancellation_is_one(seconds: float | None) -> None:
-    task = await in_a_clean_up(lambda: wait_for_nothing(seconds))
+async def test_second_cancellation_propagates(seconds: float | None) -> None:
+    task = await cancel_with_cleanup(lambda: wait_forever(seconds))
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_an_error_inside_is_raised() -> None:
+async def test_exception_propagates() -> None:
     with pytest.raises(KeyError):
         async with time_limit(60):
             raise KeyError

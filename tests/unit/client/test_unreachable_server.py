@@ -1,4 +1,4 @@
-"""Where nobody answers each client says so when its time is over, with what its last attempt ended with."""
+"""Starting a client when no node is listening."""
 
 from collections.abc import Callable
 from typing import Any
@@ -28,17 +28,17 @@ CLIENTS: dict[str, Callable[[str], Any]] = {
     "key-shared": lambda url: AsyncKeySharedConsumer(url, TOPIC, "s", ""),
     "queue": lambda url: AsyncQueueConsumer(url, TOPIC, "s", ""),
     "checkpoint": lambda url: AsyncCheckpointConsumer(url, TOPIC, "", group="g"),
-    "streams of a namespace": lambda url: AsyncMultiTopicStreamConsumer(url, "public/default", "s", ""),
-    "queues of a namespace": lambda url: AsyncMultiTopicQueueConsumer(url, "public/default", "s", ""),
-    "watch of a topic": lambda url: AsyncTopologyWatch(ServiceAddress(url, ""), TOPIC, client="test"),
-    "watch of a namespace": lambda url: AsyncNamespaceWatch(
+    "multi-topic-stream": lambda url: AsyncMultiTopicStreamConsumer(url, "public/default", "s", ""),
+    "multi-topic-queue": lambda url: AsyncMultiTopicQueueConsumer(url, "public/default", "s", ""),
+    "topology-watch": lambda url: AsyncTopologyWatch(ServiceAddress(url, ""), TOPIC, client="test"),
+    "namespace-watch": lambda url: AsyncNamespaceWatch(
         ServiceAddress(url, ""), "public/default", client="test"
     ),
 }
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-async def test_who_finds_nobody_tells_the_last_failure(kind: str) -> None:
+async def test_start_reports_last_connection_error(kind: str) -> None:
     client = CLIENTS[kind](f"http://127.0.0.1:{free_port()}")
     with pytest.raises(ConnectionLost, match=r"[Cc]onnect"):
         await client.start(2)

@@ -1,4 +1,4 @@
-"""What the watches of topics and of namespaces share, without a server."""
+"""Error handling in the watch base class."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from scalable.client.watch.base import Watch
 from scalable.domain.errors import TopicDeleted
 
 
-class OfATopicThatEnds(Watch[int]):
-    """Knows its state at once and ends with its topic."""
+class FailingWatch(Watch[int]):
+    """A watch that starts successfully and then fails with TopicDeleted."""
 
     async def _session(self) -> None:
-        self._pulse()
+        self._notify()
         await asyncio.sleep(0)
         raise TopicDeleted(topic="topic://public/default/gone")
 
@@ -25,31 +25,29 @@ class OfATopicThatEnds(Watch[int]):
         return 1
 
 
-def watch() -> OfATopicThatEnds:
-    return OfATopicThatEnds(ServiceAddress("http://127.0.0.1:1", "token"), "a topic", client="test")
+def watch() -> FailingWatch:
+    return FailingWatch(ServiceAddress("http://127.0.0.1:1", "token"), "a topic", client="test")
 
 
-async def ended(started: OfATopicThatEnds) -> None:
+async def run_until_failure(started: FailingWatch) -> None:
     await started.start()
     await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()}, timeout=10)
 
 
-async def test_a_watch_that_ended_and_is_dropped_without_a_close_leaves_no_error_that_nobody_took(
+async def test_abandoned_watch_leaves_no_unretrieved_exception(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    caplog.set_level(
-        logging.CRITICAL, "scalable.client"
-    )  # a line that is kept holds its error, and that the task
+    caplog.set_level(logging.CRITICAL, "scalable.client")  # a captured log record would keep the task alive
     reported: list[dict[str, object]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
-    await ended(watch())
+    await run_until_failure(watch())
     gc.collect()
     assert reported == []
 
 
-async def test_a_watch_that_ended_tells_its_error_to_each_who_waits() -> None:
-    one = watch()
-    await ended(one)
+async def test_failure_is_raised_to_every_waiter() -> None:
+    failed = watch()
+    await run_until_failure(failed)
     for _ in range(2):
         with pytest.raises(TopicDeleted):
-            await one.wait_for(lambda state: state > 1, timeout_seconds=10)
+            await failed.wait_for(lambda state: state > 1, timeout_seconds=10)

@@ -1,7 +1,4 @@
-"""A consumer of all topics of a namespace with some properties: what comes is read, what goes is left.
-
-One topic of a multi-topic consumer: subscribed with patience, followed while it is wanted, left well.
-"""
+"""Keep one consumer running for each matching topic in a namespace."""
 
 from __future__ import annotations
 
@@ -20,106 +17,112 @@ from scalable.client.connection import (
     ConnectionLost,
     ServiceAddress,
     Urls,
-    least_pause_seconds,
     logger,
+    requested_delay_seconds,
 )
-from scalable.client.consumer.base import MessageKind, Receiver, SharedPrefetch
+from scalable.client.consumer.base import BaseConsumer, MessageT, SharedPrefetch
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import SessionSuperseded, SubscriptionNotFound
 from scalable.domain.names import NamespaceName, TopicName
 
-ReceiverKind = TypeVar("ReceiverKind", bound=Receiver[Any])
+SupervisedT = TypeVar("ReceiverKind", bound=BaseConsumer[Any])
 
-RETRY_SECONDS_MIN = 0.1
-RETRY_SECONDS_MAX = 30 * 60.0
+MIN_RETRY_SECONDS = 0.1
+MAX_RETRY_SECONDS = 30 * 60.0
 STABLE_SECONDS = 10.0
-"""A consumer that held for so long was a success, and the next retry begins at the shortest wait."""
-OPEN_SECONDS = 30.0
+"""The retry backoff is reset once a consumer has run for this long."""
+START_TIMEOUT_SECONDS = 30.0
+
+ConsumerT = TypeVar("ConsumerKind", bound=AsyncStreamConsumer | AsyncQueueConsumer)
+
+MAX_CONCURRENT_STARTS = 16
+LEAVE_SECONDS = 10.0
+NUMBER_BITS = 64
+"""A consumer number is a random per-instance prefix followed by a counter, each of this many bits."""
 
 
-class Branch(Generic[ReceiverKind]):
-    """Keeps a consumer of one topic open; tries again, at growing intervals, for as long as it is wanted.
+class TopicSupervisor(Generic[SupervisedT]):
+    """Keeps a consumer running for one topic, restarting it with backoff when it fails.
 
-    `opened` and `closed` are called with each consumer. What could not be done stands in `trouble`. Once a
-    newer consumer of the same name has taken over, `superseded` is called, and nothing is tried again; nor is
-    it once the subscription was deleted.
+    `on_open` and `on_close` are called for each consumer. Retries stop when the subscription is deleted,
+    or when a newer consumer takes over the name, which calls `on_superseded`.
     """
 
     def __init__(
         self,
         topic: TopicName,
-        make: Callable[[], ReceiverKind],
+        make: Callable[[], SupervisedT],
         *,
-        gate: asyncio.Semaphore,
-        opened: Callable[[Branch[ReceiverKind], ReceiverKind], None],
-        closed: Callable[[ReceiverKind], None],
-        superseded: Callable[[SessionSuperseded], None],
-        before: Branch[ReceiverKind] | None = None,
+        semaphore: asyncio.Semaphore,
+        on_open: Callable[[TopicSupervisor[SupervisedT], SupervisedT], None],
+        on_close: Callable[[SupervisedT], None],
+        on_superseded: Callable[[SessionSuperseded], None],
+        previous: TopicSupervisor[SupervisedT] | None = None,
     ) -> None:
-        """Begin at once, or when `before`, which had the same topic, has ended."""
+        """Start in the background, after the `previous` supervisor of the same topic has stopped."""
         self.topic = topic
-        self.trouble: Exception | None = None
-        self.tried = asyncio.Event()
-        self._make, self._gate = make, gate
-        self._opened, self._closed, self._superseded = opened, closed, superseded
-        self._before = before
-        self._passing: ReceiverKind | None = None
-        """What is being opened or cleared away; if that is interrupted, something of it may be left."""
-        self._consumer: ReceiverKind | None = None
-        self._backoff = Backoff(first_seconds=2 * RETRY_SECONDS_MIN, limit_seconds=RETRY_SECONDS_MAX)
+        self.last_error: Exception | None = None
+        self.attempted = asyncio.Event()
+        self._make_consumer, self._semaphore = make, semaphore
+        self._on_open, self._on_close, self._on_superseded = on_open, on_close, on_superseded
+        self._previous = previous
+        self._pending_consumer: SupervisedT | None = None
+        """A consumer that is starting or closing. It needs cleanup if the task is cancelled."""
+        self._consumer: SupervisedT | None = None
+        self._backoff = Backoff(first_seconds=2 * MIN_RETRY_SECONDS, limit_seconds=MAX_RETRY_SECONDS)
         self._task = asyncio.create_task(self._run(), name=f"consumer of {topic}")
-        self._left: asyncio.Task[None] | None = None
+        self._leave_task: asyncio.Task[None] | None = None
 
     def leave(self, timeout_seconds: float) -> asyncio.Task[None]:
-        """Begin to leave: what was acknowledged is made durable first, within the time-out."""
-        if self._left is None:
-            self._left = asyncio.create_task(self._leave(timeout_seconds), name=f"leave {self.topic}")
-        return self._left
+        """Start a task that flushes acknowledgements and closes the consumer."""
+        if self._leave_task is None:
+            self._leave_task = asyncio.create_task(self._leave(timeout_seconds), name=f"leave {self.topic}")
+        return self._leave_task
 
-    async def ended(self) -> None:
-        """Wait until a branch that was told to leave has left."""
-        if self._left is not None:
-            await asyncio.wait([self._left])
+    async def wait_closed(self) -> None:
+        """Wait for the task started by `leave`."""
+        if self._leave_task is not None:
+            await asyncio.wait([self._leave_task])
 
     async def _run(self) -> None:
-        if self._before is not None:
-            await self._before.ended()
-            self._before = None
+        if self._previous is not None:
+            await self._previous.wait_closed()
+            self._previous = None
         while True:
             try:
-                await self._follow()
+                await self._run_consumer()
             except SessionSuperseded as error:
-                self._superseded(error)
+                self._on_superseded(error)
                 return
             except SubscriptionNotFound as error:
-                # Another consumer would make again what somebody deleted under this one.
-                self.trouble = error
-                self.tried.set()
+                # A retry would recreate the subscription that was just deleted.
+                self.last_error = error
+                self.attempted.set()
                 logger.warning("%s: %s", self.topic, error)
                 return
             except Exception as error:
-                self.trouble = error
-                self.tried.set()
-                least_seconds = max(RETRY_SECONDS_MIN, least_pause_seconds(error))
-                wait_seconds = max(least_seconds, self._backoff.next_seconds())
-                logger.warning("%s: %s; again in %.1f s", self.topic, error, wait_seconds)
+                self.last_error = error
+                self.attempted.set()
+                min_seconds = max(MIN_RETRY_SECONDS, requested_delay_seconds(error))
+                wait_seconds = max(min_seconds, self._backoff.next_seconds())
+                logger.warning("%s: %s; retrying in %.1f s", self.topic, error, wait_seconds)
                 await asyncio.sleep(wait_seconds)
 
-    async def _follow(self) -> None:
-        """Read the topic until that fails; raises what ended it."""
-        async with self._gate:
-            consumer = self._passing = self._make()
-            await consumer.start(OPEN_SECONDS)
-        self._passing, self._consumer, self.trouble = None, consumer, None
+    async def _run_consumer(self) -> None:
+        """Run one consumer until it fails, and raise its error."""
+        async with self._semaphore:
+            consumer = self._pending_consumer = self._make_consumer()
+            await consumer.start(START_TIMEOUT_SECONDS)
+        self._pending_consumer, self._consumer, self.last_error = None, consumer, None
         opened_at = asyncio.get_running_loop().time()
-        self._opened(self, consumer)
-        self.tried.set()
+        self._on_open(self, consumer)
+        self.attempted.set()
         error = await consumer._wait_for_failure()
         if asyncio.get_running_loop().time() - opened_at > STABLE_SECONDS:
             self._backoff.reset()
-        self._passing = consumer
+        self._pending_consumer = consumer
         await self._close(0.0)
         raise error
 
@@ -127,13 +130,13 @@ class Branch(Generic[ReceiverKind]):
         self._task.cancel()
         try:
             await asyncio.wait([self._task])
-            if self._passing is not None:
+            if self._pending_consumer is not None:
                 with suppress(Exception):
-                    await self._passing.close(0.0)
-            if self._before is not None:  # whoever waits for this one waits for that, too
-                await self._before.ended()
+                    await self._pending_consumer.close(0.0)
+            if self._previous is not None:  # The next supervisor must wait for all earlier ones.
+                await self._previous.wait_closed()
         finally:
-            self.tried.set()
+            self.attempted.set()
             await self._close(timeout_seconds)
 
     async def _close(self, timeout_seconds: float) -> None:
@@ -143,25 +146,16 @@ class Branch(Generic[ReceiverKind]):
         try:
             await consumer.close(timeout_seconds)
         except Exception as error:
-            logger.info("%s was left without goodbye: %s", self.topic, error)
+            logger.info("Consumer of %s did not close cleanly: %s", self.topic, error)
         finally:
-            self._closed(consumer)
+            self._on_close(consumer)
 
 
-ConsumerKind = TypeVar("ConsumerKind", bound=AsyncStreamConsumer | AsyncQueueConsumer)
+class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT]):
+    """Base class of the multi-topic consumers.
 
-OPENING_AT_ONCE = 16
-LEAVE_SECONDS = 10.0
-NUMBER_BITS = 64
-"""Of a consumer's number: so many tell whose inside it is, and as many which one it is there."""
-
-
-class MultiTopicReceiver(Receiver[MessageKind], Generic[MessageKind, ConsumerKind]):
-    """What multi-topic consumers share; each makes the consumers of its topics and hands their messages out.
-
-    Each consumer that was opened has a number, which its messages carry: an acknowledgement finds the one
-    that delivered the message, also when the topic was deleted and made again, or left and came back. What
-    another object handed out, whose consumers have other numbers, finds none.
+    Each per-topic consumer has a unique number, which its messages carry. Acknowledgements are routed by
+    that number, so they never reach a recreated topic or a different multi-topic consumer.
     """
 
     def __init__(
@@ -187,96 +181,114 @@ class MultiTopicReceiver(Receiver[MessageKind], Generic[MessageKind, ConsumerKin
             client=self.name,
             on_change=self._follow_topics,
         )
-        self._gate = asyncio.Semaphore(OPENING_AT_ONCE)
-        self._branches: dict[TopicName, Branch[ConsumerKind]] = {}
-        self._departing: dict[TopicName, Branch[ConsumerKind]] = {}
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
+        self._supervisors: dict[TopicName, TopicSupervisor[ConsumerT]] = {}
+        self._closing_topics: dict[TopicName, TopicSupervisor[ConsumerT]] = {}
         self._first_number = secrets.randbits(NUMBER_BITS) << NUMBER_BITS
         self._numbers = count(self._first_number)
-        self._number_of: dict[ConsumerKind, int] = {}
-        self._consumers: dict[int, ConsumerKind] = {}
-        self._ready: dict[ConsumerKind, None] = {}
+        self._consumer_numbers: dict[ConsumerT, int] = {}
+        self._consumers: dict[int, ConsumerT] = {}
+        self._ready: dict[ConsumerT, None] = {}
         self._task: asyncio.Task[None] | None = None
 
-    # What each kind does in its own way
+    # Subclass hooks
 
     @abstractmethod
-    def _make(self, topic: TopicName, *, came_later: bool) -> ConsumerKind:
-        """Make a consumer of one topic; `came_later` tells that it was not there at the start."""
+    def _make_consumer(self, topic: TopicName, *, added_later: bool) -> ConsumerT:
+        """Create the consumer for a topic. `added_later` is true if the topic appeared after startup."""
 
     @abstractmethod
-    def _hand_out(self, consumer: ConsumerKind, number: int) -> MessageKind | None:
-        """Hand out a message that waits at the consumer of this number."""
+    def _pop_message(self, consumer: ConsumerT, number: int) -> MessageT | None:
+        """Take a prefetched message from `consumer` and tag it with the consumer's number."""
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are durable; those of topics that end meanwhile are left out."""
-        self._raise_failure()
-        await asyncio.gather(*(_flush(each) for each in tuple(self._consumers.values())))
+        """Wait until all acknowledgements are stored durably.
 
-    def _wants(self, topic: TopicName) -> bool:
-        """Tell whether a topic that matches is to be read."""
+        Topics whose consumer stops in the meantime are skipped.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `NamespaceNotFound`.
+        """
+        self._raise_failure()
+        await asyncio.gather(*(_flush(consumer) for consumer in tuple(self._consumers.values())))
+
+    def _should_subscribe(self, topic: TopicName) -> bool:
+        """Return whether to subscribe to a topic that matches the property filter."""
         return True
 
-    def _forget(self, number: int) -> None:
-        """Forget what is kept of a consumer that was closed."""
+    def _discard_state(self, number: int) -> None:
+        """Discard any state kept for a closed per-topic consumer."""
 
-    # Life
+    # Lifecycle
 
     @property
     def namespace(self) -> NamespaceName:
-        """Give the namespace whose topics are read."""
+        """The namespace whose topics are consumed."""
         return self._watch.namespace
 
     @property
     def topics(self) -> frozenset[TopicName]:
-        """Give the topics that are read, or to be read as soon as that works."""
-        return frozenset(self._branches)
+        """The matching topics, including those in `topic_errors`."""
+        return frozenset(self._supervisors)
 
     @property
-    def departing(self) -> frozenset[TopicName]:
-        """Give the topics that are being left: their acknowledgements are made durable."""
-        return frozenset(self._departing)
+    def closing_topics(self) -> frozenset[TopicName]:
+        """The topics that no longer match and whose consumers are still closing."""
+        return frozenset(self._closing_topics)
 
     @property
-    def troubles(self) -> Mapping[TopicName, Exception]:
-        """Give the topics that cannot be read just now, with what is wrong; each is tried again."""
-        found = {name: branch.trouble for name, branch in self._branches.items() if branch.trouble}
-        return MappingProxyType(found)
+    def topic_errors(self) -> Mapping[TopicName, Exception]:
+        """The last error of each topic that cannot currently be consumed."""
+        errors = {
+            name: supervisor.last_error
+            for name, supervisor in self._supervisors.items()
+            if supervisor.last_error
+        }
+        return MappingProxyType(errors)
 
     async def start(self, timeout_seconds: float = 30.0) -> None:
-        """Find the topics, and wait until each was subscribed to or failed for the first time.
+        """Discover the matching topics and wait for the first attempt to subscribe to each.
 
-        Raises NamespaceNotFound, Unauthenticated, Forbidden, ConnectionLost, TimeoutError; RuntimeError for a
-        second start.
+        Args:
+            timeout_seconds: How long to keep trying to connect.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+            Unauthenticated: The token was rejected.
+            Forbidden: The token's role lacks the required permission.
+            ConnectionLost: No node could be reached in time.
+            TimeoutError: The node did not respond in time.
+            RuntimeError: The consumer was already started.
         """
-        self._begin()
+        self._mark_started()
         try:
             async with self._watch.backoff.within(timeout_seconds):
                 await self._watch.start(timeout_seconds)
-                for branch in tuple(self._branches.values()):
-                    await branch.tried.wait()
+                for supervisor in tuple(self._supervisors.values()):
+                    await supervisor.attempted.wait()
             self._raise_failure()
-            self._task = asyncio.create_task(self._end_with_watch(), name=f"consumer {self.name}")
+            self._task = asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}")
         except BaseException:
             await self._stop(0.0)
             raise
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
-        """Make acknowledgements durable, leave every subscription, disconnect."""
+        """Flush acknowledgements for up to `timeout_seconds`, leave all subscriptions and disconnect."""
         await self._stop(timeout_seconds)
 
     async def _stop(self, timeout_seconds: float) -> None:
         self._leaving = True
-        self._pulse()
+        self._notify()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
         await self._watch.close()
-        for topic in tuple(self._branches):
+        for topic in tuple(self._supervisors):
             self._leave(topic, timeout_seconds)
-        await asyncio.gather(*(branch.ended() for branch in self._departing.values()))
+        await asyncio.gather(*(supervisor.wait_closed() for supervisor in self._closing_topics.values()))
         self._fail(ConnectionLost(1000, "the consumer was closed"))
 
-    async def _end_with_watch(self) -> None:
+    async def _propagate_watch_failure(self) -> None:
         try:
             await self._watch.wait_for(lambda _: False)
         except Exception as error:
@@ -289,66 +301,66 @@ class MultiTopicReceiver(Receiver[MessageKind], Generic[MessageKind, ConsumerKin
             return
         for topic in change.removed:
             self._leave(topic, LEAVE_SECONDS)
-        for topic in filter(self._wants, change.added):
-            self._enter(topic)
+        for topic in filter(self._should_subscribe, change.added):
+            self._subscribe(topic)
 
-    def _enter(self, topic: TopicName) -> None:
-        if topic in self._branches:
+    def _subscribe(self, topic: TopicName) -> None:
+        if topic in self._supervisors:
             return
-        came_later = self._task is not None
-        branch = self._branches[topic] = Branch(
+        added_later = self._task is not None
+        supervisor = self._supervisors[topic] = TopicSupervisor(
             topic,
-            lambda: self._make(topic, came_later=came_later),
-            gate=self._gate,
-            opened=self._opened,
-            closed=self._closed,
-            superseded=self._fail,
-            before=self._departing.get(topic),
+            lambda: self._make_consumer(topic, added_later=added_later),
+            semaphore=self._semaphore,
+            on_open=self._on_open,
+            on_close=self._on_close,
+            on_superseded=self._fail,
+            previous=self._closing_topics.get(topic),
         )
-        self._prefetch.note(branch, 1)
+        self._prefetch.set_segment_count(supervisor, 1)
 
     def _leave(self, topic: TopicName, timeout_seconds: float) -> None:
-        branch = self._branches.pop(topic, None)
-        if branch is not None:
-            self._departing[topic] = branch
-            branch.leave(timeout_seconds).add_done_callback(lambda _: self._departed(branch))
+        supervisor = self._supervisors.pop(topic, None)
+        if supervisor is not None:
+            self._closing_topics[topic] = supervisor
+            supervisor.leave(timeout_seconds).add_done_callback(lambda _: self._on_left(supervisor))
 
-    def _departed(self, branch: Branch[ConsumerKind]) -> None:
-        self._prefetch.note(branch, 0)
-        if self._departing.get(branch.topic) is branch:
-            del self._departing[branch.topic]
+    def _on_left(self, supervisor: TopicSupervisor[ConsumerT]) -> None:
+        self._prefetch.set_segment_count(supervisor, 0)
+        if self._closing_topics.get(supervisor.topic) is supervisor:
+            del self._closing_topics[supervisor.topic]
 
     def _is_own(self, number: int) -> bool:
-        """Tell whether a consumer of this number is or was inside this object."""
+        """Return whether this instance issued the consumer number."""
         return number >> NUMBER_BITS == self._first_number >> NUMBER_BITS
 
-    def _opened(self, branch: Branch[ConsumerKind], consumer: ConsumerKind) -> None:
-        number = self._number_of[consumer] = next(self._numbers)
+    def _on_open(self, supervisor: TopicSupervisor[ConsumerT], consumer: ConsumerT) -> None:
+        number = self._consumer_numbers[consumer] = next(self._numbers)
         self._consumers[number] = consumer
-        consumer.on_change = lambda: self._woken(branch, consumer)
-        self._woken(branch, consumer)
+        consumer.on_change = lambda: self._on_consumer_change(supervisor, consumer)
+        self._on_consumer_change(supervisor, consumer)
 
-    def _closed(self, consumer: ConsumerKind) -> None:
+    def _on_close(self, consumer: ConsumerT) -> None:
         consumer.on_change = None
         self._ready.pop(consumer, None)
-        number = self._number_of.pop(consumer)
+        number = self._consumer_numbers.pop(consumer)
         del self._consumers[number]
-        self._forget(number)
-        self._pulse()
+        self._discard_state(number)
+        self._notify()
 
-    def _woken(self, branch: Branch[ConsumerKind], consumer: ConsumerKind) -> None:
-        self._prefetch.note(branch, max(1, consumer.segment_count))
+    def _on_consumer_change(self, supervisor: TopicSupervisor[ConsumerT], consumer: ConsumerT) -> None:
+        self._prefetch.set_segment_count(supervisor, max(1, consumer.segment_count))
         self._ready[consumer] = None
-        self._pulse()
+        self._notify()
 
     # Messages
 
-    def _next_message(self) -> MessageKind | None:
-        """Hand out a message, from another topic each time."""
+    def _next_message(self) -> MessageT | None:
+        """Return the next prefetched message, rotating through the topics."""
         while self._ready and not self._leaving:
             consumer = next(iter(self._ready))
             del self._ready[consumer]
-            message = self._hand_out(consumer, self._number_of[consumer])
+            message = self._pop_message(consumer, self._consumer_numbers[consumer])
             if message is not None:
                 self._ready[consumer] = None
                 return message
@@ -356,5 +368,5 @@ class MultiTopicReceiver(Receiver[MessageKind], Generic[MessageKind, ConsumerKin
 
 
 async def _flush(consumer: AsyncStreamConsumer | AsyncQueueConsumer) -> None:
-    with suppress(Exception):  # it ended; what was not durable by then is delivered again
+    with suppress(Exception):  # The consumer has stopped; the server redelivers its messages.
         await consumer.flush()

@@ -1,4 +1,4 @@
-"""The queue consumer of many topics: each message is acknowledged for itself, at the topic it came from."""
+"""A queue consumer for all matching topics in a namespace."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
-from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
+from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.queue.consumer import (
     DEFAULT_PREFETCH_MESSAGES,
     AsyncQueueConsumer,
@@ -21,19 +21,39 @@ DEAD_LETTER_SUFFIX = "-DLQ"
 
 @dataclass(frozen=True, slots=True)
 class MultiTopicQueueMessage(QueueMessage):
-    """A message of one of several topics; `topic` names it."""
+    """A `QueueMessage` received by a multi-topic consumer."""
 
     consumer: int = field(kw_only=True)
-    """Which of the consumers inside delivered it."""
+    """Identifies the per-topic consumer that acknowledgements are routed to."""
 
 
-class AsyncMultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, AsyncQueueConsumer]):
-    """A member of the QUEUE subscriptions of one name of all topics of a namespace with some properties.
+class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage, AsyncQueueConsumer]):
+    """Consumes a QUEUE subscription on every matching topic in a namespace.
 
-    Use it as `async with AsyncMultiTopicQueueConsumer(...) as consumer`. Topics that come later are read, too, and
-    those that go are left. Each topic is read as `AsyncQueueConsumer` says; its subscription is made if it is new.
-    A topic that cannot be subscribed to is tried again, after 100 ms at first and 30 minutes at last.
-    `prefetch_messages` bounds what waits in memory of all topics together, at least one message a segment.
+    Topics are added and removed as they start or stop matching. The subscription's own dead-letter topics
+    are excluded. A failing topic is retried with a backoff of 100 ms to 30 minutes.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        namespace: The namespace, such as `public/default`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        properties: Include only topics that have all of these properties. The default is every topic.
+        name: The consumer name; random by default.
+        start: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
+            topics that appear later, `"latest"` means `"earliest"`.
+        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
+            seconds to 12 hours. Defaults to the server's setting.
+        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
+            default.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
+        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
+            `NegativeAckBackoff`.
+        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
+
+    Raises:
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -52,11 +72,6 @@ class AsyncMultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, As
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
     ) -> None:
-        """Take the options; raises ValueError for one out of its bounds, InvalidName.
-
-        `start` counts for new subscriptions of the topics that are there at the start: later ones are read
-        from `earliest` instead of `latest`. Dead letter topics of the subscription are not read.
-        """
         super().__init__(
             url,
             namespace,
@@ -72,13 +87,20 @@ class AsyncMultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, As
         self._dead_letter_topic = (
             TopicName.parse(dead_letter_topic) if isinstance(dead_letter_topic, str) else dead_letter_topic
         )
-        # Options that no consumer takes are refused here, not again and again for each topic.
-        self._make(TopicName(self.namespace.tenant, self.namespace.namespace, "any"), came_later=False)
+        # Validate the options now. Otherwise each topic would fail and retry in the background.
+        self._make_consumer(
+            TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
+        )
 
     def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
-        """Acknowledge this message alone; False when its topic was left since, or it is another object's.
+        """Acknowledge a single message.
 
-        It may come again then.
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer has since left the topic or did not receive this message. The message
+                may then be redelivered.
         """
         consumer = self._consumers.get(message.consumer)
         if consumer is not None:
@@ -86,14 +108,21 @@ class AsyncMultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, As
         return consumer is not None
 
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
-        """Give a message back, to be delivered again after a rest; False when its topic was left since."""
+        """Request redelivery of a message after the `negative_ack_backoff` delay.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer has since left the topic or did not receive this message.
+        """
         consumer = self._consumers.get(message.consumer)
         if consumer is not None:
             consumer.negative_acknowledge(message)
         return consumer is not None
 
-    def _make(self, topic: TopicName, *, came_later: bool) -> AsyncQueueConsumer:
-        late = came_later and self._start_position == "latest"
+    def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncQueueConsumer:
+        late = added_later and self._start_position == "latest"
         return AsyncQueueConsumer(
             self._url,
             topic,
@@ -108,11 +137,11 @@ class AsyncMultiTopicQueueConsumer(MultiTopicReceiver[MultiTopicQueueMessage, As
             prefetch_messages=self._prefetch,
         )
 
-    def _wants(self, topic: TopicName) -> bool:
-        own = topic.name.endswith(f"-{self.subscription}{DEAD_LETTER_SUFFIX}")
-        return not own and topic != self._dead_letter_topic
+    def _should_subscribe(self, topic: TopicName) -> bool:
+        is_dead_letter_topic = topic.name.endswith(f"-{self.subscription}{DEAD_LETTER_SUFFIX}")
+        return not is_dead_letter_topic and topic != self._dead_letter_topic
 
-    def _hand_out(self, consumer: AsyncQueueConsumer, number: int) -> MultiTopicQueueMessage | None:
+    def _pop_message(self, consumer: AsyncQueueConsumer, number: int) -> MultiTopicQueueMessage | None:
         message = consumer._next_message()
         if message is None:
             return None

@@ -1,7 +1,4 @@
-"""The stream consumer of many topics: the messages of a key in order, cumulative acks over all topics.
-
-In which order messages of many segments were handed out, so that one can stand for all before it.
-"""
+"""A stream consumer for all matching topics in a namespace."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from datetime import datetime
 from typing import Literal, NamedTuple
 
 from scalable.client.connection import Urls
-from scalable.client.consumer.multi_topic.base import MultiTopicReceiver
+from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.receive_queue import Message
@@ -21,89 +18,89 @@ from scalable.domain.names import NamespaceName, TopicName
 MAX_ENTRIES = 50_000
 
 
-class Place(NamedTuple):
-    """One segment, while one consumer owns it under one generation."""
+class Ownership(NamedTuple):
+    """Identifies one period during which a per-topic consumer owns a segment."""
 
     consumer: int
     segment_id: int
     generation: int
 
 
-class HandedOut:
-    """Remembers the position behind each message that was not acknowledged, in the order of all segments.
+class DeliveryTracker:
+    """Records the order of unacknowledged messages across segments, for cumulative acknowledgement.
 
-    What is kept is bounded: of many entries every other one is forgotten. A message then stands for fewer of
-    those before it, never for one that was handed out later.
+    Above `max_entries`, every second entry is dropped. A cumulative acknowledgement may then miss some
+    earlier messages, but it never covers a later one.
     """
 
     def __init__(self, max_entries: int = MAX_ENTRIES) -> None:
         self._max_entries = max_entries
-        self._numbers: dict[Place, list[int]] = {}
-        self._positions: dict[Place, list[int]] = {}
+        self._numbers: dict[Ownership, list[int]] = {}
+        self._positions: dict[Ownership, list[int]] = {}
         self._next_number = 0
         self._entries = 0
 
     def __len__(self) -> int:
         return self._entries
 
-    def note(self, place: Place, position: int) -> int:
-        """Note the position behind a message that is handed out now, and give the message's number."""
+    def record(self, ownership: Ownership, position: int) -> int:
+        """Record the position after a message and return the message's number in delivery order."""
         number = self._next_number
         self._next_number += 1
-        self._numbers.setdefault(place, []).append(number)
-        self._positions.setdefault(place, []).append(position)
+        self._numbers.setdefault(ownership, []).append(number)
+        self._positions.setdefault(ownership, []).append(position)
         self._entries += 1
         if self._entries > self._max_entries:
-            self._thin_out()
+            self._downsample()
         return number
 
-    def up_to(self, number: int) -> dict[Place, int]:
-        """Give, by segment, the position behind the last message up to this number."""
-        found = {}
-        for place, numbers in self._numbers.items():
+    def up_to(self, number: int) -> dict[Ownership, int]:
+        """Return the position that each segment had reached when message `number` was delivered."""
+        positions = {}
+        for ownership, numbers in self._numbers.items():
             count = bisect_right(numbers, number)
             if count:
-                found[place] = self._positions[place][count - 1]
-        return found
+                positions[ownership] = self._positions[ownership][count - 1]
+        return positions
 
-    def settle(self, positions: Mapping[Place, int]) -> None:
-        """Forget what is acknowledged: all below a position in each segment."""
-        for place, position in positions.items():
-            self._drop(place, bisect_right(self._positions.get(place, ()), position))
+    def acknowledge(self, positions: Mapping[Ownership, int]) -> None:
+        """Drop the entries covered by the acknowledged positions."""
+        for ownership, position in positions.items():
+            self._drop(ownership, bisect_right(self._positions.get(ownership, ()), position))
 
-    def forget(self, consumer: int) -> None:
-        """Forget all segments of a consumer that was closed."""
-        for place in [place for place in self._numbers if place.consumer == consumer]:
-            self._drop(place, len(self._numbers[place]))
+    def discard(self, consumer: int) -> None:
+        """Drop the entries of a closed consumer."""
+        for ownership in [ownership for ownership in self._numbers if ownership.consumer == consumer]:
+            self._drop(ownership, len(self._numbers[ownership]))
 
-    def _drop(self, place: Place, count: int) -> None:
+    def _drop(self, ownership: Ownership, count: int) -> None:
         if not count:
             return
         self._entries -= count
-        for kept in (self._numbers, self._positions):
-            del kept[place][:count]
-            if not kept[place]:
-                del kept[place]
+        for column in (self._numbers, self._positions):
+            del column[ownership][:count]
+            if not column[ownership]:
+                del column[ownership]
 
-    def _thin_out(self) -> None:
-        for place in self._numbers:
-            for kept in (self._numbers, self._positions):
-                kept[place] = kept[place][-1::-2][::-1]
+    def _downsample(self) -> None:
+        for ownership in self._numbers:
+            for column in (self._numbers, self._positions):
+                column[ownership] = column[ownership][-1::-2][::-1]
         self._entries = sum(map(len, self._numbers.values()))
 
 
 @dataclass(frozen=True, slots=True)
 class MultiTopicMessage(Message):
-    """A message of one of several topics; `topic` names it."""
+    """A `Message` received by a multi-topic consumer."""
 
     consumer: int = field(kw_only=True)
-    """Which of the consumers inside delivered it."""
+    """Identifies the per-topic consumer that acknowledgements are routed to."""
     number: int = field(kw_only=True)
-    """Its place among all messages that were handed out, of whatever topic."""
+    """The message's index in delivery order, across all topics."""
 
 
 class SegmentPosition(NamedTuple):
-    """Up to where a segment is processed, under which ownership of it, and whose inside that is."""
+    """A position in a segment, with the consumer and generation for which it is valid."""
 
     consumer: int
     generation: int
@@ -111,17 +108,31 @@ class SegmentPosition(NamedTuple):
 
 
 PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
-"""Positions by topic and segment, for this consumer alone, and for as long as it owns the segments."""
+"""Positions by topic and segment id. Valid only while the same consumer owns the segments."""
 
 
-class AsyncMultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, AsyncStreamConsumer]):
-    """A member of the STREAM subscriptions of one name of all topics of a namespace with some properties.
+class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, AsyncStreamConsumer]):
+    """Consumes a STREAM subscription on every matching topic in a namespace.
 
-    Use it as `async with AsyncMultiTopicStreamConsumer(...) as consumer`. Topics that come later are read, too,
-    and those that go are left. Each topic is read as `AsyncStreamConsumer` says, so the messages of a key of one
-    topic come in order. A topic that cannot be subscribed to is tried again, after 100 ms at first and 30
-    minutes at last. `prefetch_messages` bounds what waits in memory of all topics together, at least one
-    message a segment.
+    Messages are ordered per key within each topic. Topics are added and removed as they start or stop
+    matching. A failing topic is retried with a backoff of 100 ms to 30 minutes.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        namespace: The namespace, such as `public/default`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        properties: Include only topics that have all of these properties. The default is every topic.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
+            Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
+        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -136,11 +147,6 @@ class AsyncMultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, AsyncS
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
     ) -> None:
-        """Take the options; raises ValueError for one out of its bounds, InvalidName, InvalidParameter.
-
-        `initial_position` counts for new subscriptions of the topics that are there at the start: later ones
-        are read from `earliest` instead of `latest`.
-        """
         super().__init__(
             url,
             namespace,
@@ -151,69 +157,83 @@ class AsyncMultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, AsyncS
             prefetch_messages=prefetch_messages,
         )
         self._initial_position = initial_position
-        self._handed_out = HandedOut()
-        # Options that no consumer takes are refused here, not again and again for each topic.
-        self._make(TopicName(self.namespace.tenant, self.namespace.namespace, "any"), came_later=False)
+        self._tracker = DeliveryTracker()
+        # Validate the options now. Otherwise each topic would fail and retry in the background.
+        self._make_consumer(
+            TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
+        )
 
     @property
     def owned_segments(self) -> dict[TopicName, tuple[int, ...]]:
-        """Give the ids of the segments that this consumer owns now, by topic."""
-        return {each.topic: each.owned_segments for each in self._consumers.values()}
+        """The ids of the segments assigned to this consumer, by topic."""
+        return {consumer.topic: consumer.owned_segments for consumer in self._consumers.values()}
 
     def acknowledge(self, message: MultiTopicMessage) -> bool:
-        """Acknowledge a message and all before it in its segment.
+        """Acknowledge a message and all earlier messages in its segment.
 
-        False when the segment has another owner by now, its topic was left, or another object handed it out:
-        the message comes again.
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer no longer owns the segment or did not receive this message. The message
+                is then redelivered.
         """
-        place = Place(message.consumer, message.message_id.segment_id, message.generation)
-        self._handed_out.settle({place: message.message_id.offset + 1})
+        ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
+        self._tracker.acknowledge({ownership: message.message_id.offset + 1})
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer.acknowledge(message)
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
-        """Acknowledge a message and all that were received here before it, of whatever topic.
+        """Acknowledge a message and all messages received before it, across all topics.
 
-        False when the segment of this one has another owner by now, or its topic was left; also, and nothing
-        is acknowledged then, when another object handed it out.
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer no longer owns the message's segment. For another consumer's message,
+                the result is `False` and nothing is acknowledged.
         """
         if self._is_own(message.consumer):
-            self._acknowledge_places(self._handed_out.up_to(message.number))
+            self._acknowledge_segments(self._tracker.up_to(message.number))
         return self.acknowledge(message)
 
     def positions(self) -> PositionVector:
-        """Give, by topic and segment, the position behind the last message that was received here."""
-        found: dict[TopicName, dict[int, SegmentPosition]] = {}
+        """Return the position after the last received message, by topic and segment id."""
+        positions: dict[TopicName, dict[int, SegmentPosition]] = {}
         for number, consumer in self._consumers.items():
-            found[consumer.topic] = {
+            positions[consumer.topic] = {
                 segment_id: SegmentPosition(number, generation, position)
                 for segment_id, generation, position in consumer._owned_positions()
             }
-        return found
+        return positions
 
     def acknowledge_positions(self, positions: PositionVector) -> None:
-        """Acknowledge everything below a vector of `positions`; what others own by now is left out."""
-        self._acknowledge_places(
+        """Acknowledge all messages before the positions, skipping segments that were reassigned.
+
+        Args:
+            positions: An earlier result of `positions()`.
+        """
+        self._acknowledge_segments(
             {
-                Place(held.consumer, segment_id, held.generation): held.position
+                Ownership(entry.consumer, segment_id, entry.generation): entry.position
                 for segments in positions.values()
-                for segment_id, held in segments.items()
+                for segment_id, entry in segments.items()
             }
         )
 
     def acknowledge_all(self) -> None:
-        """Acknowledge every message that was received here."""
+        """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
 
-    def _acknowledge_places(self, places: Mapping[Place, int]) -> None:
-        self._handed_out.settle(places)
-        for place, position in places.items():
-            consumer = self._consumers.get(place.consumer)
+    def _acknowledge_segments(self, positions: Mapping[Ownership, int]) -> None:
+        self._tracker.acknowledge(positions)
+        for ownership, position in positions.items():
+            consumer = self._consumers.get(ownership.consumer)
             if consumer is not None:
-                consumer._acknowledge_owned(place.segment_id, position, generation=place.generation)
+                consumer._acknowledge_owned(ownership.segment_id, position, generation=ownership.generation)
 
-    def _make(self, topic: TopicName, *, came_later: bool) -> AsyncStreamConsumer:
-        late = came_later and self._initial_position == "latest"
+    def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncStreamConsumer:
+        late = added_later and self._initial_position == "latest"
         return AsyncStreamConsumer(
             self._url,
             topic,
@@ -224,26 +244,26 @@ class AsyncMultiTopicStreamConsumer(MultiTopicReceiver[MultiTopicMessage, AsyncS
             prefetch_messages=self._prefetch,
         )
 
-    def _forget(self, number: int) -> None:
-        self._handed_out.forget(number)
+    def _discard_state(self, number: int) -> None:
+        self._tracker.discard(number)
 
-    def _hand_out(self, consumer: AsyncStreamConsumer, number: int) -> MultiTopicMessage | None:
+    def _pop_message(self, consumer: AsyncStreamConsumer, number: int) -> MultiTopicMessage | None:
         message = consumer._next_message()
         if message is None:
             return None
-        place = message.message_id
+        message_id = message.message_id
         return MultiTopicMessage(
             topic=message.topic,
             key=message.key,
             value=message.value,
-            message_id=place,
+            message_id=message_id,
             published_at_ms=message.published_at_ms,
             event_time_ms=message.event_time_ms,
             properties=message.properties,
             generation=message.generation,
             bucket=message.bucket,
             consumer=number,
-            number=self._handed_out.note(
-                Place(number, place.segment_id, message.generation), place.offset + 1
+            number=self._tracker.record(
+                Ownership(number, message_id.segment_id, message.generation), message_id.offset + 1
             ),
         )

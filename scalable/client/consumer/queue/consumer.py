@@ -1,4 +1,4 @@
-"""The queue consumer: messages of every segment, shared with others, each acknowledged for itself."""
+"""The queue consumer: unordered, shared delivery with individual acknowledgements."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import NamedTuple
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.admin.subscriptions import Edge
-from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, Urls, keep_running, logger
-from scalable.client.consumer.base import Membership, Prefetch, Receiver
-from scalable.client.consumer.queue.dead_letter import DeadLetters, default_topic
+from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
+from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher, default_topic
 from scalable.client.consumer.queue.fetcher import QueueFetcher
 from scalable.client.consumer.queue.receive_queue import QueueMessage, QueueReceiveQueue
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
@@ -23,30 +23,54 @@ DEFAULT_PREFETCH_MESSAGES = 200
 MIN_ACK_TIMEOUT_SECONDS = 0.1
 MAX_ACK_TIMEOUT_SECONDS = 12 * 3_600.0
 MAX_DELAY_SECONDS = 7 * 24 * 3_600.0
-MAX_GROWTH = 1_000.0
+MAX_MULTIPLIER = 1_000.0
 
 
 class NegativeAckBackoff(NamedTuple):
-    """How long a message rests after a negative acknowledgement: grows with the times it was delivered."""
+    """The exponential redelivery delay after a negative acknowledgement.
+
+    Attributes:
+        min_seconds: The delay after the first delivery.
+        max_seconds: The longest delay, at most 7 days.
+        multiplier: The factor applied for each further delivery, from 1 to 1,000.
+    """
 
     min_seconds: float = 1.0
     max_seconds: float = 60.0
     multiplier: float = 2.0
 
     def delay_seconds(self, deliveries: int) -> float:
-        """Give the rest after so many deliveries (at least 1)."""
+        """Return the delay for a message that has been delivered `deliveries` times (at least 1)."""
         growth = self.multiplier ** min(deliveries - 1, 64)
         return min(self.max_seconds, self.min_seconds * growth)
 
 
-class AsyncQueueConsumer(Receiver[QueueMessage]):
-    """One member of a QUEUE subscription; use it as `async with AsyncQueueConsumer(...) as consumer`.
+class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
+    """Consumes a QUEUE subscription, sharing its messages with any number of other consumers.
 
-    Any number of members share every segment, sealed ones too; there is no order between messages. A message
-    that is handed out belongs to this member for `ack_timeout_seconds` at least (None: the server's setting);
-    if it is neither acknowledged nor given back by then, it is delivered again, to any member. Delivered more
-    than `max_deliveries` times, it goes to the `dead_letter_topic` instead (PIP-460, AsyncQueueConsumer).
-    `prefetch_messages` bounds, per segment, what waits in memory.
+    Delivery is unordered and at least once. A message that is not acknowledged in time is redelivered to
+    any consumer (PIP-460, QueueConsumer).
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        name: The consumer name; random by default.
+        start: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
+            `Checkpoint`.
+        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
+            seconds to 12 hours. Defaults to the server's setting.
+        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
+            default.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
+        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
+            `NegativeAckBackoff`.
+        prefetch_messages: How many messages to buffer per segment.
+
+    Raises:
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -64,58 +88,64 @@ class AsyncQueueConsumer(Receiver[QueueMessage]):
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
     ) -> None:
-        """Take the options; raises ValueError for one out of its bounds, InvalidName.
-
-        `start` counts only when the subscription is new: an end, a time (milliseconds since 1970) or a
-        checkpoint. `negative_ack_backoff`: shortest and longest rest (seconds) and how it grows.
-        """
         super().__init__()
-        _check(ack_timeout_seconds, max_deliveries)
+        _validate_options(ack_timeout_seconds, max_deliveries)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
         self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
-        self._endpoint = ServiceAddress(url, token)
+        self._address = ServiceAddress(url, token)
         self._start_position = start
         self._max_deliveries = max_deliveries
-        self._rest = _checked_backoff(negative_ack_backoff)
-        self._inbox = QueueReceiveQueue(self._membership, max_deliveries=max_deliveries)
+        self._negative_ack_backoff = _validate_backoff(negative_ack_backoff)
+        self._receive_queue = QueueReceiveQueue(self._membership, max_deliveries=max_deliveries)
         self._dead_letters = self._make_dead_letters(url, token, dead_letter_topic)
-        self._burying: dict[tuple[int, int], asyncio.Task[None]] = {}
+        self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._watch = AsyncTopologyWatch(
-            self._endpoint, self.topic, client=self.name, on_change=self._follow_topology
+            self._address, self.topic, client=self.name, on_change=self._follow_topology
         )
         self._prefetch, self._ack_timeout_seconds = Prefetch.of(prefetch_messages), ack_timeout_seconds
-        self._links: list[QueueFetcher] = []
-        """One for so many segments as one socket attaches."""
+        self._fetchers: list[QueueFetcher] = []
+        """One per socket. A socket can attach only a limited number of segments."""
         self._backoff = Backoff()
-        self._serving: list[asyncio.Task[None]] = []
+        self._fetcher_tasks: list[asyncio.Task[None]] = []
         self._tasks: list[asyncio.Task[None]] = []
 
-    def _make_dead_letters(self, url: Urls, token: str, topic: TopicName | str | None) -> DeadLetters | None:
+    def _make_dead_letters(
+        self, url: Urls, token: str, topic: TopicName | str | None
+    ) -> DeadLetterPublisher | None:
         if self._max_deliveries is None:
             return None
         if topic is None:
             topic = default_topic(self.topic, self.subscription)
         name = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
         if name == self.topic:
-            raise ValueError("a topic cannot take its own dead letters: they would be delivered again")
-        return DeadLetters(url, token, name, source=self.topic, subscription=self.subscription)
+            raise ValueError("dead_letter_topic must differ from the topic being consumed.")
+        return DeadLetterPublisher(url, token, name, source=self.topic, subscription=self.subscription)
 
-    # Life
+    # Lifecycle
 
     async def start(self, timeout_seconds: float = 30.0) -> None:
-        """Create the subscription if it is new, and connect.
+        """Create the subscription if necessary and connect.
 
-        Raises TopicNotFound, SubscriptionTypeMismatch, Unauthenticated, Forbidden, ConnectionLost,
-        TimeoutError; RuntimeError after its end.
+        Args:
+            timeout_seconds: How long to keep trying to connect.
+
+        Raises:
+            TopicNotFound: The topic does not exist.
+            SubscriptionTypeMismatch: The subscription exists with a different type.
+            Unauthenticated: The token was rejected.
+            Forbidden: The token's role lacks the required permission.
+            ConnectionLost: No node could be reached in time.
+            TimeoutError: The node did not respond in time.
+            RuntimeError: The consumer is closed.
         """
         self._require_open()
         try:
             async with self._backoff.within(timeout_seconds, self._watch.backoff):
                 await self._watch.start(timeout_seconds)
-                what = f"consumer {self.name}"
-                await keep_running(self._create_subscription, backoff=self._backoff, what=what)
+                label = f"consumer {self.name}"
+                await run_with_retries(self._create_subscription, backoff=self._backoff, label=label)
                 self._run()
                 await self._wait_until_connected()
         except BaseException:
@@ -126,61 +156,63 @@ class AsyncQueueConsumer(Receiver[QueueMessage]):
         await asyncio.to_thread(self._create_by_rest)
 
     def _create_by_rest(self) -> None:
-        with Admin(self._endpoint.urls, self._endpoint.token) as admin:
+        with Admin(self._address.urls, self._address.token) as admin:
             admin.create_subscription(self.topic, self.subscription, kind="QUEUE", start=self._start_position)
 
     def _run(self) -> None:
-        self._add_links()
-        self._tasks.append(asyncio.create_task(self._end_with_topic(), name=f"consumer {self.name}"))
+        self._add_fetchers()
+        self._tasks.append(asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}"))
 
-    def _add_links(self) -> None:
-        """Open as many sockets as the segments need; of a topic's usual few, that is one."""
-        while len(self._links) < self._inbox.sockets:
-            link = self._make_link(len(self._links))
-            self._links.append(link)
-            self._serving.append(asyncio.create_task(self._serve(link), name=f"consumer {self.name}"))
+    def _add_fetchers(self) -> None:
+        """Start enough fetchers to attach every segment. Most topics need only one."""
+        while len(self._fetchers) < self._receive_queue.sockets:
+            fetcher = self._make_fetcher(len(self._fetchers))
+            self._fetchers.append(fetcher)
+            self._fetcher_tasks.append(
+                asyncio.create_task(self._serve(fetcher), name=f"consumer {self.name}")
+            )
 
-    def _make_link(self, socket: int) -> QueueFetcher:
+    def _make_fetcher(self, socket: int) -> QueueFetcher:
         return QueueFetcher(
-            self._endpoint,
+            self._address,
             self._membership,
-            inbox=self._inbox,
+            receive_queue=self._receive_queue,
             prefetch=self._prefetch,
             ack_timeout_seconds=self._ack_timeout_seconds,
             socket=socket,
-            changed=self._on_frame,
+            on_change=self._on_frame,
         )
 
     async def _wait_until_connected(self) -> None:
-        while not all(link.was_welcome for link in self._links):
+        while not all(fetcher.has_connected for fetcher in self._fetchers):
             self._raise_failure()
             await self._changed.wait()
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
-        """Make acknowledgements durable and give back what the application did not settle."""
+        """Flush acknowledgements for up to `timeout_seconds`, release all other messages and disconnect."""
         try:
-            if self._failure is None and self._serving:
+            if self._failure is None and self._fetcher_tasks:
                 async with time_limit(timeout_seconds):
-                    await self._finish_burying()
+                    await self._flush_dead_letters()
                     await self.flush()
                     self._leaving = True
-                    for link in self._links:
-                        link.leave()
-                    await asyncio.wait(self._serving)
+                    for fetcher in self._fetchers:
+                        fetcher.leave()
+                    await asyncio.wait(self._fetcher_tasks)
         except (TimeoutError, ConnectionLost, SubscriptionNotFound) as error:
-            logger.info("consumer %s left without goodbye: %s", self.name, error)
+            logger.info("Consumer %s did not close cleanly: %s", self.name, error)
         finally:
             await self._stop()
 
-    async def _finish_burying(self) -> None:
-        """Let arrive what is on its way to the dead letters: given back now, it would be there twice."""
+    async def _flush_dead_letters(self) -> None:
+        """Wait for dead letters in flight. Releasing them now would store them twice."""
         if self._dead_letters is not None:
-            self._dead_letters.end()
-            await asyncio.gather(*self._burying.values())
+            self._dead_letters.stop_retrying()
+            await asyncio.gather(*self._dead_letter_tasks.values())
 
     async def _stop(self) -> None:
         self._leaving = True
-        tasks = [*self._serving, *self._tasks, *self._burying.values()]
+        tasks = [*self._fetcher_tasks, *self._tasks, *self._dead_letter_tasks.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -192,125 +224,146 @@ class AsyncQueueConsumer(Receiver[QueueMessage]):
     # Messages
 
     def _next_message(self) -> QueueMessage | None:
-        message = None if self._leaving else self._inbox.next_message(_now())
+        message = None if self._leaving else self._receive_queue.next_message(_now())
         if message is not None:
-            self._wake_link_of(message)
+            self._wake_fetcher(message)
         return message
 
     def acknowledge(self, message: QueueMessage) -> None:
-        """Acknowledge this message alone; it becomes durable within milliseconds, surely by `flush`."""
-        self._inbox.acknowledge(message)
-        self._wake_link_of(message)
+        """Acknowledge a single message.
+
+        The acknowledgement is sent in the background; `flush()` waits for it. Messages from another topic
+        or subscription are ignored.
+
+        Args:
+            message: A message received from this consumer.
+        """
+        self._receive_queue.acknowledge(message)
+        self._wake_fetcher(message)
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
-        """Give a message back, to be delivered again, to any member, after a rest.
+        """Request redelivery of a message after the `negative_ack_backoff` delay.
 
-        The rest grows with `message.deliveries`; one that was delivered for the last time becomes a dead
-        letter at once.
+        Any consumer may receive it. If it has reached `max_deliveries`, it moves to the dead-letter topic
+        without delay.
+
+        Args:
+            message: A message received from this consumer.
         """
         last = self._max_deliveries is not None and message.deliveries >= self._max_deliveries
-        delay_seconds = 0.0 if last else self._rest.delay_seconds(message.deliveries)
-        self._inbox.give_back(message, delay_ms=round(delay_seconds * 1_000))
-        self._wake_link_of(message)
+        delay_seconds = 0.0 if last else self._negative_ack_backoff.delay_seconds(message.deliveries)
+        self._receive_queue.return_message(message, delay_ms=round(delay_seconds * 1_000))
+        self._wake_fetcher(message)
 
-    def _wake_link_of(self, message: QueueMessage) -> None:
-        segment = self._inbox.segments.get(message.message_id.segment_id)
-        if segment is not None and segment.socket < len(self._links):
-            self._links[segment.socket].wake()
+    def _wake_fetcher(self, message: QueueMessage) -> None:
+        segment = self._receive_queue.segments.get(message.message_id.segment_id)
+        if segment is not None and segment.socket < len(self._fetchers):
+            self._fetchers[segment.socket].wake()
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are durable; raises what ended the consumer."""
-        self._wake_links()
-        while self._inbox.has_unsettled:
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        self._wake_fetchers()
+        while self._receive_queue.has_pending_acks:
             self._raise_failure()
             await self._changed.wait()
 
     @property
     def interruptions(self) -> int:
-        """Count how often what this member held was given to others: with a connection, or for an error."""
-        return sum(link.interruptions for link in self._links)
+        """How many times a disconnect or server error released this consumer's messages for redelivery."""
+        return sum(fetcher.interruptions for fetcher in self._fetchers)
 
     @property
     def dead_letter_topic(self) -> TopicName | None:
-        """Give the topic that gets the messages that were delivered too often."""
+        """The dead-letter topic, or `None` if `max_deliveries` is not set."""
         return None if self._dead_letters is None else self._dead_letters.topic
 
     @property
     def segment_count(self) -> int:
-        """Count the segments that are known."""
-        return len(self._inbox.segments)
+        """The number of known segments, including drained ones."""
+        return len(self._receive_queue.segments)
 
     @property
     def segments(self) -> tuple[int, ...]:
-        """Give the ids of the segments that may still have messages for this subscription."""
-        return tuple(segment.segment_id for segment in self._inbox.segments.values() if not segment.done)
+        """The ids of the segments that may still have messages for this subscription."""
+        return tuple(
+            segment.segment_id for segment in self._receive_queue.segments.values() if not segment.done
+        )
 
-    # Behind the scenes
+    # Background tasks
 
-    async def _serve(self, link: QueueFetcher) -> None:
+    async def _serve(self, fetcher: QueueFetcher) -> None:
         try:
-            await link.run()
+            await fetcher.run()
         except TopicNotFound:
             self._fail(TopicDeleted(topic=str(self.topic)))
         except Exception as error:
             self._fail(error)
 
-    async def _end_with_topic(self) -> None:
+    async def _propagate_watch_failure(self) -> None:
         try:
             await self._watch.wait_for(lambda _: False)
         except Exception as error:
             self._fail(error)
 
     def _follow_topology(self, topology: Topology) -> None:
-        self._inbox.set_segments(topology.segments.keys())
-        if self._links and not self._leaving:
-            self._add_links()
-        self._wake_links()
-        self._pulse()
+        self._receive_queue.set_segments(topology.segments.keys())
+        if self._fetchers and not self._leaving:
+            self._add_fetchers()
+        self._wake_fetchers()
+        self._notify()
 
-    def _wake_links(self) -> None:
-        for link in self._links:
-            link.wake()
+    def _wake_fetchers(self) -> None:
+        for fetcher in self._fetchers:
+            fetcher.wake()
 
     def _on_frame(self) -> None:
         if self._dead_letters is not None:
-            self._bury_dead(self._dead_letters)
-        self._pulse()
+            self._schedule_dead_letters(self._dead_letters)
+        self._notify()
 
-    def _bury_dead(self, dead_letters: DeadLetters) -> None:
-        for message in self._inbox.dead_messages():
-            place = message.message_id.segment_id, message.message_id.offset
-            if place not in self._burying:
-                self._burying[place] = asyncio.create_task(self._bury(dead_letters, message, place))
+    def _schedule_dead_letters(self, dead_letters: DeadLetterPublisher) -> None:
+        for message in self._receive_queue.dead_messages():
+            location = message.message_id.segment_id, message.message_id.offset
+            if location not in self._dead_letter_tasks:
+                self._dead_letter_tasks[location] = asyncio.create_task(
+                    self._publish_dead_letter(dead_letters, message, location)
+                )
 
-    async def _bury(self, dead_letters: DeadLetters, message: QueueMessage, place: tuple[int, int]) -> None:
+    async def _publish_dead_letter(
+        self, dead_letters: DeadLetterPublisher, message: QueueMessage, location: tuple[int, int]
+    ) -> None:
         try:
-            if await dead_letters.bury(message):
-                # Only now: a crash before leaves the message here, and at worst a second time over there.
+            if await dead_letters.publish(message):
+                # Acknowledge last, so that a crash can duplicate the message but never lose it.
                 self.acknowledge(message)
         finally:
-            del self._burying[place]
+            del self._dead_letter_tasks[location]
 
 
-def _check(ack_timeout_seconds: float | None, max_deliveries: int | None) -> None:
+def _validate_options(ack_timeout_seconds: float | None, max_deliveries: int | None) -> None:
     if ack_timeout_seconds is not None and not (
         MIN_ACK_TIMEOUT_SECONDS <= ack_timeout_seconds <= MAX_ACK_TIMEOUT_SECONDS
     ):
         raise ValueError(
-            f"ack_timeout_seconds is not from {MIN_ACK_TIMEOUT_SECONDS} to {MAX_ACK_TIMEOUT_SECONDS}"
+            f"ack_timeout_seconds must be between {MIN_ACK_TIMEOUT_SECONDS} and {MAX_ACK_TIMEOUT_SECONDS}."
         )
     if max_deliveries is not None and max_deliveries < 1:
-        raise ValueError("max_deliveries is not at least 1")
+        raise ValueError("max_deliveries must be at least 1.")
 
 
-def _checked_backoff(backoff: tuple[float, float, float]) -> NegativeAckBackoff:
-    found = NegativeAckBackoff(*backoff)
-    in_order = 0 <= found.min_seconds <= found.max_seconds <= MAX_DELAY_SECONDS
-    if not in_order or not 1 <= found.multiplier <= MAX_GROWTH:
+def _validate_backoff(backoff: tuple[float, float, float]) -> NegativeAckBackoff:
+    parsed = NegativeAckBackoff(*backoff)
+    in_order = 0 <= parsed.min_seconds <= parsed.max_seconds <= MAX_DELAY_SECONDS
+    if not in_order or not 1 <= parsed.multiplier <= MAX_MULTIPLIER:
         raise ValueError(
-            "negative_ack_backoff is not (shortest, longest, growth), the growth from 1 to 1,000"
+            "negative_ack_backoff requires 0 <= min_seconds <= max_seconds <= 7 days "
+            "and a multiplier between 1 and 1,000."
         )
-    return found
+    return parsed
 
 
 def _now() -> float:

@@ -1,4 +1,4 @@
-"""Where a queue consumer puts messages that were delivered too often: another topic, durably."""
+"""Publish messages that exceeded `max_deliveries` to a dead-letter topic."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Backoff, Urls, least_pause_seconds, logger
+from scalable.client.connection import Backoff, Urls, logger, requested_delay_seconds
 from scalable.client.consumer.queue.receive_queue import QueueMessage
 from scalable.client.producer.producer import AsyncProducer
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TopicExists, TopicNotFound
@@ -18,21 +18,20 @@ ORIGINAL_TOPIC = "original-topic"
 ORIGINAL_SUBSCRIPTION = "original-subscription"
 ORIGINAL_MESSAGE_ID = "original-message-id"
 DELIVERIES = "deliveries"
-LONGEST_WAIT_SECONDS = 30.0
-CLOSE_SECONDS = 1.0
+MAX_RETRY_SECONDS = 30.0
+CLOSE_TIMEOUT_SECONDS = 1.0
 
 
 def default_topic(topic: TopicName, subscription: str) -> TopicName:
-    """Name the dead-letter topic of a subscription: `<topic>-<subscription>-DLQ`; raises InvalidName."""
+    """Return the default dead-letter topic, `<topic>-<subscription>-DLQ`."""
     return TopicName.parse(f"topic://{topic.tenant}/{topic.namespace}/{topic.name}-{subscription}-DLQ")
 
 
-class DeadLetters:
-    """Produces to the dead-letter topic, which is created when it is not there.
+class DeadLetterPublisher:
+    """Publishes to a dead-letter topic, creating it on first use.
 
-    A message keeps its key, value, event time and properties, and gains properties that tell where it came
-    from: `original-topic`, `original-subscription`, `original-message-id` (segment:offset), `deliveries`.
-    One that is too large with these goes without them.
+    A message keeps its key, value, event time and properties. Properties that describe its origin are
+    added unless they would make it too large.
     """
 
     def __init__(
@@ -44,51 +43,53 @@ class DeadLetters:
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
         self._attempts = 0
-        self._refusal: Exception | None = None
-        self._ended = asyncio.Event()
+        self._connect_error: Exception | None = None
+        self._stopping = asyncio.Event()
 
-    async def bury(self, message: QueueMessage) -> bool:
-        """Store a message and give True; tries again, with growing waits, until it is durable.
-
-        Gives False once `end` was called and the attempt under way failed.
-        """
-        backoff = Backoff(limit_seconds=LONGEST_WAIT_SECONDS)
-        while not self._ended.is_set():
+    async def publish(self, message: QueueMessage) -> bool:
+        """Retry until the message is stored. Return False if `stop_retrying` is called first."""
+        backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
+        while not self._stopping.is_set():
             try:
-                await self._send(await self._connected(), message)
+                await self._send(await self._get_producer(), message)
             except Exception as error:
-                wait_seconds = least_pause_seconds(error) + backoff.next_seconds()
-                logger.warning("dead letter to %s: %s; again in %.2f s", self.topic, error, wait_seconds)
+                wait_seconds = requested_delay_seconds(error) + backoff.next_seconds()
+                logger.warning(
+                    "Could not publish a dead letter to %s: %s; retrying in %.2f s",
+                    self.topic,
+                    error,
+                    wait_seconds,
+                )
                 with suppress(TimeoutError):
                     async with time_limit(wait_seconds):
-                        await self._ended.wait()
+                        await self._stopping.wait()
             else:
                 return True
         return False
 
-    def end(self) -> None:
-        """Begin no new attempts."""
-        self._ended.set()
+    def stop_retrying(self) -> None:
+        self._stopping.set()
 
     async def close(self) -> None:
-        """Disconnect; what is not durable by now is delivered again."""
+        """Disconnect. Messages that are not stored yet are redelivered from the source topic."""
         producer, self._producer = self._producer, None
         if producer is not None:
             with suppress(Exception):
-                await producer.close(timeout_seconds=CLOSE_SECONDS)
+                await producer.close(timeout_seconds=CLOSE_TIMEOUT_SECONDS)
 
     async def _send(self, producer: AsyncProducer, message: QueueMessage) -> None:
         try:
             try:
                 await self._send_with(producer, message, self._properties(message))
             except (BatchInvalid, BatchTooLarge, MessageTooLarge) as error:
-                # Stored as it was before, without its origin, is better than never.
-                logger.warning("dead letter to %s goes without its origin: %s", self.topic, error)
+                logger.warning(
+                    "Publishing a dead letter to %s without its origin properties: %s", self.topic, error
+                )
                 await self._send_with(producer, message, message.properties)
         except (BatchInvalid, BatchTooLarge, MessageTooLarge):
             raise
         except Exception:
-            # It ended for good, as with a topic that was deleted: the next attempt begins anew.
+            # The producer has failed permanently, so the next attempt needs a new one.
             if producer is self._producer:
                 await self.close()
             raise
@@ -101,31 +102,31 @@ class DeadLetters:
         )
 
     def _properties(self, message: QueueMessage) -> dict[str, str]:
-        place = message.message_id
+        message_id = message.message_id
         return {
             **message.properties,
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
-            ORIGINAL_MESSAGE_ID: f"{place.segment_id}:{place.offset}",
+            ORIGINAL_MESSAGE_ID: f"{message_id.segment_id}:{message_id.offset}",
             DELIVERIES: str(message.deliveries),
         }
 
-    async def _connected(self) -> AsyncProducer:
-        """Connect if need be; those that waited while an attempt failed share its outcome."""
+    async def _get_producer(self) -> AsyncProducer:
+        """Return a connected producer. Concurrent callers share the error of a failed attempt."""
         attempts = self._attempts
         async with self._connecting:
             if self._producer is None:
-                if self._refusal is not None and attempts < self._attempts:
-                    raise self._refusal
+                if self._connect_error is not None and attempts < self._attempts:
+                    raise self._connect_error
                 self._producer = await self._attempt()
             return self._producer
 
     async def _attempt(self) -> AsyncProducer:
-        self._attempts, self._refusal = self._attempts + 1, None
+        self._attempts, self._connect_error = self._attempts + 1, None
         try:
             producer = await self._open()
         except Exception as error:
-            self._refusal = error
+            self._connect_error = error
             raise
         return producer
 

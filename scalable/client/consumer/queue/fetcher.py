@@ -1,4 +1,4 @@
-"""A queue socket: attaches its segments, grants permits, tells outcomes, keeps alive what waits here."""
+"""The queue socket: attach segments, grant permits, send acknowledgements and renew claims."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from scalable.client.connection import (
     Backoff,
     Connection,
     ServiceAddress,
-    error_of,
-    first_to_end,
-    keep_running,
+    error_from_frame,
     logger,
     open_connection,
+    race,
+    run_with_retries,
 )
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue, QueueSegment
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Detached,
     ErrorFrame,
     QueueAcked,
@@ -33,87 +33,87 @@ from scalable.wire.frames.control import (
     SegmentReopened,
 )
 
-GATHERING_SECONDS = 0.005
-"""Outcomes that follow one another within this time go out together."""
-TRY_AGAIN_SECONDS = 1.0
-LEASE_SHARE = 3 / 4
-"""How much of a claim's time an application has at least, once it is handed a message."""
-LOOK_SHARE = 1 / 32
-"""Of a claim's time: how often is noted that the event loop runs."""
+ACK_DELAY_SECONDS = 0.005
+"""Acknowledgements made within this interval are sent together."""
+RETRY_SECONDS = 1.0
+PROCESSING_FRACTION = 3 / 4
+"""The minimum fraction of a claim's lease that is left for the application to process the message."""
+TICK_FRACTION = 1 / 32
+"""The interval between event loop liveness checks, as a fraction of the lease."""
 
 
 class QueueFetcher:
-    """Keeps one queue socket open for as long as it runs; `changed` is called after each frame.
+    """Maintains one queue socket and calls `on_change` after each frame.
 
-    `socket` tells which of the consumer's it is, and thereby which segments of the inbox are its own.
+    `socket` is the index of this socket. It selects the segments that the fetcher serves.
     """
 
     def __init__(
         self,
-        endpoint: ServiceAddress,
+        address: ServiceAddress,
         membership: Membership,
         *,
-        inbox: QueueReceiveQueue,
+        receive_queue: QueueReceiveQueue,
         prefetch: Prefetch,
         ack_timeout_seconds: float | None,
         socket: int,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
-        self._endpoint, self._membership = endpoint, membership
-        self._consumer, self._inbox, self._prefetch = membership.consumer, inbox, prefetch
+        self._address, self._membership = address, membership
+        self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
         self._ack_timeout_seconds, self._socket = ack_timeout_seconds, socket
-        self._changed = changed
+        self._on_change = on_change
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._renew_at = 0.0
-        self._looked_at = self._came_after = 0.0
+        self._last_tick = self._arrived_after = 0.0
         self._leaving = False
-        self.was_welcome = False
+        self.has_connected = False
         self.interruptions = 0
 
     def wake(self) -> None:
-        """Look again for segments to attach, permits to give and outcomes to tell."""
+        """Wake the send loop."""
         self._wake.set()
 
     def leave(self) -> None:
-        """Tell what is left to tell, then end."""
+        """Send pending acknowledgements, release prefetched messages and stop."""
         self._leaving = True
         self._wake.set()
 
     async def run(self) -> None:
-        """Serve until `leave`; raises what no new connection mends."""
-        await keep_running(self._session, backoff=self._backoff, what=f"consumer {self._consumer}")
+        """Run until `leave` is called or a non-retriable error occurs."""
+        await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self._consumer}")
 
     async def _session(self) -> None:
         member = self._membership
         connection = await open_connection(
-            self._endpoint, "queue", member.topic, member.subscription, hello=member.hello()
+            self._address, "queue", member.topic, member.subscription, hello=member.hello()
         )
         try:
-            self._adopt(connection)
-            await first_to_end(self._send(connection), self._receive(connection), self._look())
+            self._on_welcome(connection)
+            await race(self._send(connection), self._receive(connection), self._track_arrival_time())
         finally:
             self.interruptions += 1
-            self._inbox.lose_connection(self._socket)
-            self._changed()
+            self._receive_queue.on_connection_lost(self._socket)
+            self._on_change()
             await connection.close()
 
-    def _adopt(self, connection: Connection) -> None:
+    def _on_welcome(self, connection: Connection) -> None:
         welcome = connection.welcome
-        self._membership.learn(welcome.incarnation, welcome.subscription_id)
-        self.was_welcome = True
+        self._membership.pin(welcome.incarnation, welcome.subscription_id)
+        self.has_connected = True
         self._backoff.reset()
         timeout_seconds = self._ack_timeout_seconds or welcome.ack_timeout_ms / 1_000
-        self._inbox.lease_seconds = timeout_seconds / LEASE_SHARE
+        self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
         self._renew_at = _now() + self._renewal_seconds
-        self._looked_at = self._came_after = _now()
-        self._changed()
+        self._last_tick = self._arrived_after = _now()
+        self._on_change()
 
     @property
     def _renewal_seconds(self) -> float:
-        return self._inbox.lease_seconds * (1 - LEASE_SHARE)
+        return self._receive_queue.lease_seconds * (1 - PROCESSING_FRACTION)
 
-    # What is sent
+    # Sending
 
     async def _send(self, connection: Connection) -> None:
         while not self._leaving:
@@ -121,99 +121,102 @@ class QueueFetcher:
             renew = _now() >= self._renew_at
             if renew:
                 self._renew_at = _now() + self._renewal_seconds
-            for segment in self._inbox.share_of(self._socket):
-                await self._attend(connection, segment, renew=renew)
+            for segment in self._receive_queue.socket_segments(self._socket):
+                await self._sync_segment(connection, segment, renew=renew)
             with suppress(TimeoutError):
                 async with time_limit(max(0.0, self._renew_at - _now())):
                     await self._wake.wait()
-                    await asyncio.sleep(GATHERING_SECONDS)
-        self._inbox.give_back_waiting(self._socket)
-        for segment in self._inbox.share_of(self._socket):
-            await self._tell(connection, segment)
+                    await asyncio.sleep(ACK_DELAY_SECONDS)
+        self._receive_queue.return_buffered(self._socket)
+        for segment in self._receive_queue.socket_segments(self._socket):
+            await self._send_outcomes(connection, segment)
 
-    async def _attend(self, connection: Connection, segment: QueueSegment, *, renew: bool) -> None:
-        await self._tell(connection, segment)
+    async def _sync_segment(self, connection: Connection, segment: QueueSegment, *, renew: bool) -> None:
+        await self._send_outcomes(connection, segment)
         if renew:
-            for frame in self._inbox.take_renewals(segment, _now()):
+            for frame in self._receive_queue.take_renewals(segment, _now()):
                 await connection.send(frame)
         if not (segment.attached or segment.done or segment.paused):
-            # Acknowledgements of before come first: else their messages could be claimed and sent once more.
-            if not segment.has_unsettled:
+            # Wait for earlier acknowledgements first, or the server could redeliver their messages.
+            if not segment.has_pending_acks:
                 await self._attach(connection, segment)
-        elif segment.attached and (permits := segment.take_permits(self._room(connection))):
+        elif segment.attached and (permits := segment.take_permits(self._prefetch_limit(connection))):
             await connection.send(QueueFlow(segment_id=segment.segment_id, permits=permits))
 
-    async def _tell(self, connection: Connection, segment: QueueSegment) -> None:
-        for frame in self._inbox.take_outcomes(segment):
+    async def _send_outcomes(self, connection: Connection, segment: QueueSegment) -> None:
+        for frame in self._receive_queue.take_outcomes(segment):
             await connection.send(frame)
 
-    def _room(self, connection: Connection) -> int:
+    def _prefetch_limit(self, connection: Connection) -> int:
         return self._prefetch.within(connection.welcome.permits)
 
     async def _attach(self, connection: Connection, segment: QueueSegment) -> None:
         segment.attached = True
-        permits = segment.first_permits(self._room(connection))
-        lease_ms = round(self._inbox.lease_seconds * 1_000)
+        permits = segment.initial_permits(self._prefetch_limit(connection))
+        lease_ms = round(self._receive_queue.lease_seconds * 1_000)
         attach = QueueAttach(segment_id=segment.segment_id, permits=permits, ack_timeout_ms=lease_ms)
         await connection.send(attach)
 
-    # What is received
+    # Receiving
 
-    async def _look(self) -> None:
-        """Keep a time after which what is read now came: a process that was stopped reads what is old."""
+    async def _track_arrival_time(self) -> None:
+        """Maintain a lower bound on the arrival time of the frames being read.
+
+        After the process has been paused, buffered frames are old and their claims may have expired.
+        """
         while True:
-            await asyncio.sleep(self._inbox.lease_seconds * LOOK_SHARE)
-            self._came_after, self._looked_at = self._looked_at, _now()
+            await asyncio.sleep(self._receive_queue.lease_seconds * TICK_FRACTION)
+            self._arrived_after, self._last_tick = self._last_tick, _now()
 
     async def _receive(self, connection: Connection) -> None:
         while True:
             frame = await connection.receive()
             if isinstance(frame, QueueDelivery):
-                self._inbox.deliver(frame, self._came_after)
+                self._receive_queue.deliver(frame, self._arrived_after)
             elif isinstance(frame, QueueAcked):
-                self._inbox.on_acked(frame.segment_id, frame.incarnation, frame.ranges)
+                self._receive_queue.on_acked(frame.segment_id, frame.incarnation, frame.ranges)
             elif isinstance(frame, Renewed):
-                self._inbox.on_renewed(frame.segment_id, frame.request_id, complete=frame.complete)
+                self._receive_queue.on_renewed(frame.segment_id, frame.request_id, complete=frame.complete)
             elif isinstance(frame, ErrorFrame):
                 self._on_error(frame)
             elif isinstance(frame, SegmentDone | SegmentReopened | Detached):
                 self._on_state(frame)
-            # Any frame may leave something to send: permits of what is not kept, acknowledgements to repeat.
+            # Any frame can free permits or require an acknowledgement to be resent.
             self.wake()
-            self._changed()
+            self._on_change()
 
     def _on_state(self, frame: SegmentDone | SegmentReopened | Detached) -> None:
-        segment = self._inbox.segments.get(frame.segment_id)
+        segment = self._receive_queue.segments.get(frame.segment_id)
         if segment is not None:
             segment.attached = False
             segment.done = isinstance(frame, SegmentDone)
-            if isinstance(frame, Detached):  # after an error: what it had claimed is others' by now
+            if isinstance(frame, Detached):  # The server released the claims after an error.
                 segment.drop_claims()
 
     def _on_error(self, frame: ErrorFrame) -> None:
-        error = error_of(frame)
-        segment = None if frame.segment_id is None else self._inbox.segments.get(frame.segment_id)
+        error = error_from_frame(frame)
+        segment = None if frame.segment_id is None else self._receive_queue.segments.get(frame.segment_id)
         if isinstance(error, SegmentNotFound):
-            # The common end of a drained segment; the watch of the layout may have told it before.
+            # Expected when a drained segment is pruned. The topology watch may have removed it already.
             logger.debug("consumer %s: %s", self._consumer, error)
             if segment is not None:
-                self._inbox.forget(segment.segment_id)
+                self._receive_queue.discard(segment.segment_id)
         elif segment is None:
             level = logging.WARNING if frame.segment_id is None else logging.DEBUG
             logger.log(level, "consumer %s: %s", self._consumer, error)
         elif isinstance(error, CursorReset):
-            self._inbox.on_cursor_reset(segment.segment_id, error.incarnation, error.current)
+            self._receive_queue.on_cursor_reset(segment.segment_id, error.incarnation, error.current)
         else:
             logger.warning("consumer %s, segment %s: %s", self._consumer, segment.segment_id, error)
-            self.interruptions += 1  # its attachment ends, and gives back what it held
+            self.interruptions += 1  # The server detaches the segment and releases its claims.
             if isinstance(error, PositionInvalid):
                 segment.sent.clear()
             segment.paused = True
-            asyncio.get_running_loop().call_later(TRY_AGAIN_SECONDS, self._try_again, segment)
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self._resume, segment)
 
-    def _try_again(self, segment: QueueSegment) -> None:
+    def _resume(self, segment: QueueSegment) -> None:
         segment.paused = False
-        segment.send_again()
+        segment.resend_acks()
         self.wake()
 
 

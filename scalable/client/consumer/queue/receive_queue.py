@@ -1,4 +1,4 @@
-"""What a queue consumer was given, hands out, and says of it: pure, so that all can be tried."""
+"""A queue consumer's prefetched messages, claims and pending acknowledgements. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 
-from scalable.client.consumer.base import Membership, permits_due, place_named
+from scalable.client.consumer.base import Membership, locate_batch_errors, permits_due
 from scalable.client.producer.batches import MessageId
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,
     Frame,
@@ -23,14 +23,27 @@ from scalable.wire.records.batch import Record, decode_batch, decode_header
 
 Range = tuple[int, int]
 SEGMENTS_PER_SOCKET = MAX_ATTACHED // 2
-"""Not all that are possible: what is forgotten here the server may still count for a while."""
-FRESH_SHARE = 1 / 2
-"""Of a claim's time: a message whose claim was not renewed for longer is not handed out any more."""
+"""Half the server's limit, because the server may still count segments that the client has dropped."""
+MAX_AGE_FRACTION = 1 / 2
+"""A prefetched message is discarded once this fraction of its lease has passed without renewal."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueMessage:
-    """One delivered message; times are in milliseconds since 1970, an `event_time_ms` of 0 was not set."""
+    """A message received from a QUEUE subscription.
+
+    Attributes:
+        topic: The topic that the message was read from.
+        key: The routing key, or `None`.
+        value: The payload.
+        message_id: The segment and offset of the message.
+        published_at_ms: The publish time, as Unix time in milliseconds.
+        event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
+        properties: The properties set by the producer.
+        deliveries: How many times the message has been delivered to any consumer, starting at 1.
+        incarnation: The incarnation of the cursor that delivered it. A seek starts a new one.
+        subscription_id: The id of the subscription. A recreated subscription has a new id.
+    """
 
     topic: TopicName
     key: str | None
@@ -40,16 +53,13 @@ class QueueMessage:
     event_time_ms: int
     properties: Mapping[str, str]
     deliveries: int
-    """How often the message was delivered to anybody, this time included."""
     incarnation: int
-    """Which life of the subscription's position delivered it; a seek begins another one."""
     subscription_id: int = 0
-    """Which subscription delivered it, one life of its name; 0 from a node of an earlier version."""
 
 
 @dataclass(slots=True)
 class Claimed:
-    """A message that waits here, and since when the server knows that it does (local clock, seconds)."""
+    """A prefetched message and the start of its lease, in seconds on the local clock."""
 
     message: QueueMessage
     since: float
@@ -57,32 +67,33 @@ class Claimed:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """Messages whose claims the server was asked to keep, and when (local clock, seconds)."""
+    """A pending request to renew claims. `requested_at` is in seconds on the local clock."""
 
-    asked_at: float
+    requested_at: float
     ranges: list[Range]
 
 
 @dataclass(slots=True)
 class QueueSegment:
-    """One segment of the topic, as this consumer sees it.
+    """The consumer's state for one segment.
 
-    Acknowledgements wait in `acknowledged` until they are sent, then in `sent` until they are durable.
+    Acknowledgements stay in `acknowledged` until they are sent, then in `sent` until the server confirms
+    them.
     """
 
     segment_id: int
     socket: int = 0
-    """Which of the consumer's sockets attaches it."""
-    waiting: OrderedDict[int, Claimed] = field(default_factory=OrderedDict)
+    """The index of the socket that attaches this segment."""
+    buffer: OrderedDict[int, Claimed] = field(default_factory=OrderedDict)
     dead: OrderedDict[int, Claimed] = field(default_factory=OrderedDict)
-    """What was delivered too often."""
+    """Messages that exceeded `max_deliveries`."""
     acknowledged: set[tuple[int, int]] = field(default_factory=set)
-    """(incarnation, offset)"""
+    """Pairs of cursor incarnation and offset."""
     sent: set[tuple[int, int]] = field(default_factory=set)
     returned: dict[tuple[int, bool], set[int]] = field(default_factory=dict)
-    """Offsets by delay (milliseconds), and whether the delivery counts."""
+    """Offsets to release, keyed by the delay in milliseconds and whether the delivery counts."""
     renewals: dict[int, Renewal] = field(default_factory=dict)
-    """What was asked and not yet answered."""
+    """Pending renewals by request id."""
     incarnation: int = 0
     owed_permits: int = 0
     granted_permits: int = 0
@@ -90,124 +101,120 @@ class QueueSegment:
     paused: bool = False
     done: bool = False
     decoded: tuple[int, list[Record]] | None = None
-    """The batch that came last, for its other messages often follow."""
+    """The last decoded batch, cached because consecutive deliveries often share a batch."""
 
     def drop_claims(self) -> None:
-        """Forget what waits here: the server takes it back."""
-        self.owed_permits += len(self.waiting) + len(self.dead)
-        self.waiting.clear()
+        """Discard prefetched messages whose claims the server has released."""
+        self.owed_permits += len(self.buffer) + len(self.dead)
+        self.buffer.clear()
         self.dead.clear()
         self.returned.clear()
         self.renewals.clear()
 
-    def lose_connection(self) -> None:
-        """Forget what only the lost socket knew: its claims are given back, to whomever."""
+    def on_connection_lost(self) -> None:
+        """Reset the connection state. The server releases all claims of a lost connection."""
         self.drop_claims()
         self.attached = self.paused = self.done = False
         self.owed_permits = 0
-        self.send_again()
+        self.resend_acks()
 
-    def send_again(self) -> None:
-        """Acknowledge once more what was not answered."""
+    def resend_acks(self) -> None:
+        """Queue unconfirmed acknowledgements to be sent again."""
         self.acknowledged |= self.sent
         self.sent.clear()
         self.renewals.clear()
 
-    def first_permits(self, prefetch: int) -> int:
-        """Give the permits to attach with."""
+    def initial_permits(self, prefetch: int) -> int:
+        """Reset flow control and return the permits for the `attach` frame."""
         self.granted_permits, self.owed_permits = prefetch, 0
         return prefetch
 
     def take_permits(self, prefetch: int) -> int:
-        """Give the permits to grant now; 0 until half of what may wait is used up."""
+        """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
         permits = permits_due(prefetch, self.granted_permits - self.owed_permits)
         if permits:
             self.granted_permits, self.owed_permits = prefetch, 0
         return permits
 
-    def give_back(self, offset: int) -> None:
-        """Give a message back that waits here, uncounted: the application never saw it."""
-        self.waiting.pop(offset, None)
+    def return_message(self, offset: int) -> None:
+        """Release a prefetched message. The application never saw it, so the delivery does not count."""
+        self.buffer.pop(offset, None)
         self.dead.pop(offset, None)
         self.owed_permits += 1
         self.returned.setdefault((0, False), set()).add(offset)
 
-    def is_settled(self, message: QueueMessage) -> bool:
-        """Tell whether the application has acknowledged a message already."""
-        place = message.incarnation, message.message_id.offset
-        return place in self.acknowledged or place in self.sent
+    def is_acknowledged(self, message: QueueMessage) -> bool:
+        ack = message.incarnation, message.message_id.offset
+        return ack in self.acknowledged or ack in self.sent
 
     @property
-    def has_unsettled(self) -> bool:
-        """True while acknowledgements of the application are not durable."""
+    def has_pending_acks(self) -> bool:
+        """Whether any acknowledgement is not yet confirmed by the server."""
         return bool(self.acknowledged or self.sent)
 
 
 class QueueReceiveQueue:
-    """The segments of one consumer, and the messages that wait for the application.
+    """Buffers messages from all segments until the application receives them.
 
-    `lease_seconds`: how long a claim lasts. What waits longer than half of it without a renewal that was
-    answered may soon belong to others and is not handed out. What was delivered more than `max_deliveries`
-    times is one of the `dead_messages` instead.
+    A claim lasts `lease_seconds`. A message is discarded if half of that passes without a confirmed
+    renewal, because another consumer may soon claim it. Messages that exceed `max_deliveries` go to
+    `dead_messages` instead of the application.
     """
 
     def __init__(self, membership: Membership, *, max_deliveries: int | None = None) -> None:
         self._membership = membership
         self._max_deliveries = max_deliveries
-        self._turns: deque[int] = deque()
-        self._numbers = count(1)
+        self._rotation: deque[int] = deque()
+        self._request_ids = count(1)
         self.lease_seconds = 0.0
         self.segments: dict[int, QueueSegment] = {}
-        self._shares: list[dict[int, QueueSegment]] = [{}]
+        self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
 
     def set_segments(self, segment_ids: Collection[int]) -> None:
-        """Take over which segments the topic has; what was pruned is forgotten."""
+        """Add new segments and drop pruned ones."""
         for segment_id in self.segments.keys() - set(segment_ids):
-            self.forget(segment_id)
+            self.discard(segment_id)
         for segment_id in segment_ids:
             if segment_id not in self.segments:
                 self._add(segment_id)
 
     def _add(self, segment_id: int) -> None:
-        socket = self._socket_with_room()
+        socket = self._choose_socket()
         segment = QueueSegment(segment_id, socket)
-        self.segments[segment_id] = self._shares[socket][segment_id] = segment
-        self._turns.append(segment_id)
+        self.segments[segment_id] = self._segments_by_socket[socket][segment_id] = segment
+        self._rotation.append(segment_id)
 
-    def _socket_with_room(self) -> int:
-        for socket, share in enumerate(self._shares):
-            if len(share) < SEGMENTS_PER_SOCKET:
+    def _choose_socket(self) -> int:
+        for socket, segments in enumerate(self._segments_by_socket):
+            if len(segments) < SEGMENTS_PER_SOCKET:
                 return socket
-        self._shares.append({})
-        return len(self._shares) - 1
+        self._segments_by_socket.append({})
+        return len(self._segments_by_socket) - 1
 
     @property
     def sockets(self) -> int:
-        """Count the sockets that it takes to attach every segment."""
-        return len(self._shares)
+        """The number of sockets needed to attach every segment."""
+        return len(self._segments_by_socket)
 
-    def share_of(self, socket: int) -> list[QueueSegment]:
-        """Give the segments that one of the sockets attaches."""
-        return list(self._shares[socket].values())
+    def socket_segments(self, socket: int) -> list[QueueSegment]:
+        return list(self._segments_by_socket[socket].values())
 
-    def forget(self, segment_id: int) -> None:
-        """Drop a segment that is no more."""
+    def discard(self, segment_id: int) -> None:
         segment = self.segments.pop(segment_id, None)
         if segment is not None:
-            del self._shares[segment.socket][segment_id]
-            self._turns.remove(segment_id)
+            del self._segments_by_socket[segment.socket][segment_id]
+            self._rotation.remove(segment_id)
 
-    def lose_connection(self, socket: int) -> None:
-        """Forget what only the lost socket knew."""
-        for segment in self._shares[socket].values():
-            segment.lose_connection()
+    def on_connection_lost(self, socket: int) -> None:
+        for segment in self._segments_by_socket[socket].values():
+            segment.on_connection_lost()
 
     # Messages
 
     def deliver(self, delivery: QueueDelivery, since: float) -> None:
-        """Queue what is claimed for this consumer; a message that waits or is acknowledged here stays so.
+        """Buffer claimed messages, without duplicating those already buffered or acknowledged.
 
-        `since`: a time before which it did not come; the claim lasts from then (local clock, seconds).
+        `since` is the earliest time that the frame can have arrived. The lease is measured from it.
         """
         segment = self.segments.get(delivery.segment_id)
         if segment is None:
@@ -219,23 +226,23 @@ class QueueReceiveQueue:
 
     def _queue(self, segment: QueueSegment, claimed: Claimed) -> None:
         offset = claimed.message.message_id.offset
-        settled = segment.is_settled(claimed.message)
-        waits = segment.waiting.pop(offset, None) or segment.dead.pop(offset, None)
-        if not settled:
-            (segment.dead if self.is_dead(claimed.message) else segment.waiting)[offset] = claimed
-        if settled or waits:
-            # Permits are given back for what is not kept too, else the flow would dry up.
+        acknowledged = segment.is_acknowledged(claimed.message)
+        buffered = segment.buffer.pop(offset, None) or segment.dead.pop(offset, None)
+        if not acknowledged:
+            (segment.dead if self.is_dead(claimed.message) else segment.buffer)[offset] = claimed
+        if acknowledged or buffered:
+            # Discarded messages must free their permits too, or delivery would stall.
             segment.owed_permits += 1
 
     def _begin_incarnation(self, segment: QueueSegment, incarnation: int) -> None:
-        """A seek took everything back: what came before will come again if it is still wanted."""
+        """Drop all claims after a seek. The server redelivers from the new position."""
         segment.incarnation = incarnation
         segment.drop_claims()
 
     def _messages(self, segment: QueueSegment, delivery: QueueDelivery) -> Iterator[QueueMessage]:
         base = delivery.base_offset
         if segment.decoded is None or segment.decoded[0] != base:
-            with place_named(delivery.segment_id, base):
+            with locate_batch_errors(delivery.segment_id, base):
                 segment.decoded = base, decode_batch(delivery.batch)
         records = segment.decoded[1]
         published_at_ms = decode_header(delivery.batch).published_at_ms
@@ -256,142 +263,148 @@ class QueueReceiveQueue:
                 )
 
     def next_message(self, now: float) -> QueueMessage | None:
-        """Hand out a message, from another segment each time; None when nothing waits."""
-        for _ in range(len(self._turns)):
-            self._turns.rotate(-1)
-            segment = self.segments[self._turns[-1]]
+        """Return the next prefetched message, if any, rotating through the segments."""
+        for _ in range(len(self._rotation)):
+            self._rotation.rotate(-1)
+            segment = self.segments[self._rotation[-1]]
             message = self._take(segment, now)
             if message is not None:
                 return message
         return None
 
     def dead_messages(self) -> list[QueueMessage]:
-        """Give the messages that were delivered too often; they stay here until they are acknowledged."""
+        """Return the messages that exceeded `max_deliveries`. They remain until acknowledged."""
         return [claimed.message for segment in self.segments.values() for claimed in segment.dead.values()]
 
     def _take(self, segment: QueueSegment, now: float) -> QueueMessage | None:
-        while segment.waiting:
-            _, claimed = segment.waiting.popitem(last=False)
+        while segment.buffer:
+            _, claimed = segment.buffer.popitem(last=False)
             segment.owed_permits += 1
-            if now - claimed.since <= self.lease_seconds * FRESH_SHARE:
+            if now - claimed.since <= self.lease_seconds * MAX_AGE_FRACTION:
                 return claimed.message
         return None
 
     def is_dead(self, message: QueueMessage) -> bool:
-        """Tell whether a message was delivered too often to be tried again."""
         return self._max_deliveries is not None and message.deliveries > self._max_deliveries
 
-    # Outcomes
+    # Acknowledgements
 
-    def _segment_of(self, message: QueueMessage) -> QueueSegment | None:
-        """Give where a message came from; None when that is no more, or was never here.
+    def _find_segment(self, message: QueueMessage) -> QueueSegment | None:
+        """Return the message's segment, or None if it is pruned or belongs to another subscription.
 
-        Places are alike everywhere: a message of another topic or life would stand for one that nobody read.
+        Message ids repeat across topics, so accepting a foreign message would acknowledge an unread one.
         """
-        if self._membership.topic != message.topic or not self._membership.may_be(message.subscription_id):
+        membership = self._membership
+        if membership.topic != message.topic or membership.subscription_id != message.subscription_id:
             return None
         return self.segments.get(message.message_id.segment_id)
 
     def acknowledge(self, message: QueueMessage) -> None:
-        """Note that a message is processed; in a segment that is no more there is nothing left to do."""
-        segment = self._segment_of(message)
+        """Queue an acknowledgement, unless the segment was pruned or its cursor was reset."""
+        segment = self._find_segment(message)
         if segment is not None and message.incarnation >= segment.incarnation:
             offset = message.message_id.offset
             segment.acknowledged.add((message.incarnation, offset))
-            # Acknowledged late it may wait here again, and must not be handed out once more.
-            waits = segment.waiting.pop(offset, None) or segment.dead.pop(offset, None)
-            segment.owed_permits += waits is not None
+            # If the acknowledgement is late, a redelivered copy may already be buffered.
+            buffered = segment.buffer.pop(offset, None) or segment.dead.pop(offset, None)
+            segment.owed_permits += buffered is not None
 
-    def give_back(self, message: QueueMessage, *, delay_ms: int) -> None:
-        """Note that a message was not processed and is due again after a delay."""
-        segment = self._segment_of(message)
+    def return_message(self, message: QueueMessage, *, delay_ms: int) -> None:
+        """Queue a negative acknowledgement that requests redelivery after `delay_ms`."""
+        segment = self._find_segment(message)
         offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
-        segment.owed_permits += segment.waiting.pop(offset, None) is not None
+        segment.owed_permits += segment.buffer.pop(offset, None) is not None
         segment.returned.setdefault((delay_ms, True), set()).add(offset)
 
-    def give_back_waiting(self, socket: int) -> None:
-        """Give back on this socket, uncounted, what the application never saw."""
-        for segment in self._shares[socket].values():
+    def return_buffered(self, socket: int) -> None:
+        """Release the socket's prefetched messages without counting their delivery."""
+        for segment in self._segments_by_socket[socket].values():
             returned = segment.returned.setdefault((0, False), set())
-            returned |= segment.waiting.keys() | segment.dead.keys()
-            segment.waiting.clear()
+            returned |= segment.buffer.keys() | segment.dead.keys()
+            segment.buffer.clear()
             segment.dead.clear()
 
     def take_outcomes(self, segment: QueueSegment) -> list[Frame]:
-        """Give the frames that tell the server what was decided; acknowledgements first."""
+        """Return frames for the queued acknowledgements, followed by the negative ones."""
         frames: list[Frame] = []
-        for incarnation in sorted({found for found, _ in segment.acknowledged}):
-            offsets = [offset for found, offset in segment.acknowledged if found == incarnation]
+        for incarnation in sorted({ack_incarnation for ack_incarnation, _ in segment.acknowledged}):
+            offsets = [
+                offset for ack_incarnation, offset in segment.acknowledged if ack_incarnation == incarnation
+            ]
             frames += [
                 QueueAck(segment_id=segment.segment_id, incarnation=incarnation, ranges=page)
-                for page in _pages(offsets)
+                for page in _group_ranges(offsets)
             ]
         segment.sent |= segment.acknowledged
         segment.acknowledged.clear()
-        for (delay_ms, counted), offsets_back in segment.returned.items():
+        for (delay_ms, counted), returned_offsets in segment.returned.items():
             frames += [
                 NegativeAck(
                     segment_id=segment.segment_id, ranges=page, delay_ms=delay_ms, count_delivery=counted
                 )
-                for page in _pages(offsets_back)
+                for page in _group_ranges(returned_offsets)
             ]
         segment.returned.clear()
         return frames
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[Frame]:
-        """Give the frames that ask to keep what waits here; nothing while an answer is outstanding."""
+        """Return frames that renew the claims on buffered messages, unless a renewal is pending."""
         if segment.renewals:
             return []
-        pages = _pages(segment.waiting.keys() | segment.dead.keys())
-        segment.renewals = {next(self._numbers): Renewal(now, page) for page in pages}
+        pages = _group_ranges(segment.buffer.keys() | segment.dead.keys())
+        segment.renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
         return [
-            Renew(segment_id=segment.segment_id, ranges=renewal.ranges, request_id=number)
-            for number, renewal in segment.renewals.items()
+            Renew(segment_id=segment.segment_id, ranges=renewal.ranges, request_id=request_id)
+            for request_id, renewal in segment.renewals.items()
         ]
 
     def on_renewed(self, segment_id: int, request_id: int, *, complete: bool) -> None:
-        """Note that claims last from when that was asked; or give all back, for some are others' by now."""
+        """Extend the leases from the time of the request. If any claim was lost, release them all."""
         segment = self.segments.get(segment_id)
         renewal = segment.renewals.pop(request_id, None) if segment is not None else None
         if segment is None or renewal is None:
             return
         for offset in (offset for first, end in renewal.ranges for offset in range(first, end)):
-            claimed = segment.waiting.get(offset) or segment.dead.get(offset)
+            claimed = segment.buffer.get(offset) or segment.dead.get(offset)
             if claimed is not None and complete:
-                claimed.since = max(claimed.since, renewal.asked_at)
+                claimed.since = max(claimed.since, renewal.requested_at)
             elif claimed is not None:
-                segment.give_back(offset)
+                segment.return_message(offset)
 
     def on_acked(self, segment_id: int, incarnation: int, ranges: Iterable[Range]) -> None:
-        """Note what is durably acknowledged."""
+        """Drop the acknowledgements that the server has confirmed."""
         segment = self.segments.get(segment_id)
         if segment is not None:
             segment.sent -= {(incarnation, offset) for first, end in ranges for offset in range(first, end)}
 
-    def on_cursor_reset(self, segment_id: int, refused: int, current: int) -> None:
-        """Note that acknowledgements of one life of the position are void, for it has another one."""
+    def on_cursor_reset(self, segment_id: int, rejected: int, current: int) -> None:
+        """Drop the acknowledgements that a cursor reset has invalidated."""
         segment = self.segments.get(segment_id)
         if segment is not None:
             if current > segment.incarnation:
                 self._begin_incarnation(segment, current)
-            void = {(found, offset) for found, offset in segment.sent if found < current or found == refused}
-            segment.sent -= void
+            stale = {
+                (ack_incarnation, offset)
+                for ack_incarnation, offset in segment.sent
+                if ack_incarnation < current or ack_incarnation == rejected
+            }
+            segment.sent -= stale
 
     @property
-    def has_unsettled(self) -> bool:
-        """True while any acknowledgement of the application is not durable."""
-        return any(segment.has_unsettled for segment in self.segments.values())
+    def has_pending_acks(self) -> bool:
+        """Whether any acknowledgement is not yet confirmed by the server."""
+        return any(segment.has_pending_acks for segment in self.segments.values())
 
     @property
     def waiting_count(self) -> int:
-        """Count the messages that wait for the application, or to become dead letters."""
-        return sum(len(segment.waiting) + len(segment.dead) for segment in self.segments.values())
+        """The number of buffered messages, including pending dead letters."""
+        return sum(len(segment.buffer) + len(segment.dead) for segment in self.segments.values())
 
 
-def _pages(offsets: Iterable[int]) -> list[list[Range]]:
-    """Unite offsets into ranges, as many in each list as one frame may carry."""
+def _group_ranges(offsets: Iterable[int]) -> list[list[Range]]:
+    """Merge offsets into ranges and group these into lists that each fit one frame."""
     ranges: list[Range] = []
     for offset in sorted(offsets):
         if ranges and ranges[-1][1] == offset:

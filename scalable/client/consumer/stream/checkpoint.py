@@ -1,4 +1,4 @@
-"""The checkpoint consumer: exclusive segments of a group whose positions the application keeps."""
+"""The checkpoint consumer: ordered delivery with positions stored by the application."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from itertools import count
 from types import TracebackType
 from typing import Any
 
-from scalable.client.connection import Connection, ConnectionLost, Urls, error_of
-from scalable.client.consumer.base import Start, checkpoint_body, checkpoint_of, registration
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, Member
+from scalable.client.connection import Connection, ConnectionLost, Urls, error_from_frame
+from scalable.client.consumer.base import Start, checkpoint_body, parse_checkpoint_body, registration
+from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
     Commit,
@@ -30,60 +30,74 @@ from scalable.wire.frames.control import (
 
 
 class CheckpointSegment(OwnedSegment):
-    """A segment of a group: nothing is acknowledged, and its end is told once the application is past it."""
+    """A segment read without acknowledgements. Its end is reported once the application has passed it."""
 
-    end_due = end_told = False
+    end_due = end_reported = False
 
-    def __init__(self, assigned: AssignedSegment, note: Callable[[Skipped], None]) -> None:
+    def __init__(self, assigned: AssignedSegment, on_skipped: Callable[[Skipped], None]) -> None:
         super().__init__(assigned)
-        self._note = note
+        self._record_skipped = on_skipped
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
-        """Queue what was not received before, and note what was pruned under the reader's eyes."""
-        self._note_gap(delivery.first_offset)
+        """Buffer new messages and record any gap left by trimming."""
+        self._record_gap(delivery.first_offset)
         super().deliver(delivery, topic)
 
     def end_at(self, end_offset: int) -> None:
-        """Note where the segment ends, and what was pruned before it."""
-        self._note_gap(end_offset)
+        """Record the end offset and any gap left by trimming."""
+        self._record_gap(end_offset)
         super().end_at(end_offset)
 
-    def _note_gap(self, position: int) -> None:
+    def _record_gap(self, position: int) -> None:
         if position > self.received and not self.has_gap:
-            self._note(Skipped(self.segment_id, (self.segment_id,)))
+            self._record_skipped(Skipped(self.segment_id, (self.segment_id,)))
 
     def _pass_end(self) -> None:
-        """Leave it to the group: nothing is acknowledged, the end is told."""
+        """Do nothing: the consumer reports the end to the controller instead of acknowledging it."""
 
     def finish(self) -> bool:
-        """Tell whether the application is done with all that came before the end, and note that it is."""
-        if self.end_offset is None or self.waiting:
+        """Advance to the end offset if no messages remain, and return whether the end was reached."""
+        if self.end_offset is None or self.buffer:
             return False
-        self.handed_out = max(self.handed_out, self.end_offset)
+        self.consumed = max(self.consumed, self.end_offset)
         return True
 
-    def lose_connection(self) -> None:
-        """Forget what only the lost socket knew; an end is told again."""
-        super().lose_connection()
-        self.end_told = False
+    def on_connection_lost(self) -> None:
+        super().on_connection_lost()
+        self.end_reported = False
 
     @property
     def may_be_released(self) -> bool:
-        """Tell whether nothing more can come."""
         return self.releasing and not self.attached
 
     @property
-    def begin_at(self) -> int | None:
-        """Name the position from which a socket delivers."""
+    def attach_position(self) -> int | None:
         return self.received
 
 
-class AsyncCheckpointConsumer(Member):
-    """One member of a CHECKPOINT group; use it as `async with AsyncCheckpointConsumer(...) as consumer`.
+class AsyncCheckpointConsumer(GroupMember):
+    """Reads a topic in key order from positions that the application stores itself.
 
-    It acknowledges nothing: `checkpoint()` gives what this member handed out, to be kept by the application.
-    `start` is where a new group begins; a group without other members goes on from a checkpoint that is given
-    there, one with members by `restore`. `skipped` collects what checkpoints pointed at and is pruned.
+    Consumers in a group divide the segments among themselves. Instead of acknowledging messages, save
+    `checkpoint()` together with your state. If an exception leaves the `with` block, the next owner
+    resumes from the last commit.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        token: The bearer token.
+        group: The group name. It is created if it does not exist.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        start: Where a new group starts: `"earliest"`, `"latest"`, an aware `datetime`, Unix time in
+            milliseconds or a `Checkpoint`. A checkpoint also restores an existing group that has no other
+            members.
+        prefetch_messages: How many messages to buffer per segment.
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -99,187 +113,213 @@ class AsyncCheckpointConsumer(Member):
     ) -> None:
         super().__init__(url, topic, group, token, name=name, prefetch_messages=prefetch_messages)
         self.skipped: list[Skipped] = []
-        self._inbox = StreamReceiveQueue(self.topic, self._own)
-        self._first = registration(start, kind="CHECKPOINT")
+        self._receive_queue = StreamReceiveQueue(self.topic, self._own)
+        self._initial_registration = registration(start, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         self._requests: dict[int, asyncio.Future[Committed]] = {}
-        self._unanswered: dict[int, Commit | Restore] = {}
+        self._pending_frames: dict[int, Commit | Restore] = {}
         self._outgoing: list[Commit | Restore] = []
-        self._numbers = count(1)
+        self._request_ids = count(1)
         self._failed = self._restoring = False
         self._restored = 0
-        self._in_work: int | None = None
+        self._processing_segment_id: int | None = None
 
     def checkpoint(self) -> Checkpoint:
-        """Give the position behind the last message of each segment that was handed out here."""
+        """Return the position after the last message that this consumer received from each segment.
+
+        Use `merge_checkpoints` to combine the checkpoints of a group's consumers.
+        """
         if self._membership.incarnation is None:
             raise ConnectionLost(1000, "the consumer was not started")
         return Checkpoint(
-            self._membership.incarnation, self._finished | self._inbox.positions(), self._restored
+            self._membership.incarnation, self._finished | self._receive_queue.positions(), self._restored
         )
 
     async def commit(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Let go of what lies before it, and give what the group holds.
+        """Commit a checkpoint, allowing the server to delete the messages before it.
 
-        Raises CheckpointSuperseded for one from before a restore, InvalidParameter, and what ends the
-        consumer.
+        Args:
+            checkpoint: A result of `checkpoint()` or `merge_checkpoints`.
+
+        Returns:
+            The committed checkpoint of the whole group.
+
+        Raises:
+            CheckpointSuperseded: The checkpoint was taken before the last restore.
+            InvalidParameter: The checkpoint is not valid for this topic.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._numbers))
-        return checkpoint_of((await self._request(frame)).checkpoint)
+        frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
+        return parse_checkpoint_body((await self._request(frame)).checkpoint)
 
     async def restore(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Let the whole group go on from a checkpoint, and give where it goes on.
+        """Move the whole group to a checkpoint and discard prefetched messages.
 
-        Nothing that was delivered before is handed out any more. Raises InvalidParameter, and what ends the
-        consumer.
+        Args:
+            checkpoint: The checkpoint to resume from.
+
+        Returns:
+            The positions at which the group resumes.
+
+        Raises:
+            InvalidParameter: The checkpoint is not valid for this topic.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
         self._restoring = True
         try:
-            frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._numbers))
+            frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
             committed = await self._request(frame)
-            while self._inbox.generation < committed.generation:
+            while self._receive_queue.generation < committed.generation:
                 self._raise_failure()
                 await self._changed.wait()
         finally:
             self._restoring = False
-            self._pulse()
-        return checkpoint_of(committed.checkpoint)
+            self._notify()
+        return parse_checkpoint_body(committed.checkpoint)
 
     async def _request(self, frame: Commit | Restore) -> Committed:
-        answer: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
-        self._requests[frame.request_id] = answer
-        self._unanswered[frame.request_id] = frame
+        response: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
+        self._requests[frame.request_id] = response
+        self._pending_frames[frame.request_id] = frame
         self._outgoing.append(frame)
-        self._pulse()
-        while not answer.done():
+        self._notify()
+        while not response.done():
             self._raise_failure()
             changed = asyncio.ensure_future(self._changed.wait())
-            either: set[asyncio.Future[Any]] = {answer, changed}
+            either: set[asyncio.Future[Any]] = {response, changed}
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             changed.cancel()
-        return answer.result()
+        return response.result()
 
-    # The session
+    # Controller session
 
     def _registration(self) -> Register:
-        # What the lost session may not have heard is said again: to do it twice changes nothing.
-        self._outgoing = list(self._unanswered.values())
-        for held in self._inbox.owned.values():
-            if isinstance(held, CheckpointSegment):
-                held.end_told = False
+        # These requests are idempotent, so resend any that the previous session may have lost.
+        self._outgoing = list(self._pending_frames.values())
+        for segment in self._receive_queue.owned.values():
+            if isinstance(segment, CheckpointSegment):
+                segment.end_reported = False
         if self._membership.incarnation is None:
-            return self._first
-        return Register(kind="CHECKPOINT")  # back again: the group's own positions go on
+            return self._initial_registration
+        return Register(kind="CHECKPOINT")  # On reconnect, resume from the group's positions.
 
-    def _take(self, frame: Frame) -> None:
+    def _on_frame(self, frame: Frame) -> None:
         if isinstance(frame, Committed):
-            self._note(frame, self._unanswered.pop(frame.request_id, None))
-            answer = self._requests.pop(frame.request_id, None)
-            if answer is not None and not answer.done():
-                answer.set_result(frame)
-            self._pulse()
+            self._record_skipped(frame, self._pending_frames.pop(frame.request_id, None))
+            response = self._requests.pop(frame.request_id, None)
+            if response is not None and not response.done():
+                response.set_result(frame)
+            self._notify()
 
-    def _note(self, answer: Committed, request: Commit | Restore | None) -> None:
-        """Note what is gone; one commit after another may name it, and each restore comes upon it anew."""
-        found = [Skipped(segment_id, tuple(ids)) for segment_id, ids in answer.skipped]
+    def _record_skipped(self, response: Committed, request: Commit | Restore | None) -> None:
+        """Record pruned segments. Commits report each one only once; restores report it every time."""
+        reported = [Skipped(segment_id, tuple(ids)) for segment_id, ids in response.skipped]
         known = self.skipped if isinstance(request, Commit) else ()
-        self.skipped += [each for each in found if each not in known]
+        self.skipped += [skipped for skipped in reported if skipped not in known]
 
-    def _refused(self, frame: ErrorFrame) -> None:
+    def _on_error(self, frame: ErrorFrame) -> None:
         if frame.request_id is None:
-            super()._refused(frame)
+            super()._on_error(frame)
             return
-        self._unanswered.pop(frame.request_id, None)
-        answer = self._requests.pop(frame.request_id, None)
-        if answer is not None and not answer.done():
-            answer.set_exception(error_of(frame))
+        self._pending_frames.pop(frame.request_id, None)
+        response = self._requests.pop(frame.request_id, None)
+        if response is not None and not response.done():
+            response.set_exception(error_from_frame(frame))
 
-    def _adopt(self, assignment: Assignment) -> None:
-        owned = dict(self._inbox.owned)
-        if assignment.restored > self._restored:  # what was handed out before a restore counts no more
+    def _on_assignment(self, assignment: Assignment) -> None:
+        owned = dict(self._receive_queue.owned)
+        if assignment.restored > self._restored:  # A restore invalidates all earlier progress.
             self._restored = assignment.restored
             self._finished.clear()
             owned.clear()
-        super()._adopt(assignment)
-        self._ask_after([held for key, held in owned.items() if key not in self._inbox.owned])
+        super()._on_assignment(assignment)
+        self._check_pruned(
+            [segment for key, segment in owned.items() if key not in self._receive_queue.owned]
+        )
 
-    def _ask_after(self, gone: Iterable[OwnedSegment]) -> None:
-        """Ask whether segments that were taken away unread went to others, or are pruned, which is noted."""
+    def _check_pruned(self, revoked: Iterable[OwnedSegment]) -> None:
+        """Preview a commit to find out whether unfinished segments were reassigned or pruned."""
         positions = {
-            held.segment_id: held.handed_out
-            for held in gone
-            if not (isinstance(held, CheckpointSegment) and held.end_told)
+            segment.segment_id: segment.consumed
+            for segment in revoked
+            if not (isinstance(segment, CheckpointSegment) and segment.end_reported)
         }
         incarnation = self._membership.incarnation
         if positions and incarnation is not None:
             body = checkpoint_body(Checkpoint(incarnation, positions, self._restored))
-            frame = Commit(checkpoint=body, request_id=next(self._numbers), preview=True)
-            self._unanswered[frame.request_id] = frame
+            frame = Commit(checkpoint=body, request_id=next(self._request_ids), preview=True)
+            self._pending_frames[frame.request_id] = frame
             self._outgoing.append(frame)
 
     def _own(self, assigned: AssignedSegment) -> CheckpointSegment:
-        """Begin a segment, of which this member may have handed out more than the group knows.
+        """Start reading an assigned segment.
 
-        It was given up for lost and is back: the application has not lost what it did with those messages.
+        A consumer that regains a segment after its session expired may be ahead of the group's commit. It
+        resumes from its own position, because the application has already processed those messages.
         """
-        held = CheckpointSegment(assigned, self.skipped.append)
-        held.received = held.handed_out = max(held.received, self._finished.get(assigned.segment_id, 0))
-        return held
+        segment = CheckpointSegment(assigned, self.skipped.append)
+        segment.received = segment.consumed = max(
+            segment.received, self._finished.get(assigned.segment_id, 0)
+        )
+        return segment
 
     def _next_message(self) -> Message | None:
-        """Hand out the next message; to ask for it says that the application is done with the last one."""
+        """Return the next message. The call implies that the previous message has been processed."""
         if self._restoring:
             return None
-        done, self._in_work = self._in_work, None
-        for held in self._inbox.owned.values():
-            if isinstance(held, CheckpointSegment) and held.finish():
-                held.end_due = True
-                self._pulse()
-            elif held.releasing and held.segment_id == done:
-                self._pulse()
+        done, self._processing_segment_id = self._processing_segment_id, None
+        for segment in self._receive_queue.owned.values():
+            if isinstance(segment, CheckpointSegment) and segment.finish():
+                segment.end_due = True
+                self._notify()
+            elif segment.releasing and segment.segment_id == done:
+                self._notify()
         message = super()._next_message()
         if message is not None:
-            # At once, not when the segment goes: the consume socket may be the first to hear of that.
-            place = message.message_id
-            self._finished[place.segment_id] = place.offset + 1
-            self._in_work = place.segment_id
+            # Record the position now, because the fetcher can drop the segment before the new assignment
+            # arrives.
+            message_id = message.message_id
+            self._finished[message_id.segment_id] = message_id.offset + 1
+            self._processing_segment_id = message_id.segment_id
         return message
 
-    async def _give_up_segments(self, connection: Connection) -> None:
+    async def _release_segments(self, connection: Connection) -> None:
         outgoing, self._outgoing = self._outgoing, []
         for frame in outgoing:
             await connection.send(frame)
-        for held in list(self._inbox.owned.values()):
-            if isinstance(held, CheckpointSegment) and held.end_due and not held.end_told:
-                held.end_told = True
-                self._finished[held.segment_id] = held.handed_out
+        for segment in list(self._receive_queue.owned.values()):
+            if isinstance(segment, CheckpointSegment) and segment.end_due and not segment.end_reported:
+                segment.end_reported = True
+                self._finished[segment.segment_id] = segment.consumed
                 await connection.send(
                     SegmentEnded(
-                        segment_id=held.segment_id, generation=held.generation, position=held.handed_out
+                        segment_id=segment.segment_id,
+                        generation=segment.generation,
+                        position=segment.consumed,
                     )
                 )
-            elif held.may_be_released and held.segment_id != self._in_work:
-                # Else the next owner would work on the same keys beside the application.
-                self._inbox.drop(held)
-                await self._release(connection, held)
+            elif segment.may_be_released and segment.segment_id != self._processing_segment_id:
+                # Releasing earlier would let the next owner process the same keys concurrently.
+                self._receive_queue.drop(segment)
+                await self._release(connection, segment)
 
-    async def _say_farewell(self, connection: Connection) -> None:
+    async def _before_leave(self, connection: Connection) -> None:
         if not self._failed:
-            for held in self._inbox.owned.values():
-                await self._release(connection, held)
+            for segment in self._receive_queue.owned.values():
+                await self._release(connection, segment)
 
-    async def _release(self, connection: Connection, held: OwnedSegment) -> None:
-        self._finished[held.segment_id] = held.handed_out
+    async def _release(self, connection: Connection, segment: OwnedSegment) -> None:
+        self._finished[segment.segment_id] = segment.consumed
         await connection.send(
-            Released(segment_id=held.segment_id, generation=held.generation, position=held.handed_out)
+            Released(segment_id=segment.segment_id, generation=segment.generation, position=segment.consumed)
         )
 
     async def _finish(self) -> None:
-        """Nothing is acknowledged; positions go out with the farewell."""
+        """Do nothing: there are no acknowledgements, and `_before_leave` reports the positions."""
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave; after an error of the application the next owner goes on from the last commit."""
+        """Close the consumer. After an exception, the next owner resumes from the last commit."""
         self._failed = error is not None
         await self.close()

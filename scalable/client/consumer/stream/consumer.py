@@ -1,4 +1,4 @@
-"""The stream consumer: exclusive segments from the topic's controller, messages in order, cumulative acks."""
+"""The stream consumer: ordered delivery from exclusive segments, with cumulative acknowledgements."""
 
 from __future__ import annotations
 
@@ -7,22 +7,21 @@ from typing import Any, Self
 
 from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import Prefetch, Start, registration
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, Member
+from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import Register, Released
+from scalable.wire.frames import Register, Released
 
 
 class Positions(dict[int, int]):
-    """By segment the position behind the last message that was received, as `positions` gives it.
+    """A mapping from segment id to the offset after the last received message.
 
-    Each counts for the ownership under which it was received: after a seek its messages are in process anew.
-    One that takes the positions of another counts for their ownerships. What is set by hand, or made of this
-    (a plain dict, JSON), is a number as any other and counts for every ownership.
+    Each position remembers its assignment generation, so acknowledging it after a seek or reassignment has
+    no effect. Positions that you set yourself, or convert to a plain dict or JSON, lose this protection.
     """
 
     def __init__(self, owned: Iterable[tuple[int, int, int]] = ()) -> None:
-        """Take (segment, generation, position) of each."""
+        """Build the mapping from (segment id, generation, position) tuples."""
         super().__init__()
         self.generations: dict[int, int] = {}
         for segment_id, generation, position in owned:
@@ -32,39 +31,51 @@ class Positions(dict[int, int]):
         super().__setitem__(segment_id, position)
         self.generations.pop(segment_id, None)
 
-    def update(self, *others: Any, **named: Any) -> None:
-        """Take the positions of a vector, and their ownerships, or those of a plain mapping."""
-        known = [dict(getattr(other, "generations", {})) for other in others]
-        for segment_id, position in dict(*others, **named).items():
+    def update(self, *others: Any, **target_field: Any) -> None:
+        """Like `dict.update`, but also copy the generations of another `Positions`."""
+        copied = [dict(getattr(other, "generations", {})) for other in others]
+        for segment_id, position in dict(*others, **target_field).items():
             self[segment_id] = position
-        for generations in known:
+        for generations in copied:
             self.generations.update(generations)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Copies and pickles have ownerships of their own."""
-        return _positions, (dict(self), dict(self.generations))
+        """Preserve the generations in copies and pickles without sharing them."""
+        return _restore_positions, (dict(self), dict(self.generations))
 
     def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
         self.update(other)
         return self
 
 
-def _positions(positions: dict[int, int], generations: dict[int, int]) -> Positions:
-    made = Positions()
-    made.update(positions)
-    made.generations.update(generations)
-    return made
+def _restore_positions(positions: dict[int, int], generations: dict[int, int]) -> Positions:
+    restored = Positions()
+    restored.update(positions)
+    restored.generations.update(generations)
+    return restored
 
 
-class AsyncStreamConsumer(Member):
-    """One member of a STREAM subscription; use it as `async with AsyncStreamConsumer(...) as consumer`.
+class AsyncStreamConsumer(GroupMember):
+    """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
-    Messages of a key come in order, each to one member; after a split or merge the children's messages come
-    when all of the parents' are acknowledged. A member that comes back under its `name` within the grace
-    period gets its segments back. Delivery is at least once: what was not acknowledged comes again, to this
-    member or another. `initial_position` is where a subscription begins that this member makes: `earliest`,
-    `latest`, a time (a `datetime`, or milliseconds since 1970) or a `Checkpoint`. `prefetch_messages` bounds,
-    per segment, what waits in memory.
+    Each segment is assigned to one consumer. After a split or merge, the child segments are delivered once
+    all messages of their parents are acknowledged.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
+            Unix time in milliseconds or a `Checkpoint`.
+        prefetch_messages: How many messages to buffer per segment.
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -82,45 +93,63 @@ class AsyncStreamConsumer(Member):
         self._register = registration(initial_position)
 
     def acknowledge(self, message: Message) -> bool:
-        """Acknowledge a message and all before it in its segment; it becomes durable within milliseconds.
+        """Acknowledge a message and all earlier messages in its segment.
 
-        False when the segment has another owner by now, to whom the message will be delivered again.
+        The acknowledgement is sent in the background; `flush()` waits for it.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the segment was reassigned or its cursor was reset since the delivery. The
+                acknowledgement is then ignored.
         """
-        place = message.message_id
-        known = self._inbox.acknowledge(place.segment_id, place.offset + 1, generation=message.generation)
-        self._wake_links()
-        return known
+        message_id = message.message_id
+        accepted = self._receive_queue.acknowledge(
+            message_id.segment_id, message_id.offset + 1, generation=message.generation
+        )
+        self._wake_fetchers()
+        return accepted
 
     def positions(self) -> Positions:
-        """Give, by segment, the position behind the last message that was received here."""
+        """Return the position after the last received message of each assigned segment."""
         return Positions(self._owned_positions())
 
     def acknowledge_positions(self, positions: Mapping[int, int]) -> None:
-        """Acknowledge everything below a position in each segment; segments of other owners are left out.
+        """Acknowledge all messages before the positions, skipping segments that were reassigned.
 
-        Of a vector that `positions` gave also those that were sought since.
+        Args:
+            positions: Offsets by segment id. Pass a result of `positions()` to also skip segments whose
+                cursor has been reset since.
         """
         generations = positions.generations if isinstance(positions, Positions) else {}
         for segment_id, position in positions.items():
-            self._inbox.acknowledge(segment_id, position, generation=generations.get(segment_id))
-        self._wake_links()
+            self._receive_queue.acknowledge(segment_id, position, generation=generations.get(segment_id))
+        self._wake_fetchers()
 
     def _owned_positions(self) -> list[tuple[int, int, int]]:
-        """Give (segment, generation, position behind the last message that was received here) of each."""
-        return [(held.segment_id, held.generation, held.handed_out) for held in self._inbox.owned.values()]
+        """Return (segment id, generation, position) for each assigned segment."""
+        return [
+            (segment.segment_id, segment.generation, segment.consumed)
+            for segment in self._receive_queue.owned.values()
+        ]
 
     def _acknowledge_owned(self, segment_id: int, position: int, *, generation: int) -> bool:
-        """Acknowledge all below a position; False when the segment is not owned under the generation."""
-        known = self._inbox.acknowledge(segment_id, position, generation=generation)
-        self._wake_links()
-        return known
+        """Acknowledge up to `position`. Return False if the segment's generation has changed."""
+        accepted = self._receive_queue.acknowledge(segment_id, position, generation=generation)
+        self._wake_fetchers()
+        return accepted
 
     def acknowledge_all(self) -> None:
-        """Acknowledge every message that was received here."""
+        """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are durable; raises what ended the consumer."""
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
         await self._wait_until_durable()
 
     def _registration(self) -> Register:
@@ -129,6 +158,6 @@ class AsyncStreamConsumer(Member):
     async def _finish(self) -> None:
         await self.flush()
 
-    async def _give_up_segments(self, connection: Connection) -> None:
-        for held in self._inbox.take_released():
-            await connection.send(Released(segment_id=held.segment_id, generation=held.generation))
+    async def _release_segments(self, connection: Connection) -> None:
+        for segment in self._receive_queue.take_released():
+            await connection.send(Released(segment_id=segment.segment_id, generation=segment.generation))

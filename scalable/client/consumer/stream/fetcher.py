@@ -1,4 +1,4 @@
-"""The consume socket of one node: attaches the segments that it serves, grants permits, acknowledges."""
+"""The consume socket: attach a node's segments, grant permits and send acknowledgements."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from scalable.client.connection import (
     Backoff,
     Connection,
     ServiceAddress,
-    error_of,
-    first_to_end,
-    keep_running,
+    error_from_frame,
     logger,
     open_connection,
+    race,
+    run_with_retries,
 )
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Acked,
     Attach,
     Delivery,
@@ -33,133 +33,139 @@ from scalable.wire.frames.control import (
 )
 
 ACK_DELAY_SECONDS = 0.005
-"""Acknowledgements that follow one another within this time go out as one frame per segment."""
-ATTACH_AGAIN_SECONDS = 1.0
+"""Acknowledgements made within this interval are sent as one frame per segment."""
+RETRY_SECONDS = 1.0
 
 
 class StreamFetcher:
-    """Keeps one consume socket open for as long as it runs; `changed` is called after each frame."""
+    """Maintains the consume socket to one node and calls `on_change` after each frame."""
 
     def __init__(
         self,
-        endpoint: ServiceAddress,
+        address: ServiceAddress,
         membership: Membership,
         *,
-        inbox: StreamReceiveQueue,
+        receive_queue: StreamReceiveQueue,
         prefetch: Prefetch,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
-        self._endpoint, self._membership = endpoint, membership
-        self._url = endpoint.url
-        self._consumer, self._inbox, self._prefetch = membership.consumer, inbox, prefetch
-        self._changed = changed
+        self._address, self._membership = address, membership
+        self._url = address.url
+        self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
+        self._on_change = on_change
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._attachments: dict[BucketKey, OwnedSegment] = {}
-        """What the socket was told to deliver and did not say yet that it ended."""
-        self._leaving: set[BucketKey] = set()
-        """What of these it was told to end."""
+        """Segments for which `attach` was sent and `detached` has not arrived."""
+        self._detaching: set[BucketKey] = set()
+        """Attachments for which `detach` was sent."""
 
     @property
     def url(self) -> str:
-        """Give the address of the node that the controller named; another one may stand in for it."""
+        """The node chosen by the controller. After a failover, the socket connects to a different one."""
         return self._url
 
     def wake(self) -> None:
-        """Look again for segments to attach, permits to give and acknowledgements to send."""
+        """Wake the send loop."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Serve until cancelled; raises what no new connection mends."""
-        await keep_running(self._session, backoff=self._backoff, what=f"consumer {self._consumer}")
+        """Run until cancelled or until a non-retriable error occurs."""
+        await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self._consumer}")
 
-    def _mine(self) -> list[OwnedSegment]:
-        return [held for held in self._inbox.owned.values() if self._is_mine(held)]
+    def _local_segments(self) -> list[OwnedSegment]:
+        return [segment for segment in self._receive_queue.owned.values() if self._is_local(segment)]
 
-    def _is_mine(self, held: OwnedSegment) -> bool:
-        return held.assigned.url.rstrip("/") == self._url
+    def _is_local(self, segment: OwnedSegment) -> bool:
+        return segment.assigned.url.rstrip("/") == self._url
 
-    def _delivers(self, held: OwnedSegment) -> bool:
-        """Tell whether what comes of it is to be taken.
+    def _accepts_deliveries(self, segment: OwnedSegment) -> bool:
+        """Return whether to accept this socket's deliveries for the segment.
 
-        Of a segment that was named at another node the former attachment goes on until it is ended: two that
-        deliver the same at once would leap over what only one of them had dropped.
+        When a segment moves to another node, the old attachment keeps delivering until it is detached.
+        Accepting both streams could skip messages that were dropped from only one of them.
         """
-        return self._is_attached(held) and held.attached and self._is_mine(held)
+        return self._is_attached(segment) and segment.attached and self._is_local(segment)
 
     async def _session(self) -> None:
         member = self._membership
         connection = await open_connection(
-            self._endpoint, "consume", member.topic, member.subscription, hello=member.hello()
+            self._address, "consume", member.topic, member.subscription, hello=member.hello()
         )
         self._backoff.reset()
         try:
-            await first_to_end(self._send(connection), self._receive(connection))
+            await race(self._send(connection), self._receive(connection))
         finally:
             self._attachments.clear()
-            self._leaving.clear()
-            for held in self._mine():
-                held.lose_connection()
-                self._inbox.note(held)
-            self._changed()
+            self._detaching.clear()
+            for segment in self._local_segments():
+                segment.on_connection_lost()
+                self._receive_queue.check_releasable(segment)
+            self._on_change()
             await connection.close()
 
     async def _send(self, connection: Connection) -> None:
         while True:
             self._wake.clear()
-            for held in list(self._attachments.values()):
-                if self._is_left_behind(held):
-                    self._leaving.add(held.key)
-                    await connection.send(Detach(segment_id=held.segment_id, bucket=held.key.bucket))
-            for held in self._mine():
-                await self._attend(connection, held)
+            for segment in list(self._attachments.values()):
+                if self._is_stale_attachment(segment):
+                    self._detaching.add(segment.key)
+                    await connection.send(Detach(segment_id=segment.segment_id, bucket=segment.key.bucket))
+            for segment in self._local_segments():
+                await self._sync_segment(connection, segment)
             await self._wake.wait()
             await asyncio.sleep(ACK_DELAY_SECONDS)
 
-    def _is_left_behind(self, held: OwnedSegment) -> bool:
-        """Tell whether it moved to another node, or came back before its former attachment had ended."""
-        return self._is_attached(held) and self._is_owned(held) and not self._delivers(held)
+    def _is_stale_attachment(self, segment: OwnedSegment) -> bool:
+        """Return whether the segment moved to another node since it was attached, even if it moved back."""
+        return (
+            self._is_attached(segment) and self._is_owned(segment) and not self._accepts_deliveries(segment)
+        )
 
-    def _is_attached(self, held: OwnedSegment) -> bool:
-        return self._attachments.get(held.key) is held and held.key not in self._leaving
+    def _is_attached(self, segment: OwnedSegment) -> bool:
+        return self._attachments.get(segment.key) is segment and segment.key not in self._detaching
 
-    def _is_owned(self, held: OwnedSegment) -> bool:
-        return self._inbox.owned.get(held.key) is held
+    def _is_owned(self, segment: OwnedSegment) -> bool:
+        return self._receive_queue.owned.get(segment.key) is segment
 
-    def _serves(self, held: OwnedSegment) -> bool:
-        """Tell whether it is still to be read here: while a frame waits for room, assignments come."""
-        return self._is_owned(held) and self._is_mine(held) and not held.refused
+    def _serves(self, segment: OwnedSegment) -> bool:
+        """Return whether this fetcher still serves the segment. Assignments can change during any send."""
+        return self._is_owned(segment) and self._is_local(segment) and not segment.suspended
 
-    async def _attend(self, connection: Connection, held: OwnedSegment) -> None:
-        while self._serves(held) and (ack := held.next_ack()) is not None:
+    async def _sync_segment(self, connection: Connection, segment: OwnedSegment) -> None:
+        while self._serves(segment) and (ack := segment.next_ack()) is not None:
             await connection.send(ack)
-        if not self._serves(held):
+        if not self._serves(segment):
             return
-        segment_id, bucket = held.key
-        if held.has_gap and held.attached and not held.detaching:
-            held.detaching = True
+        segment_id, bucket = segment.key
+        if segment.has_gap and segment.attached and not segment.detaching:
+            segment.detaching = True
             await connection.send(Detach(segment_id=segment_id, bucket=bucket))
-        elif not (held.releasing or held.attached or self._attachments.get(held.key) is held):
-            await self._attach(connection, held)
-        elif held.attached and not held.has_gap and (permits := held.take_permits(self._room(connection))):
+        elif not (segment.releasing or segment.attached or self._attachments.get(segment.key) is segment):
+            await self._attach(connection, segment)
+        elif (
+            segment.attached
+            and not segment.has_gap
+            and (permits := segment.take_permits(self._prefetch_limit(connection)))
+        ):
             await connection.send(Flow(segment_id=segment_id, permits=permits, bucket=bucket))
 
-    def _room(self, connection: Connection) -> int:
+    def _prefetch_limit(self, connection: Connection) -> int:
         return self._prefetch.within(connection.welcome.permits)
 
-    async def _attach(self, connection: Connection, held: OwnedSegment) -> None:
-        held.attached = True
-        self._attachments[held.key] = held
-        self._leaving.discard(held.key)  # what ends is of a former ownership, which its generation tells
-        permits = held.first_permits(self._room(connection))
-        segment_id, bucket = held.key
+    async def _attach(self, connection: Connection, segment: OwnedSegment) -> None:
+        segment.attached = True
+        self._attachments[segment.key] = segment
+        self._detaching.discard(segment.key)  # A pending detach belongs to an earlier generation.
+        permits = segment.initial_permits(self._prefetch_limit(connection))
+        segment_id, bucket = segment.key
         await connection.send(
             Attach(
                 segment_id=segment_id,
-                generation=held.generation,
+                generation=segment.generation,
                 permits=permits,
                 bucket=bucket,
-                position=held.begin_at,
+                position=segment.attach_position,
             )
         )
 
@@ -172,58 +178,58 @@ class StreamFetcher:
                 self._on_error(frame)
             elif isinstance(frame, Acked | Detached | Skipped | EndOfSegment):
                 self._on_progress(frame)
-            # Any frame may leave something to send: a delivery of which nothing is kept gives permits back
-            # and may be done with, and no application will take a message of it.
+            # Any frame can require a reply. For example, a delivery of only duplicates frees permits without
+            # the application receiving anything.
             self.wake()
-            self._changed()
+            self._on_change()
 
     def _on_delivery(self, delivery: Delivery) -> None:
-        held = self._inbox.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
-        if held is not None and self._delivers(held):
-            self._inbox.deliver(delivery)
+        segment = self._receive_queue.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
+        if segment is not None and self._accepts_deliveries(segment):
+            self._receive_queue.deliver(delivery)
 
     def _on_progress(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
         key = BucketKey(frame.segment_id, frame.bucket)
-        held = self._inbox.owned.get(key)
-        delivers = held is not None and self._delivers(held)
+        segment = self._receive_queue.owned.get(key)
+        accepted = segment is not None and self._accepts_deliveries(segment)
         if isinstance(frame, Detached):
             self._end_attachment(key, frame.generation)
-        if held is None or frame.generation != held.generation:
-            return  # it speaks of a former ownership: the controller's socket was faster
+        if segment is None or frame.generation != segment.generation:
+            return  # A newer assignment overtook this frame.
         match frame:
             case Acked():
-                held.on_acked(frame)
-            case Detached() if delivers:
-                held.end_attachment()
-            case Skipped() if delivers:
-                held.skip_to(frame.position)
-            case EndOfSegment() if delivers:
-                held.end_at(frame.end_offset)
-        self._inbox.note(held)
+                segment.on_acked(frame)
+            case Detached() if accepted:
+                segment.end_attachment()
+            case Skipped() if accepted:
+                segment.skip_to(frame.position)
+            case EndOfSegment() if accepted:
+                segment.end_at(frame.end_offset)
+        self._receive_queue.check_releasable(segment)
 
     def _end_attachment(self, key: BucketKey, generation: int) -> None:
         attached = self._attachments.get(key)
         if attached is not None and attached.generation == generation:
             del self._attachments[key]
-            self._leaving.discard(key)
+            self._detaching.discard(key)
 
     def _on_error(self, frame: ErrorFrame) -> None:
-        error = error_of(frame)
+        error = error_from_frame(frame)
         key = None if frame.segment_id is None else BucketKey(frame.segment_id, frame.bucket)
-        held = None if key is None else self._inbox.owned.get(key)
-        if held is None or frame.generation not in (None, held.generation):
-            # Of a segment it concerns a former ownership, which every hand-over leaves behind.
+        segment = None if key is None else self._receive_queue.owned.get(key)
+        if segment is None or frame.generation not in (None, segment.generation):
+            # Errors about an earlier generation are normal during a handover.
             level = logging.INFO if key is None else logging.DEBUG
             logger.log(level, "consumer %s: %s", self._consumer, error)
-        elif isinstance(error, GenerationSuperseded) and error.generation >= held.generation:
-            # The assignment that says so is on its way; nothing that waits may be handed out any more.
-            self._inbox.forget(held.key)
-        elif self._is_mine(held):  # else it is of the node that served the segment before
+        elif isinstance(error, GenerationSuperseded) and error.generation >= segment.generation:
+            # The segment has a new owner. Stop delivering now, before the assignment arrives.
+            self._receive_queue.discard(segment.key)
+        elif self._is_local(segment):  # Ignore errors from the segment's previous node.
             level = logging.INFO if isinstance(error, SegmentNotOwned) else logging.WARNING
-            logger.log(level, "consumer %s, segment %s: %s", self._consumer, held.segment_id, error)
-            held.suspend()
-            asyncio.get_running_loop().call_later(ATTACH_AGAIN_SECONDS, self._try_again, held)
+            logger.log(level, "consumer %s, segment %s: %s", self._consumer, segment.segment_id, error)
+            segment.suspend()
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, self._resume, segment)
 
-    def _try_again(self, held: OwnedSegment) -> None:
-        held.refused = False
+    def _resume(self, segment: OwnedSegment) -> None:
+        segment.suspended = False
         self.wake()

@@ -1,4 +1,4 @@
-"""A member of a subscription whose segments the topic's controller assigns: session, links, messages."""
+"""The controller session of consumers that are assigned segments or entry buckets."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from scalable.client.connection import (
     ConnectionLost,
     ServiceAddress,
     Urls,
-    error_of,
-    first_to_end,
-    keep_running,
+    error_from_frame,
     logger,
     open_connection,
+    race,
+    run_with_retries,
 )
-from scalable.client.consumer.base import Membership, Prefetch, Receiver
+from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import Message, StreamReceiveQueue
 from scalable.domain.errors import (
@@ -32,7 +32,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Assignment,
     ErrorFrame,
     Frame,
@@ -42,15 +42,15 @@ from scalable.wire.frames.control import (
 
 DEFAULT_PREFETCH_MESSAGES = 1_000
 LEAVE_SECONDS = 5.0
-"""How long the leave may take, in addition to what is made durable before it."""
-LEAVE_PAUSE_SECONDS = 1.0
-"""The longest wait between attempts to leave: the next leader must hear of it in time."""
+"""The time allowed for leaving the subscription, in addition to the flush timeout."""
+MAX_LEAVE_RETRY_SECONDS = 1.0
+"""The longest retry delay while leaving. It is short so that a new leader is reached in time."""
 CLOSE_LEFT = 1000
-"""How the server closes once a leave is a fact."""
+"""The close code with which the server confirms a leave."""
 
 
-class Member(Receiver[Message]):
-    """What stream and checkpoint consumers share; each says how it registers and gives segments up."""
+class GroupMember(BaseConsumer[Message]):
+    """Base class of the stream, key-shared and checkpoint consumers."""
 
     def __init__(
         self,
@@ -67,50 +67,58 @@ class Member(Receiver[Message]):
         self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
-        self._endpoint = ServiceAddress(url, token)
+        self._address = ServiceAddress(url, token)
         self._leader_url: str | None = None
         self._prefetch = Prefetch.of(prefetch_messages)
-        self._inbox = self._make_inbox()
-        self._links: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
+        self._receive_queue = self._make_receive_queue()
+        self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
-        self._closing = self._said_goodbye = False
+        self._closing = self._leave_sent = False
 
-    # What each kind of member does in its own way
+    # Subclass hooks
 
     @abstractmethod
     def _registration(self) -> Register:
-        """Give the frame that joins the subscription; asked for again with each new session."""
+        """Return the frame that joins the subscription. Called for each new session."""
 
     @abstractmethod
-    async def _give_up_segments(self, connection: Connection) -> None:
-        """Tell the controller of segments that are done with; called after every change."""
+    async def _release_segments(self, connection: Connection) -> None:
+        """Report finished and released segments to the controller. Called after every state change."""
 
     @abstractmethod
     async def _finish(self) -> None:
-        """Make durable what must be before this member leaves."""
+        """Flush pending progress before leaving."""
 
-    def _make_inbox(self) -> StreamReceiveQueue:
-        """Make what keeps the messages of each segment."""
+    def _make_receive_queue(self) -> StreamReceiveQueue:
         return StreamReceiveQueue(self.topic)
 
-    async def _say_farewell(self, connection: Connection) -> None:
-        """Tell the controller what it needs to know before the leave; nothing, unless a kind says so."""
+    async def _before_leave(self, connection: Connection) -> None:
+        """Send any frames that must precede `leave`."""
         return
 
-    def _take(self, frame: Frame) -> None:
-        """Take a frame of the controller that is neither an assignment nor an error; others are ignored."""
+    def _on_frame(self, frame: Frame) -> None:
+        """Handle a controller frame other than an assignment or error."""
         return
 
-    # Life
+    # Lifecycle
 
     async def start(self, timeout_seconds: float = 30.0) -> None:
-        """Register and wait for the first assignment.
+        """Join the subscription and wait for the first assignment.
 
-        Raises TopicNotFound, SubscriptionTypeMismatch, Unauthenticated, Forbidden, ConnectionLost,
-        TimeoutError; RuntimeError for a second start.
+        Args:
+            timeout_seconds: How long to keep trying to connect.
+
+        Raises:
+            TopicNotFound: The topic does not exist.
+            SubscriptionTypeMismatch: The subscription exists with a different type.
+            Unauthenticated: The token was rejected.
+            Forbidden: The token's role lacks the required permission.
+            ConnectionLost: No node could be reached in time.
+            TimeoutError: The node did not respond in time.
+            RuntimeError: The consumer was already started.
         """
-        self._begin()
+        self._mark_started()
         self._task = asyncio.create_task(self._control(), name=f"consumer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
@@ -125,11 +133,13 @@ class Member(Receiver[Message]):
             await self._changed.wait()
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
-        """Make durable what is done and leave the subscription, so that others take over at once.
+        """Flush acknowledgements and leave the subscription, so that other consumers take over at once.
 
-        What is not durable within that time is delivered again; it leaves all the same, which may take 5 s
-        longer. While nobody leads the topic it waits for the next leader. When that comes too late, its place
-        is kept for the grace period, as after a crash.
+        If no leader can be reached in time, the segments stay assigned for the session grace period.
+
+        Args:
+            timeout_seconds: How long to wait for pending acknowledgements. Leaving can take up to 5
+                seconds more.
         """
         self._closing = True
         now = asyncio.get_running_loop().time
@@ -139,7 +149,7 @@ class Member(Receiver[Message]):
                 await self._finish_within(timeout_seconds)
                 await self._leave(self._task, deadline - now())
         except (ConnectionLost, SubscriptionNotFound) as error:
-            logger.info("consumer %s left without goodbye: %s", self.name, error)
+            logger.info("Consumer %s did not close cleanly: %s", self.name, error)
         finally:
             await self._stop()
 
@@ -147,20 +157,22 @@ class Member(Receiver[Message]):
         try:
             async with time_limit(seconds):
                 await self._finish()
-        except TimeoutError:  # answers may stand behind megabytes of deliveries, but not the leave
-            logger.info("consumer %s: not all that is done became durable", self.name)
+        except TimeoutError:  # Confirmations can queue behind deliveries; `leave` uses another socket.
+            logger.info("Consumer %s timed out flushing acknowledgements", self.name)
 
     async def _leave(self, session: asyncio.Task[None], seconds: float) -> None:
         self._leaving = True
-        self._backoff.hasten(LEAVE_PAUSE_SECONDS)
-        self._pulse()
-        _, waiting = await asyncio.wait([session], timeout=seconds)
-        if waiting:
-            logger.warning("consumer %s: nobody took its leave; its place is kept for the grace", self.name)
+        self._backoff.cap_delay(MAX_LEAVE_RETRY_SECONDS)
+        self._notify()
+        _, pending = await asyncio.wait([session], timeout=seconds)
+        if pending:
+            logger.warning(
+                "Consumer %s could not leave; its segments stay assigned for the grace period", self.name
+            )
 
     async def _stop(self) -> None:
         self._leaving = True
-        tasks = [task for _, task in self._links.values()] + ([self._task] if self._task else [])
+        tasks = [task for _, task in self._fetchers.values()] + ([self._task] if self._task else [])
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -169,140 +181,140 @@ class Member(Receiver[Message]):
     # Messages
 
     def _next_message(self) -> Message | None:
-        message = None if self._leaving else self._inbox.next_message()
+        message = None if self._leaving else self._receive_queue.next_message()
         if message is not None:
-            self._wake_links()
+            self._wake_fetchers()
         return message
 
     @property
     def owned_segments(self) -> tuple[int, ...]:
-        """Give the ids of the segments that this consumer owns now."""
-        return tuple(held.segment_id for held in self._inbox.owned.values())
+        """The ids of the assigned segments. A key-shared consumer lists a segment once per bucket."""
+        return tuple(segment.segment_id for segment in self._receive_queue.owned.values())
 
     @property
     def segment_count(self) -> int:
-        """Count the segments, or entry buckets, that this consumer owns now."""
-        return len(self._inbox.owned)
+        """The number of assigned segments or entry buckets."""
+        return len(self._receive_queue.owned)
 
     @property
     def standby(self) -> bool:
-        """Tell whether there are more members than segments, and this one waits."""
-        return self._inbox.standby
+        """Whether this consumer is idle because there are more consumers than segments or buckets."""
+        return self._receive_queue.standby
 
-    # The controller session
+    # Controller session
 
     async def _control(self) -> None:
         try:
-            await keep_running(self._session, backoff=self._backoff, what=f"consumer {self.name}")
+            await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self.name}")
         except TopicNotFound as error:
-            known = self._membership.incarnation is not None
-            self._fail(TopicDeleted(topic=str(self.topic)) if known else error)
+            was_registered = self._membership.incarnation is not None
+            self._fail(TopicDeleted(topic=str(self.topic)) if was_registered else error)
         except Exception as error:
             self._fail(error)
 
     async def _session(self) -> None:
         hello = self._membership.hello()
-        endpoint, self._leader_url = self._endpoint.at(self._leader_url), None
+        address, self._leader_url = self._address.at(self._leader_url), None
         try:
             connection = await open_connection(
-                endpoint, "controller", self.topic, self.subscription, hello=hello
+                address, "controller", self.topic, self.subscription, hello=hello
             )
-        except NotLeader as elsewhere:
-            self._leader_url = elsewhere.url
+        except NotLeader as redirect:
+            self._leader_url = redirect.url
             raise
-        self._said_goodbye = False
+        self._leave_sent = False
         try:
             if self._closing and self._membership.subscription_id:
-                # To register would end a successor that has the name by now; to acknowledge needs none.
-                await first_to_end(self._take_frames(connection), self._leave_in_time(connection))
+                # Do not register again: that would evict a newer consumer with the same name.
+                await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
                 await connection.send(self._registration())
-                await first_to_end(self._take_frames(connection), self._report(connection))
-        except NotLeader as elsewhere:
-            self._leader_url = elsewhere.url
+                await race(self._receive_frames(connection), self._report(connection))
+        except NotLeader as redirect:
+            self._leader_url = redirect.url
             raise
         except ConnectionLost as lost:
-            # Any other end may have come before the leave was a fact: the next leader is told again.
-            if not self._said_goodbye or lost.close_code != CLOSE_LEFT:
+            # Without the server's confirmation, the leave must be repeated at the next leader.
+            if not self._leave_sent or lost.close_code != CLOSE_LEFT:
                 raise
         finally:
             await connection.close()
 
-    async def _take_frames(self, connection: Connection) -> None:
+    async def _receive_frames(self, connection: Connection) -> None:
         while True:
             frame = await connection.receive()
             if isinstance(frame, Assignment):
                 self._backoff.reset()
-                self._adopt(frame)
+                self._on_assignment(frame)
             elif isinstance(frame, ErrorFrame):
-                self._refused(frame)
+                self._on_error(frame)
             elif isinstance(frame, Frame):
-                self._take(frame)
+                self._on_frame(frame)
 
-    def _refused(self, frame: ErrorFrame) -> None:
-        error = error_of(frame)
-        # In a hand-over what was given up may have been taken away meanwhile; the next assignment says so.
-        ordinary = isinstance(error, GenerationSuperseded | SegmentNotOwned)
-        logger.log(logging.DEBUG if ordinary else logging.WARNING, "consumer %s: %s", self.name, error)
+    def _on_error(self, frame: ErrorFrame) -> None:
+        error = error_from_frame(frame)
+        # These errors are expected when a release races with a reassignment.
+        expected = isinstance(error, GenerationSuperseded | SegmentNotOwned)
+        logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
 
-    def _adopt(self, assignment: Assignment) -> None:
-        self._membership.learn(assignment.incarnation, assignment.subscription_id)
-        if self._inbox.apply(assignment):
+    def _on_assignment(self, assignment: Assignment) -> None:
+        self._membership.pin(assignment.incarnation, assignment.subscription_id)
+        if self._receive_queue.apply(assignment):
             for segment in assignment.segments:
-                self._link_to(segment.url.rstrip("/"))
-            self._wake_links()
-        self._pulse()
+                self._ensure_fetcher(segment.url.rstrip("/"))
+            self._wake_fetchers()
+        self._notify()
 
     async def _report(self, connection: Connection) -> None:
-        """Tell the controller of segments that are done with, and at the end that this member leaves."""
+        """Report released segments until the consumer closes, then leave."""
         while not self._leaving:
             changed = self._changed
-            await self._give_up_segments(connection)
+            await self._release_segments(connection)
             await changed.wait()
-        await self._say_farewell(connection)
-        await self._say_goodbye(connection)
+        await self._before_leave(connection)
+        await self._send_leave(connection)
 
-    async def _leave_in_time(self, connection: Connection) -> None:
-        """Leave once all that is done is durable, without having come back."""
+    async def _leave_after_flush(self, connection: Connection) -> None:
+        """Wait for the flush to finish, then leave without registering."""
         while not self._leaving:
             await self._changed.wait()
-        await self._say_goodbye(connection)
+        await self._send_leave(connection)
 
-    async def _say_goodbye(self, connection: Connection) -> None:
+    async def _send_leave(self, connection: Connection) -> None:
         await connection.send(Leave())
-        self._said_goodbye = True
-        # The server closes once the leave is a fact; to close first could end the session before it is.
+        self._leave_sent = True
+        # Wait for the server to close the socket. Closing it first could abort the leave.
         await asyncio.Event().wait()
 
-    def _link_to(self, url: str) -> None:
-        if url in self._links:
+    def _ensure_fetcher(self, url: str) -> None:
+        if url in self._fetchers:
             return
-        link = StreamFetcher(
-            self._endpoint.at(url),
+        fetcher = StreamFetcher(
+            self._address.at(url),
             self._membership,
-            inbox=self._inbox,
+            receive_queue=self._receive_queue,
             prefetch=self._prefetch,
-            changed=self._pulse,
+            on_change=self._notify,
         )
-        self._links[url] = link, asyncio.create_task(self._serve(link), name=f"{self.name} at {url}")
+        self._fetchers[url] = fetcher, asyncio.create_task(self._serve(fetcher), name=f"{self.name} at {url}")
 
-    async def _serve(self, link: StreamFetcher) -> None:
+    async def _serve(self, fetcher: StreamFetcher) -> None:
         try:
-            await link.run()
+            await fetcher.run()
         except TopicNotFound:
             self._fail(TopicDeleted(topic=str(self.topic)))
         except Exception as error:
             self._fail(error)
 
     async def _wait_until_durable(self) -> None:
-        """Wait for one after another: whatever comes meanwhile, none is looked at each time."""
-        self._wake_links()
-        while waiting := self._inbox.unacknowledged:
-            for held in waiting:
-                while held.unacknowledged and self._inbox.owned.get(held.key) is held:
+        """Wait for one segment at a time, so that each wakeup does not scan all segments."""
+        self._wake_fetchers()
+        while pending := self._receive_queue.unconfirmed:
+            for segment in pending:
+                while segment.unconfirmed and self._receive_queue.owned.get(segment.key) is segment:
                     self._raise_failure()
                     await self._changed.wait()
 
-    def _wake_links(self) -> None:
-        for link, _ in self._links.values():
-            link.wake()
+    def _wake_fetchers(self) -> None:
+        for fetcher, _ in self._fetchers.values():
+            fetcher.wake()

@@ -1,4 +1,4 @@
-"""The key-shared consumer: entry buckets of segments, so that more members than segments share the work."""
+"""The key-shared consumer, which lets several consumers share a segment."""
 
 from __future__ import annotations
 
@@ -6,20 +6,34 @@ import msgspec
 
 from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import Start, registration
-from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, Member
+from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames.control import Register, Released
+from scalable.wire.frames import Register, Released
 
 
-class AsyncKeySharedConsumer(Member):
-    """One member of a key-shared STREAM subscription; use it as `async with AsyncKeySharedConsumer(...)`.
+class AsyncKeySharedConsumer(GroupMember):
+    """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
 
-    Members own disjoint entry buckets of the segments (PIP-460, Scaling reads beyond the segment count): the
-    messages of a key come in order, each to one member, and a bucket passes on when its owner has
-    acknowledged what it had. The arguments are those of `AsyncStreamConsumer`; `prefetch_messages` bounds, per
-    bucket, what waits in memory.
+    Each entry bucket of a segment is assigned to one consumer (PIP-460, Scaling reads beyond the segment
+    count). All consumers of the subscription must be key-shared.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
+            Unix time in milliseconds or a `Checkpoint`.
+        prefetch_messages: How many messages to buffer per entry bucket.
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
     """
 
     def __init__(
@@ -37,37 +51,52 @@ class AsyncKeySharedConsumer(Member):
         self._register = msgspec.structs.replace(registration(initial_position), key_shared=True)
 
     def acknowledge(self, message: Message) -> bool:
-        """Acknowledge a message and all that this member got before it of the same entry bucket.
+        """Acknowledge a message and all earlier messages in its entry bucket.
 
-        False when the bucket has another owner by now, to whom the message will be delivered again.
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the bucket was reassigned. Its new owner receives the message again.
         """
-        place = message.message_id
-        known = self._inbox.acknowledge(
-            place.segment_id, place.offset + 1, generation=message.generation, bucket=message.bucket
+        message_id = message.message_id
+        accepted = self._receive_queue.acknowledge(
+            message_id.segment_id, message_id.offset + 1, generation=message.generation, bucket=message.bucket
         )
-        self._wake_links()
-        return known
+        self._wake_fetchers()
+        return accepted
 
     def acknowledge_individually(self, message: Message) -> bool:
-        """Acknowledge this message alone; False when its bucket has another owner by now."""
-        place = message.message_id
-        held = self._inbox.owned.get(BucketKey(place.segment_id, message.bucket))
-        if not isinstance(held, OwnedBucket) or held.generation != message.generation:
+        """Acknowledge a single message.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the bucket was reassigned. Its new owner receives the message again.
+        """
+        message_id = message.message_id
+        segment = self._receive_queue.owned.get(BucketKey(message_id.segment_id, message.bucket))
+        if not isinstance(segment, OwnedBucket) or segment.generation != message.generation:
             return False
-        held.acknowledge_single(place.offset)
-        self._wake_links()
+        segment.acknowledge_single(message_id.offset)
+        self._wake_fetchers()
         return True
 
     @property
     def owned_buckets(self) -> tuple[BucketKey, ...]:
-        """Give the entry buckets that this consumer owns now, as (segment id, index of the bucket)."""
-        return tuple(sorted(self._inbox.owned))
+        """The assigned entry buckets, as (segment id, bucket index) pairs."""
+        return tuple(sorted(self._receive_queue.owned))
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are durable; raises what ended the consumer."""
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
         await self._wait_until_durable()
 
-    def _make_inbox(self) -> StreamReceiveQueue:
+    def _make_receive_queue(self) -> StreamReceiveQueue:
         return StreamReceiveQueue(self.topic, OwnedBucket)
 
     def _registration(self) -> Register:
@@ -76,8 +105,8 @@ class AsyncKeySharedConsumer(Member):
     async def _finish(self) -> None:
         await self.flush()
 
-    async def _give_up_segments(self, connection: Connection) -> None:
-        for held in self._inbox.take_released():
-            segment_id, bucket = held.key
-            released = Released(segment_id=segment_id, generation=held.generation, bucket=bucket)
+    async def _release_segments(self, connection: Connection) -> None:
+        for segment in self._receive_queue.take_released():
+            segment_id, bucket = segment.key
+            released = Released(segment_id=segment_id, generation=segment.generation, bucket=bucket)
             await connection.send(released)

@@ -1,11 +1,4 @@
-"""What a consumer owns, has received, handed out and acknowledged: pure, so that all can be tried.
-
-An entry bucket while one consumer owns it: its offsets have gaps; messages are acknowledged singly too.
-
-Between two messages of a bucket lie those of others. An acknowledgement covers the offsets of others before
-its message, and once all that came is done with, everything up to where the bucket has been looked through:
-so that the positions of all buckets reach the end of the segment.
-"""
+"""A stream consumer's assignments, prefetched messages and acknowledgements. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -14,20 +7,34 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 
-from scalable.client.consumer.base import permits_due, place_named
+from scalable.client.consumer.base import locate_batch_errors, permits_due
 from scalable.client.producer.batches import MessageId
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
-from scalable.wire.frames.control import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.records.batch import Record, decode_batch, decode_header
-from scalable.wire.records.bucket_batch import decode_cut
+from scalable.wire.records.bucket_batch import decode_slice
+
+Range = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One delivered message; times are in milliseconds since 1970, an `event_time_ms` of 0 was not set."""
+    """A message received by a stream, key-shared or checkpoint consumer.
+
+    Attributes:
+        topic: The topic that the message was read from.
+        key: The routing key, or `None`.
+        value: The payload.
+        message_id: The segment and offset of the message.
+        published_at_ms: The publish time, as Unix time in milliseconds.
+        event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
+        properties: The properties set by the producer.
+        generation: The assignment generation. The message can be acknowledged only while it is current.
+        bucket: The entry bucket, on a key-shared subscription.
+    """
 
     topic: TopicName
     key: str | None
@@ -37,164 +44,156 @@ class Message:
     event_time_ms: int
     properties: Mapping[str, str]
     generation: int
-    """Which ownership of the segment delivered it; an acknowledgement counts for this one alone."""
     bucket: int = 0
-    """The entry bucket that delivered it on a key-shared subscription."""
 
 
 class OwnedSegment:
-    """One segment, or entry bucket (`bucket_inbox`), while this consumer owns it.
+    """The state of a segment while it is assigned to this consumer.
 
-    Positions name the first offset that is not yet received, handed out, acknowledged by the application,
-    sent to the server, or durable there.
+    A message passes five positions, each an exclusive offset: `received` from the server, `consumed` and
+    `acknowledged` by the application, `sent` as an acknowledgement, and `durable` on the server.
     """
 
     def __init__(self, assigned: AssignedSegment) -> None:
         self.assigned = assigned
-        self.received = self.handed_out = self.acknowledged = self.sent = assigned.position
+        self.received = self.consumed = self.acknowledged = self.sent = assigned.position
         self.durable = assigned.position
-        self.waiting: deque[Message] = deque()
-        self.attached = self.detaching = self.refused = False
+        self.buffer: deque[Message] = deque()
+        self.attached = self.detaching = self.suspended = False
         self.releasing = False
         self.has_gap = False
-        """What this attachment had delivered was dropped: nothing more is taken of it, it must be renewed."""
+        """Set after buffered messages were dropped. Deliveries are ignored until the segment is
+        reattached.
+        """
         self.owed_permits = self._granted = 0
         self.end_offset: int | None = None
-        """Where the segment ends, once all that is left of it was received."""
+        """The end of a sealed segment, set once all its messages have arrived."""
 
     @property
     def key(self) -> BucketKey:
-        """Tell this apart from all others that the consumer owns."""
         return BucketKey(self.assigned.segment_id, self.assigned.bucket)
 
     @property
     def segment_id(self) -> int:
-        """Give the segment's id."""
         return self.assigned.segment_id
 
     @property
     def generation(self) -> int:
-        """Give the generation of this ownership."""
         return self.assigned.generation
 
     @property
     def may_be_released(self) -> bool:
-        """Tell whether all that the application got is durably acknowledged and nothing more can come."""
-        return self.releasing and not self.attached and self.durable >= self.handed_out
+        """Whether the handover can finish: the segment is detached and fully acknowledged."""
+        return self.releasing and not self.attached and self.durable >= self.consumed
 
     @property
-    def begin_at(self) -> int | None:
-        """Name the position from which a socket delivers; None for the cursor's."""
+    def attach_position(self) -> int | None:
+        """The position to request when attaching, or None to use the cursor."""
         return None
 
     @property
-    def unacknowledged(self) -> bool:
-        """Tell whether there are acknowledgements of the application that are not durable yet."""
+    def unconfirmed(self) -> bool:
+        """Whether any acknowledgement is not yet confirmed by the server."""
         return self.durable < self.acknowledged
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
-        """Queue what was not received before."""
+        """Buffer the messages that have not been received before."""
         header = decode_header(delivery.batch)
         start = max(delivery.first_offset, self.received)
         end = delivery.base_offset + header.count
         kept = 0 if self.has_gap else max(0, end - start)
-        # Permits are given back for what is not kept too, else the flow would dry up.
+        # Discarded messages must free their permits too, or delivery would stall.
         self.owed_permits += max(0, end - max(delivery.first_offset, delivery.base_offset)) - kept
         if kept:
             first = start - delivery.base_offset
             records = islice(enumerate(decode_batch(delivery.batch)), first, None)
-            self.waiting.extend(messages_of(delivery, topic, header.published_at_ms, records))
+            self.buffer.extend(build_messages(delivery, topic, header.published_at_ms, records))
             self.received = end
 
-    def hand_out(self) -> Message | None:
-        """Give the next message that waits."""
-        if not self.waiting:
+    def pop_message(self) -> Message | None:
+        """Remove and return the next buffered message, if any."""
+        if not self.buffer:
             return None
-        message = self.waiting.popleft()
-        self.handed_out = message.message_id.offset + 1
+        message = self.buffer.popleft()
+        self.consumed = message.message_id.offset + 1
         self.owed_permits += 1
         return message
 
-    def first_permits(self, prefetch: int) -> int:
-        """Give the permits to attach with, so that so many messages may wait here."""
-        permits = max(1, prefetch - len(self.waiting))
-        self._granted, self.owed_permits = permits + len(self.waiting), 0
+    def initial_permits(self, prefetch: int) -> int:
+        """Reset flow control and return the permits for the `attach` frame."""
+        permits = max(1, prefetch - len(self.buffer))
+        self._granted, self.owed_permits = permits + len(self.buffer), 0
         return permits
 
     def take_permits(self, prefetch: int) -> int:
-        """Give the permits to grant now; 0 until half of what may wait is used up."""
+        """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
         permits = permits_due(prefetch, self._granted - self.owed_permits)
         if permits:
             self._granted, self.owed_permits = prefetch, 0
         return permits
 
     def skip_to(self, position: int) -> None:
-        """Note that nothing else is there below a position; a whole segment has no gaps."""
+        """Advance past offsets of other buckets. This does not apply to a whole segment."""
 
     def end_at(self, end_offset: int) -> None:
-        """Note where the segment ends; what did not come before that is gone, for trimming was faster."""
+        """Record the end offset. Earlier messages that never arrived were trimmed."""
         if not self.has_gap:
             self.received = max(self.received, end_offset)
             self.end_offset = end_offset
             self._pass_end()
 
     def _pass_end(self) -> None:
-        """Be done with what is gone once the application is done with all that came."""
-        if self.end_offset is not None and not self.waiting and self.acknowledged >= self.handed_out:
-            self.handed_out = self.acknowledged = max(self.acknowledged, self.end_offset)
+        """Acknowledge the trimmed tail once every delivered message is acknowledged."""
+        if self.end_offset is not None and not self.buffer and self.acknowledged >= self.consumed:
+            self.consumed = self.acknowledged = max(self.acknowledged, self.end_offset)
 
     def acknowledge(self, position: int) -> None:
-        """Note that the application is done with everything below the position."""
-        self.acknowledged = max(self.acknowledged, min(position, self.handed_out))
+        """Acknowledge the consumed messages before `position`."""
+        self.acknowledged = max(self.acknowledged, min(position, self.consumed))
         self._pass_end()
 
     def next_ack(self) -> Ack | None:
-        """Give the acknowledgement to send now, if there is one."""
+        """Return the next acknowledgement frame, if any, and mark it as sent."""
         if self.acknowledged <= self.sent:
             return None
         self.sent = self.acknowledged
         return Ack(segment_id=self.segment_id, generation=self.generation, position=self.sent)
 
     def on_acked(self, acked: Acked) -> None:
-        """Note how far the server's cursor stands durably."""
         self.durable = max(self.durable, acked.position)
 
     def release(self) -> None:
-        """Begin to give the segment up: what the application did not get goes to the next owner."""
+        """Start a handover. Buffered messages are dropped and go to the next owner."""
         self.releasing = True
         self.has_gap = self.attached
-        self.waiting.clear()
-        # Should the hand-over be called off, what was dropped here comes again with a new attachment.
-        self.received, self.end_offset = self.handed_out, None
+        self.buffer.clear()
+        # Rewind, so that the dropped messages are accepted again if the handover is cancelled.
+        self.received, self.end_offset = self.consumed, None
 
     def end_attachment(self) -> None:
-        """Note that nothing more comes until the next attachment."""
         self.attached = self.detaching = self.has_gap = False
 
-    def lose_connection(self) -> None:
-        """Forget what only the lost socket knew; the server delivers again from the durable position."""
+    def on_connection_lost(self) -> None:
+        """Reset the connection state. The server redelivers from the durable position."""
         self.end_attachment()
-        self.refused = False
+        self.suspended = False
         self.owed_permits = 0
-        self.acknowledge_again()
+        self.resend_acks()
 
     def suspend(self) -> None:
-        """Note that the server refused something: the attachment is to be renewed, acknowledgements too.
+        """Pause after a server error. The fetcher later reattaches and resends acknowledgements."""
+        self.suspended, self.has_gap = True, self.attached
+        self.resend_acks()
 
-        It may still deliver until it hears of that.
-        """
-        self.refused, self.has_gap = True, self.attached
-        self.acknowledge_again()
-
-    def acknowledge_again(self) -> None:
-        """Forget what was sent and is not durable."""
+    def resend_acks(self) -> None:
+        """Queue unconfirmed acknowledgements to be sent again."""
         self.sent = self.durable
 
 
-def messages_of(
+def build_messages(
     delivery: Delivery, topic: TopicName, published_at_ms: int, records: Iterable[tuple[int, Record]]
 ) -> list[Message]:
-    """Make messages of (position in the batch, record)."""
+    """Build messages from (index in batch, record) pairs."""
     return [
         Message(
             topic=topic,
@@ -212,157 +211,157 @@ def messages_of(
 
 
 class StreamReceiveQueue:
-    """What one consumer owns, by segment and bucket, and the messages that wait for the application."""
+    """Buffers messages from the assigned segments or buckets until the application receives them."""
 
     def __init__(
-        self, topic: TopicName, owning: Callable[[AssignedSegment], OwnedSegment] = OwnedSegment
+        self, topic: TopicName, segment_factory: Callable[[AssignedSegment], OwnedSegment] = OwnedSegment
     ) -> None:
-        self._topic, self._owning = topic, owning
+        self._topic, self._segment_factory = topic, segment_factory
         self._order: tuple[int, int, int] = (-1, -1, -1)
         self.restored = 0
-        self._turns: OrderedDict[BucketKey, OwnedSegment] = OrderedDict()
-        """What has messages that wait, in the order in which it is looked at next."""
-        self._done_with: dict[BucketKey, OwnedSegment] = {}
+        self._rotation: OrderedDict[BucketKey, OwnedSegment] = OrderedDict()
+        """The segments that have buffered messages, in round-robin order."""
+        self._releasable: dict[BucketKey, OwnedSegment] = {}
         self.owned: dict[BucketKey, OwnedSegment] = {}
         self.standby = False
 
     def apply(self, assignment: Assignment) -> bool:
-        """Take a newer assignment over; an older one changes nothing and gives False."""
+        """Apply an assignment. Return False if it is older than the current one."""
         order = (assignment.term, assignment.generation, assignment.epoch)
         if order < self._order:
             return False
         self._order, self.standby = order, assignment.standby
         self.restored = assignment.restored
-        named = {BucketKey(segment.segment_id, segment.bucket) for segment in assignment.segments}
+        assigned_keys = {BucketKey(assigned.segment_id, assigned.bucket) for assigned in assignment.segments}
         releasing = {BucketKey(*key) for key in assignment.releasing}
-        for key in self.owned.keys() - named - releasing:
-            self.forget(key)
-        for segment in assignment.segments:
-            self._own(segment)
+        for key in self.owned.keys() - assigned_keys - releasing:
+            self.discard(key)
+        for assigned in assignment.segments:
+            self._own(assigned)
         for key in releasing & self.owned.keys():
             self.owned[key].release()
-            self.note(self.owned[key])
+            self.check_releasable(self.owned[key])
         return True
 
     @property
     def generation(self) -> int:
-        """Give the generation of the assignment that is followed."""
+        """The generation of the current assignment."""
         return self._order[1]
 
-    def _own(self, segment: AssignedSegment) -> None:
-        key = BucketKey(segment.segment_id, segment.bucket)
-        held = self.owned.get(key)
-        if held is None or held.generation != segment.generation:
-            self.forget(key)
-            self.owned[key] = self._owning(segment)
+    def _own(self, assigned: AssignedSegment) -> None:
+        key = BucketKey(assigned.segment_id, assigned.bucket)
+        segment = self.owned.get(key)
+        if segment is None or segment.generation != assigned.generation:
+            self.discard(key)
+            self.owned[key] = self._segment_factory(assigned)
         else:
-            if held.assigned.url != segment.url:
-                held.lose_connection()
-            held.assigned = segment
-            # A hand-over that was called off: deliveries go on, over a new attachment.
-            held.releasing = held.refused = False
+            if segment.assigned.url != assigned.url:
+                segment.on_connection_lost()
+            segment.assigned = assigned
+            # If a handover was in progress, it has been cancelled.
+            segment.releasing = segment.suspended = False
 
-    def forget(self, key: BucketKey) -> None:
-        """Drop what has another owner, with what waits of it."""
+    def discard(self, key: BucketKey) -> None:
+        """Drop a segment or bucket and its buffered messages."""
         if self.owned.pop(key, None) is not None:
-            self._turns.pop(key, None)
-            self._done_with.pop(key, None)
+            self._rotation.pop(key, None)
+            self._releasable.pop(key, None)
 
-    def drop(self, held: OwnedSegment) -> None:
-        """Drop what was given up; a later ownership of the same, which came meanwhile, stays."""
-        if self.owned.get(held.key) is held:
-            self.forget(held.key)
+    def drop(self, segment: OwnedSegment) -> None:
+        """Drop a released segment, unless it has since been assigned again with a new generation."""
+        if self.owned.get(segment.key) is segment:
+            self.discard(segment.key)
 
-    def note(self, held: OwnedSegment) -> None:
-        """Look whether something may be released by now; called after what could have brought that about."""
-        if held.may_be_released and self.owned.get(held.key) is held:
-            self._done_with[held.key] = held
+    def check_releasable(self, segment: OwnedSegment) -> None:
+        """Queue the segment for `take_released` if its handover can finish."""
+        if segment.may_be_released and self.owned.get(segment.key) is segment:
+            self._releasable[segment.key] = segment
 
     def take_released(self) -> list[OwnedSegment]:
-        """Drop what may be released, and give it: what it costs does not depend on all that is owned."""
-        done_with, self._done_with = self._done_with, {}
-        released = [held for held in done_with.values() if held.may_be_released]
-        for held in released:
-            self.forget(held.key)
+        """Remove and return the segments whose handover can finish, without scanning all segments."""
+        releasable, self._releasable = self._releasable, {}
+        released = [segment for segment in releasable.values() if segment.may_be_released]
+        for segment in released:
+            self.discard(segment.key)
         return released
 
     # Messages
 
     def deliver(self, delivery: Delivery) -> None:
-        """Queue what was not received before; deliveries of a former ownership are dropped."""
-        held = self.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
-        if held is not None and held.generation == delivery.generation:
-            with place_named(delivery.segment_id, delivery.base_offset):
-                held.deliver(delivery, self._topic)
-            if held.waiting:
-                self._turns.setdefault(held.key, held)
+        """Buffer a delivery, unless it belongs to an earlier generation."""
+        segment = self.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
+        if segment is not None and segment.generation == delivery.generation:
+            with locate_batch_errors(delivery.segment_id, delivery.base_offset):
+                segment.deliver(delivery, self._topic)
+            if segment.buffer:
+                self._rotation.setdefault(segment.key, segment)
 
     def next_message(self) -> Message | None:
-        """Hand out a message, from another segment each time; None when nothing waits."""
-        while self._turns:
-            key, held = self._turns.popitem(last=False)
-            message = held.hand_out()
-            if held.waiting:
-                self._turns[key] = held
+        """Return the next prefetched message, if any, rotating through the segments."""
+        while self._rotation:
+            key, segment = self._rotation.popitem(last=False)
+            message = segment.pop_message()
+            if segment.buffer:
+                self._rotation[key] = segment
             if message is not None:
                 return message
         return None
 
     @property
     def waiting_count(self) -> int:
-        """Count the messages that wait for the application."""
-        return sum(len(held.waiting) for held in self.owned.values())
+        return sum(len(segment.buffer) for segment in self.owned.values())
 
     # Acknowledgements
 
     def positions(self) -> dict[int, int]:
-        """Give, by segment, the position behind the last message that was handed out."""
-        return {held.segment_id: held.handed_out for held in self.owned.values()}
+        """Return the position after the last consumed message, by segment id."""
+        return {segment.segment_id: segment.consumed for segment in self.owned.values()}
 
     def acknowledge(
         self, segment_id: int, position: int, *, generation: int | None = None, bucket: int = 0
     ) -> bool:
-        """Note that everything below the position is processed; False when another owns the segment."""
-        held = self.owned.get(BucketKey(segment_id, bucket))
-        if held is None or (generation is not None and held.generation != generation):
+        """Acknowledge up to `position`. Return False if the segment has been reassigned."""
+        segment = self.owned.get(BucketKey(segment_id, bucket))
+        if segment is None or (generation is not None and segment.generation != generation):
             return False
-        held.acknowledge(position)
+        segment.acknowledge(position)
         return True
 
     @property
-    def unacknowledged(self) -> list[OwnedSegment]:
-        """Give what has acknowledgements of the application that are not durable yet."""
-        return [held for held in self.owned.values() if held.unacknowledged]
-
-
-Range = tuple[int, int]
+    def unconfirmed(self) -> list[OwnedSegment]:
+        """The segments with acknowledgements that the server has not confirmed."""
+        return [segment for segment in self.owned.values() if segment.unconfirmed]
 
 
 class OwnedBucket(OwnedSegment):
-    """One entry bucket; `acknowledged` is a position below which nothing is left to do."""
+    """The state of an entry bucket while it is assigned to this consumer.
+
+    A bucket's offsets are interleaved with those of other buckets. Acknowledging a message also covers the
+    foreign offsets just before it. When nothing is outstanding, the position advances to the last scanned
+    offset, so every bucket eventually reaches the end of the segment.
+    """
 
     def __init__(self, assigned: AssignedSegment) -> None:
         super().__init__(assigned)
         self._range = HashRange(assigned.bucket_start, assigned.bucket_end)
         self._reached = assigned.position
         self._covers: deque[int] = deque()
-        """For each message that waits, the first offset that its acknowledgement covers."""
-        self._out: dict[int, int] = {}
-        """The same by offset, for the messages that the application has and did not acknowledge."""
-        self._singles: dict[int, int] = {}
-        """The same for those acknowledged singly, until they are durable."""
+        """For each buffered message, the first offset that its acknowledgement covers."""
+        self._outstanding: dict[int, int] = {}
+        """The first covered offset of each consumed but unacknowledged message, by offset."""
+        self._individual_acks: dict[int, int] = {}
+        """The same for individually acknowledged messages, until the server confirms them."""
         self._unsent: dict[int, int] = {}
-        self._done: list[Range] = []
-        """What a former owner acknowledged singly above what was received here."""
+        self._acked_ranges: list[Range] = []
+        """Ranges beyond `received` that a previous owner acknowledged individually."""
 
     @property
-    def unacknowledged(self) -> bool:
-        """Tell whether there are acknowledgements of the application that are not durable yet."""
-        return super().unacknowledged or bool(self._singles)
+    def unconfirmed(self) -> bool:
+        return super().unconfirmed or bool(self._individual_acks)
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
-        """Queue the records of this bucket that were not received before and are not done with."""
-        batch = decode_cut(delivery.batch, self._range, base_offset=delivery.base_offset)
+        """Buffer this bucket's records, except those already received or acknowledged."""
+        batch = decode_slice(delivery.batch, self._range, base_offset=delivery.base_offset)
         self.owed_permits += batch.count
         if self.has_gap:
             return
@@ -370,67 +369,65 @@ class OwnedBucket(OwnedSegment):
         kept = [
             (position, record)
             for position, record in batch.records
-            if delivery.base_offset + position >= start and not self._is_done(delivery.base_offset + position)
+            if delivery.base_offset + position >= start
+            and not self._is_acked(delivery.base_offset + position)
         ]
         self.owed_permits -= len(kept)
         for position, _ in kept:
             self._covers.append(self._reached)
             self._reached = delivery.base_offset + position + 1
-        self.waiting.extend(messages_of(delivery, topic, batch.header.published_at_ms, kept))
+        self.buffer.extend(build_messages(delivery, topic, batch.header.published_at_ms, kept))
         self.skip_to(delivery.base_offset + batch.header.count)
 
-    def _is_done(self, offset: int) -> bool:
-        return any(first <= offset < end for first, end in self._done)
+    def _is_acked(self, offset: int) -> bool:
+        return any(first <= offset < end for first, end in self._acked_ranges)
 
     def skip_to(self, position: int) -> None:
-        """Note that everything for this bucket below a position is here."""
+        """Record that the bucket has no further messages before `position`."""
         if not self.has_gap:
             self.received = max(self.received, position)
-            self._settle()
+            self._advance_position()
 
     def end_at(self, end_offset: int) -> None:
-        """Note where the segment ends: up to there everything for this bucket is here."""
         self.skip_to(end_offset)
 
-    def hand_out(self) -> Message | None:
-        """Give the next message that waits."""
-        message = super().hand_out()
+    def pop_message(self) -> Message | None:
+        message = super().pop_message()
         if message is not None:
-            self._out[message.message_id.offset] = self._covers.popleft()
+            self._outstanding[message.message_id.offset] = self._covers.popleft()
         return message
 
     def release(self) -> None:
-        """Begin to give the bucket up: what the application did not get goes to the next owner."""
         super().release()
         self._covers.clear()
-        self._reached = self.handed_out
+        self._reached = self.consumed
 
     # Acknowledgements
 
     def acknowledge(self, position: int) -> None:
-        """Note that the application is done with all that it has below the position."""
-        while self._out and (offset := next(iter(self._out))) < position:
-            del self._out[offset]
-        self._settle()
+        """Acknowledge the consumed messages before `position`."""
+        while self._outstanding and (offset := next(iter(self._outstanding))) < position:
+            del self._outstanding[offset]
+        self._advance_position()
 
     def acknowledge_single(self, offset: int) -> None:
-        """Note that the application is done with one message; again is fine."""
-        covers = self._out.pop(offset, None)
+        """Acknowledge one message. Repeated calls have no effect."""
+        covers = self._outstanding.pop(offset, None)
         if covers is not None:
-            self._singles[offset] = self._unsent[offset] = covers
-            self._settle()
+            self._individual_acks[offset] = self._unsent[offset] = covers
+            self._advance_position()
 
-    def _settle(self) -> None:
-        if self._out:
-            floor = next(iter(self._out.values()))
+    def _advance_position(self) -> None:
+        if self._outstanding:
+            floor = next(iter(self._outstanding.values()))
         elif self._covers:
             floor = self._covers[0]
         else:
-            floor = self.handed_out = self.received
+            floor = self.consumed = self.received
         self.acknowledged = max(self.acknowledged, floor)
 
     def next_ack(self) -> Ack | None:
-        """Give the acknowledgement to send now, if there is one: a position, and what is done above it."""
+        """Return a frame with the cumulative position and the acknowledged ranges beyond it, if any."""
         ranges: list[Range] = []
         while self._unsent and len(ranges) < MAX_ACK_RANGES:
             offset, first = self._unsent.popitem()
@@ -449,18 +446,19 @@ class OwnedBucket(OwnedSegment):
         )
 
     def on_acked(self, acked: Acked) -> None:
-        """Note what is durable, also what a former owner acknowledged singly."""
+        """Record confirmed acknowledgements, including the ranges of a previous owner."""
         super().on_acked(acked)
         durable = (*acked.ranges, (0, acked.position))
-        self._singles = {
-            offset: first for offset, first in self._singles.items() if not _within(offset, durable)
+        self._individual_acks = {
+            offset: first for offset, first in self._individual_acks.items() if not _within(offset, durable)
         }
-        self._done = [one for one in {*self._done, *acked.ranges} if one[1] > self.received]
+        self._acked_ranges = [
+            span for span in {*self._acked_ranges, *acked.ranges} if span[1] > self.received
+        ]
 
-    def acknowledge_again(self) -> None:
-        """Forget what was sent and is not durable, singly too."""
-        super().acknowledge_again()
-        self._unsent = dict(self._singles)
+    def resend_acks(self) -> None:
+        super().resend_acks()
+        self._unsent = dict(self._individual_acks)
 
 
 def _within(offset: int, ranges: Iterable[Range]) -> bool:

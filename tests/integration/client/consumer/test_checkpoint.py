@@ -16,7 +16,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from tests.integration.client.consumer.test_stream import fill
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 
 
@@ -28,39 +28,37 @@ async def values(consumer: AsyncCheckpointConsumer, count: int) -> list[int]:
     return [int((await consumer.receive(timeout_seconds=60)).value) for _ in range(count)]
 
 
-async def test_a_checkpoint_survives_a_split_and_is_read_on_from(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_checkpoint_survives_split(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await fill(live_node, topic, 0, 20)
     async with member(live_node, topic, "a") as consumer:
         assert await values(consumer, 12) == list(range(12))
-        kept = consumer.checkpoint()
-        assert (await consumer.commit(kept)).positions == {0: 12}
+        saved = consumer.checkpoint()
+        assert (await consumer.commit(saved)).positions == {0: 12}
         await asyncio.to_thread(admin.split, topic, 0)
         await fill(live_node, topic, 20, 40)
         assert sorted(await values(consumer, 28)) == list(range(12, 40))
-        await consumer.restore(kept)
+        await consumer.restore(saved)
         assert sorted(await values(consumer, 28)) == list(range(12, 40))
     async with member(live_node, topic, "b") as consumer:
-        await consumer.restore(kept)
+        await consumer.restore(saved)
         assert sorted(await values(consumer, 28)) == list(range(12, 40))
 
 
-async def test_nothing_that_was_fetched_before_a_restore_is_handed_out_after_it(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_restore_discards_prefetched_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 300)
     async with member(live_node, topic, "a") as consumer:
         assert await values(consumer, 5) == list(range(5))
-        kept = consumer.checkpoint()
+        saved = consumer.checkpoint()
         assert await values(consumer, 100) == list(range(5, 105))
         for _ in range(3):
-            assert (await consumer.restore(kept)).positions == {0: 5}
+            assert (await consumer.restore(saved)).positions == {0: 5}
             assert await values(consumer, 20) == list(range(5, 25))
             assert consumer.checkpoint().positions == {0: 25}
 
 
-async def test_what_was_kept_before_a_restore_is_committed_no_more(live_node: LiveNode, topic: str) -> None:
+async def test_checkpoint_from_before_restore_cannot_be_committed(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a") as consumer:
         await values(consumer, 4)
@@ -74,40 +72,34 @@ async def test_what_was_kept_before_a_restore_is_committed_no_more(live_node: Li
         assert await values(consumer, 6) == list(range(4, 10))
 
 
-async def test_a_refused_checkpoint_changes_nothing_and_the_session_goes_on(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_rejected_checkpoint_does_not_affect_session(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a") as consumer:
         await values(consumer, 4)
-        here = consumer.checkpoint()
+        current = consumer.checkpoint()
         for positions in ({0: 11}, {7: 0}):
             for move in (consumer.commit, consumer.restore):
                 with pytest.raises(InvalidParameter):
-                    await move(replace(here, positions=positions))
+                    await move(replace(current, positions=positions))
         with pytest.raises(InvalidParameter):
-            await consumer.restore(Checkpoint(here.incarnation + 1, {0: 1}))
+            await consumer.restore(Checkpoint(current.incarnation + 1, {0: 1}))
         assert await values(consumer, 6) == list(range(4, 10))
         assert (await consumer.commit(consumer.checkpoint())).positions == {0: 10}
 
 
-async def test_the_first_member_brings_the_checkpoint_and_others_join(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_start_checkpoint_applies_only_to_first_member(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a") as consumer:
         await values(consumer, 10)
-        kept = replace(consumer.checkpoint(), positions={0: 6})
-    async with member(live_node, topic, "b", start=kept) as consumer:
+        saved = replace(consumer.checkpoint(), positions={0: 6})
+    async with member(live_node, topic, "b", start=saved) as consumer:
         assert await values(consumer, 2) == [6, 7]
-        async with member(live_node, topic, "c", start=replace(kept, positions={0: 0})) as late:
+        async with member(live_node, topic, "c", start=replace(saved, positions={0: 0})) as late:
             assert late.standby
-            assert await values(consumer, 2) == [8, 9], "who joins a group that reads moves nothing"
+            assert await values(consumer, 2) == [8, 9], "joining an active group must not move it"
 
 
-async def test_another_member_takes_over_from_the_committed_checkpoint(
-    processes: ProcessFactory, topic: str
-) -> None:
+async def test_successor_resumes_from_committed_checkpoint(processes: ProcessFactory, topic: str) -> None:
     node = processes.node(SCALABLE_SESSION_GRACE_SECONDS="1")
     await fill(node, topic, 0, 10)
     lost = member(node, topic, "lost")
@@ -115,13 +107,13 @@ async def test_another_member_takes_over_from_the_committed_checkpoint(
     await values(lost, 4)
     await lost.commit(lost.checkpoint())
     await values(lost, 3)
-    await lost._stop()  # as a process that dies: no goodbye
-    async with member(node, topic, "heir") as heir:
-        assert await values(heir, 6) == list(range(4, 10))
+    await lost._stop()  # simulate a crash
+    async with member(node, topic, "heir") as successor:
+        assert await values(successor, 6) == list(range(4, 10))
 
 
-async def test_a_segment_that_is_pruned_while_it_is_read_is_noted(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_segment_pruned_while_reading_is_reported_as_skipped(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await fill(live_node, topic, 0, 20)
     async with member(live_node, topic, "a") as consumer:
@@ -140,7 +132,7 @@ async def test_a_segment_that_is_pruned_while_it_is_read_is_noted(
         assert consumer.skipped == [Skipped(0, (1, 2))]
 
 
-async def test_a_deleted_topic_ends_the_members(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 2)
     async with member(live_node, topic, "a") as consumer:
         await values(consumer, 2)
@@ -152,8 +144,8 @@ async def test_a_deleted_topic_ends_the_members(live_node: LiveNode, admin: Admi
 
 
 @pytest.mark.parametrize("old_leader_dies", [False, True])
-async def test_a_reported_end_outlives_the_leader(
-    processes: ProcessFactory, admin: Admin, topic: str, reshaping: ManagedProcess, old_leader_dies: bool
+async def test_finished_segment_stays_finished_after_leader_failover(
+    processes: ProcessFactory, admin: Admin, topic: str, worker: ManagedProcess, old_leader_dies: bool
 ) -> None:
     quick = {"SCALABLE_NODE_TIMEOUT_SECONDS": "2", "SCALABLE_NODE_HEARTBEAT_SECONDS": "0.5"}
     first, second = processes.node(**quick), processes.node(**quick)
@@ -165,55 +157,54 @@ async def test_a_reported_end_outlives_the_leader(
         await asyncio.to_thread(admin.split, topic, 0)
         await fill(second, topic, 10, 20)
         assert sorted(await values(consumer, 20)) == list(range(20))
-        kept = consumer.checkpoint()
+        saved = consumer.checkpoint()
         if old_leader_dies:
             first.process.send_signal(signal.SIGKILL)
         await fill(second, topic, 20, 30)
-        assert sorted(await values(consumer, 10)) == list(range(20, 30)), "nothing comes twice"
-        assert sum((await consumer.commit(kept)).positions.values()) == 20
+        assert sorted(await values(consumer, 10)) == list(range(20, 30)), "no duplicates"
+        assert sum((await consumer.commit(saved)).positions.values()) == 20
 
 
-async def test_a_member_that_was_given_up_for_lost_goes_on_where_it_was(processes: ProcessFactory) -> None:
-    """What its application did with the messages behind the last commit is not lost: they come no more."""
+async def test_expired_member_resumes_from_its_own_position(processes: ProcessFactory) -> None:
     topic = "topic://public/default/given-up"
-    async with Relay() as relay:
+    async with TcpProxy() as proxy:
         node = await asyncio.to_thread(
-            lambda: processes.node(SCALABLE_NODE_URL=relay.url, SCALABLE_SESSION_GRACE_SECONDS="0.5")
+            lambda: processes.node(SCALABLE_NODE_URL=proxy.url, SCALABLE_SESSION_GRACE_SECONDS="0.5")
         )
-        relay.target_url = node.url
+        proxy.target_url = node.url
         with Admin(node.url, node.admin_token) as admin:
             await asyncio.to_thread(admin.create_topic, topic)
             await fill(node, topic, 0, 10)
             async with AsyncCheckpointConsumer(
-                relay.url, topic, node.admin_token, group="group", name="a"
-            ) as one:
-                assert await values(one, 7) == list(range(7))
-                relay.hold()
-                relay.cut()
+                proxy.url, topic, node.admin_token, group="group", name="a"
+            ) as consumer:
+                assert await values(consumer, 7) == list(range(7))
+                proxy.pause_responses()
+                proxy.cut()
                 async with asyncio.timeout(60):
-                    # Nobody is told that a session ended.
+                    # Poll, because session expiry has no notification.
                     while (await asyncio.to_thread(admin.get_assignments, topic, "group"))["consumers"]:  # noqa: ASYNC110
                         await asyncio.sleep(0.05)
-                relay.let_go()
-                assert await values(one, 3) == [7, 8, 9]
-                assert one.checkpoint().positions == {0: 10}
+                proxy.resume_responses()
+                assert await values(consumer, 3) == [7, 8, 9]
+                assert consumer.checkpoint().positions == {0: 10}
 
 
-async def test_an_end_that_a_lost_session_did_not_tell_is_told_in_the_next(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_segment_end_is_reported_again_after_reconnect(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
-    """The consume socket goes to the node and lives on; only the controller session is lost."""
+    """Only the controller session is lost; the consume socket bypasses the proxy."""
     await fill(live_node, topic, 0, 5)
     async with (
-        Relay(live_node.url) as relay,
-        AsyncCheckpointConsumer(relay.url, topic, live_node.admin_token, group="group", name="a") as consumer,
+        TcpProxy(live_node.url) as proxy,
+        AsyncCheckpointConsumer(proxy.url, topic, live_node.admin_token, group="group", name="a") as consumer,
     ):
         assert await values(consumer, 5) == list(range(5))
         await asyncio.to_thread(admin.split, topic, 0)
         await fill(live_node, topic, 5, 10)
-        relay.lose()
+        proxy.drop_requests()
         following = asyncio.create_task(values(consumer, 5))
         async with asyncio.timeout(60):
-            await relay.lost.wait()
-        relay.cut()
+            await proxy.lost.wait()
+        proxy.cut()
         assert sorted(await following) == list(range(5, 10))

@@ -1,4 +1,4 @@
-"""What was delivered too often, against a real node: stored elsewhere once, lost never."""
+"""Dead-letter handling against a live node."""
 
 from __future__ import annotations
 
@@ -7,20 +7,25 @@ import asyncio
 import pytest
 
 from scalable.client import Admin, AsyncProducer, AsyncQueueConsumer
-from scalable.client.consumer.queue.dead_letter import DeadLetters, default_topic
+from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher, default_topic
 from scalable.client.consumer.queue.receive_queue import QueueMessage
 from scalable.client.producer.batches import MessageId
 from scalable.domain.errors import Forbidden, InvalidName
 from scalable.domain.names import TopicName
-from tests.integration.client.consumer.test_queue import PATIENT, WAIT_SECONDS, member, numbers, take, until
+from tests.integration.client.consumer.test_queue import (
+    LONG_ACK_TIMEOUT,
+    WAIT_SECONDS,
+    member,
+    numbers,
+    take,
+    until,
+)
 from tests.integration.client.consumer.test_stream import fill
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
 
 
-async def test_a_message_that_nobody_can_process_becomes_a_dead_letter(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         poison = await producer.send("k", b"poison", properties={"colour": "red"}, event_time_ms=5)
         await producer.send("k", b"good")
@@ -38,10 +43,10 @@ async def test_a_message_that_nobody_can_process_becomes_a_dead_letter(
             else:
                 consumer.acknowledge(message)
         async with AsyncQueueConsumer(
-            live_node.url, await created(admin, dead_letter_topic), "undertaker", live_node.admin_token
-        ) as undertaker:
-            (letter,) = await take(undertaker, 1)
-            undertaker.acknowledge(letter)
+            live_node.url, await wait_for_topic(admin, dead_letter_topic), "inspector", live_node.admin_token
+        ) as dlq_consumer:
+            (letter,) = await take(dlq_consumer, 1)
+            dlq_consumer.acknowledge(letter)
         assert (letter.key, letter.value, letter.event_time_ms) == ("k", b"poison", 5)
         assert letter.properties == {
             "colour": "red",
@@ -50,14 +55,14 @@ async def test_a_message_that_nobody_can_process_becomes_a_dead_letter(
             "original-message-id": f"{poison.segment_id}:{poison.offset}",
             "deliveries": "4",
         }
-        await until(lambda: not consumer._inbox.waiting_count)
+        await until(lambda: not consumer._receive_queue.waiting_count)
         await consumer.flush()
     async with member(live_node, topic, "late") as late:
         with pytest.raises(TimeoutError):
             await late.receive(timeout_seconds=0.5)
 
 
-async def test_a_dead_letter_with_no_room_for_its_origin_goes_without_it(
+async def test_large_dead_letter_omits_origin_properties(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
@@ -65,57 +70,55 @@ async def test_a_dead_letter_with_no_room_for_its_origin_goes_without_it(
     options = {"max_deliveries": 1, "prefetch_messages": 1}
     async with member(live_node, topic, "a", **options) as consumer:
         consumer.negative_acknowledge(*await take(consumer, 1))
-        dead_letter_topic = await created(admin, str(consumer.dead_letter_topic))
+        dead_letter_topic = await wait_for_topic(admin, str(consumer.dead_letter_topic))
         async with AsyncQueueConsumer(
-            live_node.url, dead_letter_topic, "undertaker", live_node.admin_token
-        ) as undertaker:
-            (letter,) = await take(undertaker, 1)
+            live_node.url, dead_letter_topic, "inspector", live_node.admin_token
+        ) as dlq_consumer:
+            (letter,) = await take(dlq_consumer, 1)
         assert letter.properties == {"a": "b"}
-        await until(lambda: not consumer._inbox.waiting_count)
+        await until(lambda: not consumer._receive_queue.waiting_count)
 
 
-async def test_a_message_that_kills_its_consumers_becomes_a_dead_letter(
+async def test_consumer_crashes_count_towards_max_deliveries(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     await fill(live_node, topic, 0, 1)
-    async with Relay(live_node.url) as relay:
+    async with TcpProxy(live_node.url) as proxy:
         for deliveries in (1, 2):
-            consumer = AsyncQueueConsumer(relay.url, topic, "tasks", live_node.admin_token, **PATIENT)
+            consumer = AsyncQueueConsumer(
+                proxy.url, topic, "tasks", live_node.admin_token, **LONG_ACK_TIMEOUT
+            )
             await consumer.start()
             (message,) = await take(consumer, 1)
             assert message.deliveries == deliveries
-            relay.cut()
+            proxy.cut()
             await consumer._stop()
     async with member(live_node, topic, "a", max_deliveries=2) as consumer:
-        dead_letter_topic = await created(admin, str(consumer.dead_letter_topic))
+        dead_letter_topic = await wait_for_topic(admin, str(consumer.dead_letter_topic))
         async with AsyncQueueConsumer(
-            live_node.url, dead_letter_topic, "undertaker", live_node.admin_token
-        ) as undertaker:
-            assert numbers(await take(undertaker, 1)) == [0]
+            live_node.url, dead_letter_topic, "inspector", live_node.admin_token
+        ) as dlq_consumer:
+            assert numbers(await take(dlq_consumer, 1)) == [0]
 
 
-async def test_skips_make_no_dead_letters_of_what_nobody_saw(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_skip_does_not_count_as_delivery(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a", max_deliveries=1) as consumer:
         (first,) = await take(consumer, 1)
         consumer.acknowledge(first)
         await consumer.flush()
-        await until(lambda: consumer._inbox.waiting_count == 9)
+        await until(lambda: consumer._receive_queue.waiting_count == 9)
         for _ in range(2):
             admin.skip(topic, "tasks", 1)
         left: list[QueueMessage] = []
-        while len(left) < 7:  # before them may come what the skips had not yet taken back
+        while len(left) < 7:  # ignore messages prefetched before the skips
             (message,) = await take(consumer, 1)
             left += [message] if message.incarnation == first.incarnation + 2 else []
     assert numbers(left) == list(range(3, 10))
     assert {message.deliveries for message in left} == {1}
 
 
-async def test_a_consumer_that_leaves_lets_its_dead_letters_arrive_so_that_none_is_stored_twice(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_close_waits_for_dead_letters_in_flight(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 300)
     options = {"max_deliveries": 1, "prefetch_messages": 300}
     async with member(live_node, topic, "a", negative_ack_backoff=(0.0, 0.0, 1.0)) as consumer:
@@ -127,60 +130,58 @@ async def test_a_consumer_that_leaves_lets_its_dead_letters_arrive_so_that_none_
         async with asyncio.timeout(WAIT_SECONDS):
             while letters._producer is None or not letters._producer.pending_messages:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
-    dead_letter_topic = await created(admin, f"{topic}-tasks-DLQ")
+    dead_letter_topic = await wait_for_topic(admin, f"{topic}-tasks-DLQ")
     async with (
         member(live_node, topic, "c", **options),
         AsyncQueueConsumer(
-            live_node.url, dead_letter_topic, "undertaker", live_node.admin_token
-        ) as undertaker,
+            live_node.url, dead_letter_topic, "inspector", live_node.admin_token
+        ) as dlq_consumer,
     ):
-        assert numbers(await take(undertaker, 300)) == list(range(300))
+        assert numbers(await take(dlq_consumer, 300)) == list(range(300))
         await until(lambda: admin.get_subscription(topic, "tasks")["msgBacklog"] == 0)
         with pytest.raises(TimeoutError):
-            await undertaker.receive(timeout_seconds=0.5)
+            await dlq_consumer.receive(timeout_seconds=0.5)
 
 
-async def test_dead_letters_wait_for_a_topic_that_cannot_be_had_and_are_not_lost(
+async def test_message_is_kept_while_dead_letter_topic_is_unavailable(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     await fill(live_node, topic, 0, 1)
-    options = {"max_deliveries": 1, "dead_letter_topic": "topic://public/elsewhere/graves"}
+    options = {"max_deliveries": 1, "dead_letter_topic": "topic://public/elsewhere/dead-letters"}
     async with member(live_node, topic, "a", **options) as consumer:
         consumer.negative_acknowledge(await consumer.receive(timeout_seconds=WAIT_SECONDS))
-        await until(lambda: consumer._inbox.waiting_count == 1)
+        await until(lambda: consumer._receive_queue.waiting_count == 1)
         with pytest.raises(TimeoutError):
             await consumer.receive(timeout_seconds=1)
     async with member(live_node, topic, "b") as consumer:
         assert numbers(await take(consumer, 1)) == [0]
 
 
-async def created(admin: Admin, topic: str) -> str:
-    """A topic, once it is there."""
+async def wait_for_topic(admin: Admin, topic: str) -> str:
     await until(lambda: topic in admin.list_topics("public/default"))
     return topic
 
 
-class Refused(DeadLetters):
-    """Dead letters to a topic that this client may not produce to; it ends with the first attempt."""
+class ForbiddenPublisher(DeadLetterPublisher):
+    """A publisher whose first connection attempt is denied and not retried."""
 
     opened = 0
 
     async def _open(self) -> AsyncProducer:
         self.opened += 1
-        self.end()
-        await asyncio.sleep(0)  # the others come meanwhile
-        raise Forbidden(role="reader", right="produce")
+        self.stop_retrying()
+        await asyncio.sleep(0)  # let the other callers queue up
+        raise Forbidden(role="reader", permission="produce")
 
 
-async def test_many_dead_letters_that_cannot_be_stored_are_one_attempt() -> None:
-    """A handshake for each of some hundreds, again and again, would be a burden to the node."""
+async def test_concurrent_dead_letters_share_one_connection_attempt() -> None:
     source = TopicName("public", "default", "source")
-    letters = Refused("http://node", "token", source, source=source, subscription="s")
+    letters = ForbiddenPublisher("http://node", "token", source, source=source, subscription="s")
     message = QueueMessage(source, None, b"", MessageId(0, 0, 0), 0, 0, {}, deliveries=2, incarnation=0)
-    stored = await asyncio.gather(*(letters.bury(message) for _ in range(50)))
+    stored = await asyncio.gather(*(letters.publish(message) for _ in range(50)))
     assert (set(stored), letters.opened) == ({False}, 1)
 
 
-def test_the_name_of_a_dead_letter_topic_must_fit() -> None:
+def test_overlong_dead_letter_topic_name_is_rejected() -> None:
     with pytest.raises(InvalidName):
         default_topic(TopicName("public", "default", "t" * 250), "tasks")

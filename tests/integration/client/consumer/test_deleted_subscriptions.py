@@ -1,7 +1,6 @@
-"""Consumers whose subscription was deleted, or deleted and made again, while their sockets were cut.
+"""Consumers whose subscription is deleted or recreated while they are disconnected.
 
-All kinds of them at once, each with a subscription of its own. The node names a relay as its address, so that
-every socket leads through it.
+The node advertises the proxy's address, so every socket passes through the proxy.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName
 from scalable.models import ConsumerRegistration
 from tests.integration.client.consumer.test_stream import fill
-from tests.integration.client.test_nodes import QUICK
-from tests.support.client.proxy import Relay
+from tests.integration.client.test_failover import QUICK
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.ws.peers import ask
+from tests.support.ws.peers import run_sync
 
-TOPIC = TopicName.parse("topic://public/default/graves")
+TOPIC = TopicName.parse("topic://public/default/orders")
 MESSAGES = 5
 WAIT_SECONDS = 60
 KINDS: dict[str, dict[str, Any]] = {
@@ -41,18 +40,18 @@ KINDS: dict[str, dict[str, Any]] = {
     "checkpoint": {"kind": "CHECKPOINT"},
     "queue": {"kind": "QUEUE"},
 }
-"""What each subscription is made with, by its name."""
+"""Creation options by subscription name."""
 Consumer = AsyncStreamConsumer | AsyncKeySharedConsumer | AsyncCheckpointConsumer | AsyncQueueConsumer
 
 
-class Place:
-    """A node behind a relay, with a topic and some messages."""
+class Scenario:
+    """A node behind a proxy, with a topic that contains messages."""
 
-    def __init__(self, node: LiveNode, relay: Relay, admin: Admin) -> None:
-        self.node, self.relay, self.admin = node, relay, admin
+    def __init__(self, node: LiveNode, proxy: TcpProxy, admin: Admin) -> None:
+        self.node, self.proxy, self.admin = node, proxy, admin
 
     def consumers(self) -> dict[str, Consumer]:
-        url, token = self.relay.url, self.node.admin_token
+        url, token = self.proxy.url, self.node.admin_token
         return {
             "stream": AsyncStreamConsumer(url, TOPIC, "stream", token),
             "shared": AsyncKeySharedConsumer(url, TOPIC, "shared", token),
@@ -60,30 +59,31 @@ class Place:
             "queue": AsyncQueueConsumer(url, TOPIC, "queue", token),
         }
 
-    async def delete(self, names: Iterable[str], *, again: bool) -> None:
-        """Delete subscriptions, and make each again."""
+    async def delete(self, names: Iterable[str], *, recreate: bool) -> None:
         for name in names:
             await asyncio.to_thread(self.admin.delete_subscription, TOPIC, name)
-            if again:
+            if recreate:
                 await asyncio.to_thread(self.admin.create_subscription, TOPIC, name, **KINDS[name])
 
     async def subscriptions(self) -> dict[str, int]:
-        """How many messages each subscription has to get, by its name."""
+        """Return the backlog of each subscription by name."""
         found = await asyncio.to_thread(self.admin.list_subscriptions, TOPIC)
-        told = [await asyncio.to_thread(self.admin.get_subscription, TOPIC, each["name"]) for each in found]
-        return {one["name"]: each["msgBacklog"] for one, each in zip(found, told, strict=True)}
+        details = [
+            await asyncio.to_thread(self.admin.get_subscription, TOPIC, each["name"]) for each in found
+        ]
+        return {one["name"]: each["msgBacklog"] for one, each in zip(found, details, strict=True)}
 
 
 @asynccontextmanager
-async def place(processes: ProcessFactory, **environment: str) -> AsyncIterator[Place]:
-    async with Relay() as relay:
-        node = await asyncio.to_thread(lambda: processes.node(SCALABLE_NODE_URL=relay.url, **environment))
-        relay.target_url = node.url
+async def start_scenario(processes: ProcessFactory, **environment: str) -> AsyncIterator[Scenario]:
+    async with TcpProxy() as proxy:
+        node = await asyncio.to_thread(lambda: processes.node(SCALABLE_NODE_URL=proxy.url, **environment))
+        proxy.target_url = node.url
         with Admin(node.url, node.admin_token) as admin:
             await asyncio.to_thread(admin.create_topic, TOPIC)
             await asyncio.to_thread(admin.set_policy, TOPIC, {"enabled": False})
             await fill(node, str(TOPIC), 0, MESSAGES)
-            yield Place(node, relay, admin)
+            yield Scenario(node, proxy, admin)
 
 
 async def read_all(
@@ -102,117 +102,116 @@ def registered() -> bool:
 
 
 @pytest.mark.parametrize("first", ["controller", "consume"])
-@pytest.mark.parametrize("again", [False, True], ids=["deleted", "made-again"])
-async def test_who_was_away_ends_and_nothing_is_made_or_joined(
-    processes: ProcessFactory, again: bool, first: Literal["controller", "consume"]
+@pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
+async def test_reconnecting_to_deleted_subscription_fails(
+    processes: ProcessFactory, recreate: bool, first: Literal["controller", "consume"]
 ) -> None:
-    """Whichever socket comes back first; a queue has one alone."""
-    async with place(processes) as here, AsyncExitStack() as stack:
-        consumers = here.consumers()
+    """The result must not depend on which socket reconnects first."""
+    async with start_scenario(processes) as scenario, AsyncExitStack() as stack:
+        consumers = scenario.consumers()
         for each in consumers.values():
             await stack.enter_async_context(each)
             await read_all(each)
-        here.relay.shut("/ws/")
-        await here.delete(KINDS, again=again)
-        here.relay.shut(
+        scenario.proxy.block("/ws/")
+        await scenario.delete(KINDS, recreate=recreate)
+        scenario.proxy.block(
             "/ws/v2/scalable/consume/" if first == "controller" else "/ws/v2/scalable/controller/"
         )
         for each in consumers.values():
             with pytest.raises(SubscriptionNotFound):
                 await each.receive(timeout_seconds=WAIT_SECONDS)
-        here.relay.shut()
+        scenario.proxy.block()
         await stack.aclose()
-        assert await here.subscriptions() == (dict.fromkeys(KINDS, MESSAGES) if again else {})
-        assert not await ask(registered)
+        assert await scenario.subscriptions() == (dict.fromkeys(KINDS, MESSAGES) if recreate else {})
+        assert not await run_sync(registered)
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["deleted", "made-again"])
-async def test_to_leave_what_was_deleted_is_no_error_and_makes_nothing(
-    processes: ProcessFactory, again: bool
-) -> None:
-    """What was acknowledged last is not durable: there is nothing left in which it could be."""
-    async with place(processes) as here:
-        consumers = here.consumers()
+@pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
+async def test_close_after_subscription_deletion_succeeds(processes: ProcessFactory, recreate: bool) -> None:
+    """The pending acknowledgements are discarded."""
+    async with start_scenario(processes) as scenario:
+        consumers = scenario.consumers()
         for each in consumers.values():
             await each.start()
         taken = {name: await each.receive(WAIT_SECONDS) for name, each in consumers.items()}
-        here.relay.shut("/ws/")
+        scenario.proxy.block("/ws/")
         for name, each in consumers.items():
             if not isinstance(each, AsyncCheckpointConsumer):
                 each.acknowledge(taken[name])  # type: ignore[arg-type]
-        await here.delete(KINDS, again=again)
-        here.relay.shut()
+        await scenario.delete(KINDS, recreate=recreate)
+        scenario.proxy.block()
         await asyncio.gather(*(each.close(WAIT_SECONDS) for each in consumers.values()))
-        assert await here.subscriptions() == (dict.fromkeys(KINDS, MESSAGES) if again else {})
-        assert not await ask(registered)
+        assert await scenario.subscriptions() == (dict.fromkeys(KINDS, MESSAGES) if recreate else {})
+        assert not await run_sync(registered)
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["deleted", "made-again"])
-async def test_another_leader_makes_and_joins_nothing_either(processes: ProcessFactory, again: bool) -> None:
-    """The node dies, and the next one, which never saw the consumers, takes its place."""
-    async with place(processes, **QUICK) as here, AsyncExitStack() as stack:
-        consumers = here.consumers()
+@pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
+async def test_deleted_subscription_stays_deleted_after_leader_failover(
+    processes: ProcessFactory, recreate: bool
+) -> None:
+    async with start_scenario(processes, **QUICK) as scenario, AsyncExitStack() as stack:
+        consumers = scenario.consumers()
         for each in consumers.values():
             await stack.enter_async_context(each)
             await read_all(each)
         successor = await asyncio.to_thread(lambda: processes.node(**QUICK))
-        here.relay.target_url = successor.url
-        here.relay.shut("/ws/")
-        here.node.process.send_signal(signal.SIGKILL)
-        with Admin(successor.url, successor.admin_token) as here.admin:
-            await here.delete(KINDS, again=again)
-            here.relay.shut()
+        scenario.proxy.target_url = successor.url
+        scenario.proxy.block("/ws/")
+        scenario.node.process.send_signal(signal.SIGKILL)
+        with Admin(successor.url, successor.admin_token) as scenario.admin:
+            await scenario.delete(KINDS, recreate=recreate)
+            scenario.proxy.block()
             for each in consumers.values():
                 with pytest.raises(SubscriptionNotFound):
                     await each.receive(timeout_seconds=WAIT_SECONDS)
             await stack.aclose()
-            assert await here.subscriptions() == (dict.fromkeys(KINDS, MESSAGES) if again else {})
-        assert not await ask(registered)
+            assert await scenario.subscriptions() == (dict.fromkeys(KINDS, MESSAGES) if recreate else {})
+        assert not await run_sync(registered)
 
 
-class LosesTheFirst(Relay):
-    """A relay whose connections are cut by the first assignment, which arrives nowhere."""
+class AssignmentDroppingProxy(TcpProxy):
+    """Drops the first assignment and resets all connections."""
 
-    def passed(self, data: bytes, *, answers: bool) -> None:
-        if answers and b'"type":"assignment"' in data and not self.lost.is_set():
+    def on_data(self, data: bytes, *, from_node: bool) -> None:
+        if from_node and b'"type":"assignment"' in data and not self.lost.is_set():
             self.lost.set()
             self.cut()
 
 
 @pytest.mark.parametrize("name", [name for name in KINDS if name != "queue"])
-async def test_a_registration_whose_answer_was_lost_is_repeated(
+async def test_registration_is_retried_after_lost_response(
     live_node: LiveNode, admin: Admin, name: str
 ) -> None:
     await asyncio.to_thread(admin.create_topic, TOPIC)
     await fill(live_node, str(TOPIC), 0, MESSAGES)
-    async with LosesTheFirst(live_node.url) as relay:
-        here = Place(live_node, relay, admin)
-        async with here.consumers()[name] as consumer:
-            assert relay.lost.is_set()
+    async with AssignmentDroppingProxy(live_node.url) as proxy:
+        scenario = Scenario(live_node, proxy, admin)
+        async with scenario.consumers()[name] as consumer:
+            assert proxy.lost.is_set()
             await read_all(consumer)
-        assert list(await here.subscriptions()) == [name]
+        assert list(await scenario.subscriptions()) == [name]
 
 
-async def test_a_new_consumer_may_make_the_subscription_again(
+async def test_new_consumer_recreates_subscription(
     processes: ProcessFactory,
 ) -> None:
-    async with place(processes) as here:
+    async with start_scenario(processes) as scenario:
         for _ in range(2):
-            consumers = here.consumers()
+            consumers = scenario.consumers()
             for each in consumers.values():
                 async with each:
                     await read_all(each)
-            await here.delete(KINDS, again=False)
+            await scenario.delete(KINDS, recreate=False)
 
 
-@pytest.mark.parametrize("again", [False, True], ids=["deleted", "made-again"])
-async def test_among_many_topics_the_one_is_given_up_and_the_others_go_on(
-    processes: ProcessFactory, again: bool
+@pytest.mark.parametrize("recreate", [False, True], ids=["deleted", "recreated"])
+async def test_multi_topic_consumer_drops_only_the_affected_topic(
+    processes: ProcessFactory, recreate: bool
 ) -> None:
     other = TopicName.parse("topic://public/default/alive")
-    async with place(processes) as here, AsyncExitStack() as stack:
-        await asyncio.to_thread(here.admin.create_topic, other)
-        url, token = here.relay.url, here.node.admin_token
+    async with start_scenario(processes) as scenario, AsyncExitStack() as stack:
+        await asyncio.to_thread(scenario.admin.create_topic, other)
+        url, token = scenario.proxy.url, scenario.node.admin_token
         consumers: dict[str, AsyncMultiTopicStreamConsumer | AsyncMultiTopicQueueConsumer] = {
             "stream": AsyncMultiTopicStreamConsumer(url, "public/default", "stream", token),
             "queue": AsyncMultiTopicQueueConsumer(url, "public/default", "queue", token),
@@ -220,22 +219,22 @@ async def test_among_many_topics_the_one_is_given_up_and_the_others_go_on(
         for each in consumers.values():
             await stack.enter_async_context(each)
             await read_all(each)
-        here.relay.shut("/ws/")
-        await here.delete(consumers, again=again)
-        await fill(here.node, str(other), 0, 1)
-        here.relay.shut()
+        scenario.proxy.block("/ws/")
+        await scenario.delete(consumers, recreate=recreate)
+        await fill(scenario.node, str(other), 0, 1)
+        scenario.proxy.block()
         for each in consumers.values():
             assert (await each.receive(timeout_seconds=WAIT_SECONDS)).topic == other
             async with asyncio.timeout(WAIT_SECONDS):
-                while TOPIC not in each.troubles:
+                while TOPIC not in each.topic_errors:
                     await each._changed.wait()
-            assert isinstance(each.troubles[TOPIC], SubscriptionNotFound)
-            with pytest.raises(TimeoutError):  # longer than the first pauses before it is tried again
+            assert isinstance(each.topic_errors[TOPIC], SubscriptionNotFound)
+            with pytest.raises(TimeoutError):  # long enough for several retries
                 await each.receive(timeout_seconds=1.0)
-        assert await here.subscriptions() == (dict.fromkeys(consumers, MESSAGES) if again else {})
-        # The topic's next life has another subscription.
-        await asyncio.to_thread(here.admin.delete_topic, TOPIC, force=True)
-        await asyncio.to_thread(here.admin.create_topic, TOPIC)
-        await fill(here.node, str(TOPIC), 0, MESSAGES)
+        assert await scenario.subscriptions() == (dict.fromkeys(consumers, MESSAGES) if recreate else {})
+        # A recreated topic gets a new subscription.
+        await asyncio.to_thread(scenario.admin.delete_topic, TOPIC, force=True)
+        await asyncio.to_thread(scenario.admin.create_topic, TOPIC)
+        await fill(scenario.node, str(TOPIC), 0, MESSAGES)
         for each in consumers.values():
             await read_all(each)

@@ -1,4 +1,4 @@
-"""Multi-topic consumers against real nodes: a namespace is followed, acks find their topic, nothing stays."""
+"""Multi-topic consumers against a live node."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ _spaces = count(1)
 
 @pytest.fixture
 def space(admin: Admin) -> Iterator[str]:
-    """A namespace of the test's own."""
     name = f"public/many-{next(_spaces)}"
     admin.create_namespace(name)
     yield name
@@ -71,30 +70,28 @@ async def take(consumer: Any, number: int) -> list[Any]:
     return [await consumer.receive(timeout_seconds=WAIT_SECONDS) for _ in range(number)]
 
 
-def told(messages: list[Any]) -> set[tuple[str, str]]:
-    """Topic and value of each."""
+def contents(messages: list[Any]) -> set[tuple[str, str]]:
     return {(message.topic.name, message.value.decode()) for message in messages}
 
 
-async def until(holds: Callable[[], bool]) -> None:
+async def until(predicate: Callable[[], bool]) -> None:
     async with asyncio.timeout(WAIT_SECONDS):
-        while not holds():  # noqa: ASYNC110
+        while not predicate():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
 
-async def test_messages_of_all_topics_name_theirs(live_node: LiveNode, admin: Admin, space: str) -> None:
+async def test_messages_identify_their_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     await send(live_node, one, "a", "b")
     await send(live_node, two, "c")
     async with stream(live_node, space) as consumer:
         assert consumer.topics == {one, two}
-        assert told(await take(consumer, 3)) == {("one", "a"), ("one", "b"), ("two", "c")}
+        assert contents(await take(consumer, 3)) == {("one", "a"), ("one", "b"), ("two", "c")}
     async with queue(live_node, space) as workers:
-        assert told(await take(workers, 3)) == {("one", "a"), ("one", "b"), ("two", "c")}
+        assert contents(await take(workers, 3)) == {("one", "a"), ("one", "b"), ("two", "c")}
 
 
-async def test_topics_are_followed_as_they_come_and_go(live_node: LiveNode, admin: Admin, space: str) -> None:
-    """One that comes is read from its first message on; of one that goes, acknowledgements are kept."""
+async def test_topics_are_added_and_removed_by_filter(live_node: LiveNode, admin: Admin, space: str) -> None:
     red = make(admin, space, "red", team="red")
     blue = make(admin, space, "blue", team="blue")
     async with stream(live_node, space, properties={"team": "red"}, initial_position="latest") as consumer:
@@ -102,20 +99,20 @@ async def test_topics_are_followed_as_they_come_and_go(live_node: LiveNode, admi
         later = make(admin, space, "later", team="red")
         await send(live_node, later, "a", "b", "c")
         messages = await take(consumer, 3)
-        assert told(messages) == {("later", "a"), ("later", "b"), ("later", "c")}
+        assert contents(messages) == {("later", "a"), ("later", "b"), ("later", "c")}
         assert consumer.acknowledge(messages[1])
         admin.set_properties(later, {"team": "none"})
         await until(lambda: later not in consumer.topics and later not in consumer.owned_segments)
         assert not consumer.acknowledge(messages[2])
         admin.set_properties(blue, {"team": "red"})
         await send(live_node, blue, "d")
-        assert told(await take(consumer, 1)) == {("blue", "d")}
+        assert contents(await take(consumer, 1)) == {("blue", "d")}
         admin.set_properties(later, {"team": "red"})
-        assert told(await take(consumer, 1)) == {("later", "c")}  # what was acknowledged does not come again
+        assert contents(await take(consumer, 1)) == {("later", "c")}  # a and b were acknowledged
         assert consumer.topics == {red, blue, later}
 
 
-async def test_acknowledgements_find_their_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
+async def test_acks_are_routed_to_their_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     await send(live_node, one, "a", "b")
     await send(live_node, two, "c", "d")
@@ -130,14 +127,12 @@ async def test_acknowledgements_find_their_topic(live_node: LiveNode, admin: Adm
         assert (again.topic, again.value, again.deliveries) == (one, b"b", 2)
         workers.acknowledge(again)
     async with queue(live_node, space) as workers:
-        assert told(await take(workers, 1)) == {("two", "c")}
+        assert contents(await take(workers, 1)) == {("two", "c")}
         with pytest.raises(TimeoutError):
             await workers.receive(timeout_seconds=0.5)
 
 
-async def test_one_acknowledgement_covers_what_came_before_of_every_topic(
-    live_node: LiveNode, admin: Admin, space: str
-) -> None:
+async def test_cumulative_ack_spans_topics(live_node: LiveNode, admin: Admin, space: str) -> None:
     topics = [make(admin, space, name) for name in ("one", "two", "three")]
     for topic in topics:
         await send(live_node, topic, *(f"{topic.name}-{number}" for number in range(4)))
@@ -146,14 +141,14 @@ async def test_one_acknowledgement_covers_what_came_before_of_every_topic(
         assert consumer.acknowledge_cumulative(messages[6])
     async with stream(live_node, space) as consumer:
         rest = await take(consumer, 5)
-        assert told(rest) == told(messages[7:])
+        assert contents(rest) == contents(messages[7:])
         vector = consumer.positions()
         await send(live_node, topics[0], "new")
         (new,) = await take(consumer, 1)
         consumer.acknowledge_positions(vector)
         await consumer.flush()
     async with stream(live_node, space) as consumer:
-        assert told(await take(consumer, 1)) == told([new])
+        assert contents(await take(consumer, 1)) == contents([new])
         consumer.acknowledge_all()
     async with stream(live_node, space) as consumer:
         with pytest.raises(TimeoutError):
@@ -161,24 +156,23 @@ async def test_one_acknowledgement_covers_what_came_before_of_every_topic(
 
 
 @pytest.mark.parametrize("make_consumer", [stream, queue])
-async def test_what_another_consumer_handed_out_is_not_acknowledged_here(
+async def test_ack_of_another_consumers_message_is_ignored(
     live_node: LiveNode, admin: Admin, space: str, make_consumer: Callable[..., Any]
 ) -> None:
-    """The first of another object may have been of another topic than the first of this one."""
     topics = [make(admin, space, name) for name in ("one", "two", "three")]
     for topic in topics:
         await send(live_node, topic, "a", "b")
     async with make_consumer(live_node, space) as former:
         late = await take(former, 6)
     async with make_consumer(live_node, space) as consumer:
-        held = await take(consumer, 6)  # and not processed
+        held = await take(consumer, 6)  # left unacknowledged
         for message in late:
             assert not acknowledge_with_all_before(consumer, message)
             assert not consumer.acknowledge(message)
         await consumer.flush()
     for topic in topics:
         assert admin.get_subscription(topic, consumer.subscription)["msgBacklog"] == 2
-    assert told(held) == told(late)
+    assert contents(held) == contents(late)
 
 
 def acknowledge_with_all_before(consumer: Any, message: Any) -> bool:
@@ -186,24 +180,21 @@ def acknowledge_with_all_before(consumer: Any, message: Any) -> bool:
     return bool((consumer.acknowledge_cumulative if several else consumer.negative_acknowledge)(message))
 
 
-async def test_a_topic_that_cannot_be_subscribed_to_is_tried_again(
-    live_node: LiveNode, admin: Admin, space: str
-) -> None:
+async def test_failed_topic_is_retried(live_node: LiveNode, admin: Admin, space: str) -> None:
     good, bad = make(admin, space, "good"), make(admin, space, "bad")
     admin.create_subscription(bad, "sub", kind="QUEUE")
     await send(live_node, good, "a")
     await send(live_node, bad, "b")
     async with stream(live_node, space) as consumer:
-        assert isinstance(consumer.troubles[bad], SubscriptionTypeMismatch)
+        assert isinstance(consumer.topic_errors[bad], SubscriptionTypeMismatch)
         assert consumer.topics == {good, bad}
-        assert told(await take(consumer, 1)) == {("good", "a")}
+        assert contents(await take(consumer, 1)) == {("good", "a")}
         admin.delete_subscription(bad, "sub")
-        assert told(await take(consumer, 1)) == {("bad", "b")}
-        assert not consumer.troubles
+        assert contents(await take(consumer, 1)) == {("bad", "b")}
+        assert not consumer.topic_errors
 
 
-async def test_a_topic_made_again_is_another_one(live_node: LiveNode, admin: Admin, space: str) -> None:
-    """What was received of the former acknowledges nothing of the new one."""
+async def test_old_acks_do_not_affect_recreated_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     topic = make(admin, space, "again")
     await send(live_node, topic, "old")
     async with queue(live_node, space) as workers, stream(live_node, space) as consumer:
@@ -218,29 +209,27 @@ async def test_a_topic_made_again_is_another_one(live_node: LiveNode, admin: Adm
         assert not consumer.acknowledge(old)
         consumer.acknowledge_positions(vector)
     async with queue(live_node, space) as workers, stream(live_node, space) as consumer:
-        assert told(await take(workers, 1)) == told(await take(consumer, 1)) == {("again", "new")}
+        assert contents(await take(workers, 1)) == contents(await take(consumer, 1)) == {("again", "new")}
 
 
 def connections(node: LiveNode) -> int:
-    """How many sockets of this process lead to the node."""
+    """Count this process's connections to the node."""
     port = urlsplit(node.url).port
     return sum(1 for each in psutil.Process().net_connections() if each.raddr and each.raddr.port == port)
 
 
-async def test_what_comes_and_goes_quickly_leaves_nothing(
-    live_node: LiveNode, admin: Admin, space: str
-) -> None:
+async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin: Admin, space: str) -> None:
     make(admin, space, "lasting")
     before = len(asyncio.all_tasks())
     async with stream(live_node, space) as consumer, queue(live_node, space) as workers:
         last = make(admin, space, "last")
         await until(lambda: last in consumer.owned_segments)
         await send(live_node, last, "x")
-        assert told(await take(workers, 1)) == told(await take(consumer, 1)) == {("last", "x")}
+        assert contents(await take(workers, 1)) == contents(await take(consumer, 1)) == {("last", "x")}
         await asyncio.to_thread(admin.delete_topic, last, force=True)
         both = (consumer, workers)
         await until(lambda: all(last not in each.topics for each in both))
-        await until(lambda: not any(each.departing for each in both))
+        await until(lambda: not any(each.closing_topics for each in both))
         held, tasks = connections(live_node), len(asyncio.all_tasks())
         for number in range(6):
             name = f"passing-{number % 2}"
@@ -248,17 +237,16 @@ async def test_what_comes_and_goes_quickly_leaves_nothing(
             if number % 3:
                 await until(lambda: len(consumer.topics) > 1)
             await asyncio.to_thread(admin.delete_topic, f"topic://{space}/{name}", force=True)
-        await until(lambda: all(len(each.topics) == 1 and not each.departing for each in both))
+        await until(lambda: all(len(each.topics) == 1 and not each.closing_topics for each in both))
         await until(lambda: len(asyncio.all_tasks()) <= tasks)
         await until(lambda: connections(live_node) <= held)
-        assert not consumer.troubles
+        assert not consumer.topic_errors
     await until(lambda: len(asyncio.all_tasks()) <= before)
 
 
-async def test_two_of_one_name_and_the_end_of_the_namespace(
+async def test_name_takeover_and_namespace_deletion_stop_consumers(
     live_node: LiveNode, admin: Admin, space: str
 ) -> None:
-    """The newer one wins and the older one does not come back; with the namespace, all ends."""
     make(admin, space, "one")
     async with stream(live_node, space, name="me") as older, stream(live_node, space, name="me") as newer:
         with pytest.raises(SessionSuperseded):
@@ -269,39 +257,37 @@ async def test_two_of_one_name_and_the_end_of_the_namespace(
     admin.create_namespace(space)  # for the fixture
 
 
-async def test_dead_letters_are_not_read_as_if_they_were_topics(
-    live_node: LiveNode, admin: Admin, space: str
-) -> None:
+async def test_dead_letter_topics_are_excluded(live_node: LiveNode, admin: Admin, space: str) -> None:
     topic = make(admin, space, "one")
     await send(live_node, topic, "poison")
     options: dict[str, Any] = {"max_deliveries": 1, "negative_ack_backoff": (0.0, 0.0, 1.0)}
     async with queue(live_node, space, **options) as workers:
         (poison,) = await take(workers, 1)
         workers.negative_acknowledge(poison)
-        buried = f"topic://{space}/one-tasks-DLQ"
-        await until(lambda: buried in admin.list_topics(space))
+        dead_letter_topic = f"topic://{space}/one-tasks-DLQ"
+        await until(lambda: dead_letter_topic in admin.list_topics(space))
         other = make(admin, space, "other")
         await until(lambda: other in workers.topics)
         assert workers.topics == {topic, other}
 
 
-def test_synchronous_faces(live_node: LiveNode, admin: Admin, space: str) -> None:
+def test_blocking_consumers(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     asyncio.run(send(live_node, one, "a"))
     asyncio.run(send(live_node, two, "b"))
     with MultiTopicStreamConsumer(live_node.url, space, "sub", live_node.admin_token) as consumer:
         assert consumer.topics == {one, two}
         messages = [consumer.receive(timeout_seconds=WAIT_SECONDS) for _ in range(2)]
-        assert told(messages) == {("one", "a"), ("two", "b")}
+        assert contents(messages) == {("one", "a"), ("two", "b")}
         assert consumer.acknowledge_cumulative(messages[1])
         consumer.flush()
         assert consumer.owned_segments == {one: (0,), two: (0,)}
     with MultiTopicQueueConsumer(live_node.url, space, "tasks", live_node.admin_token) as workers:
         assert workers.acknowledge(workers.receive(timeout_seconds=WAIT_SECONDS))
-        assert not workers.troubles
+        assert not workers.topic_errors
 
 
-def test_options_that_no_topic_takes_are_refused_at_once() -> None:
+def test_constructor_rejects_invalid_options() -> None:
     url, token = "http://localhost", "token"
     with pytest.raises(InvalidName):
         AsyncMultiTopicStreamConsumer(url, "no-namespace", "s", token)
@@ -313,7 +299,7 @@ def test_options_that_no_topic_takes_are_refused_at_once() -> None:
         AsyncMultiTopicQueueConsumer(url, "a/b", "s", token, ack_timeout_seconds=0.0)
 
 
-def member_of_group(
+def checkpoint_consumer(
     url: str, topic: str, group: str, token: str, *, name: str = "c"
 ) -> AsyncCheckpointConsumer:
     return AsyncCheckpointConsumer(url, topic, token, group=group, name=name)
@@ -321,21 +307,19 @@ def member_of_group(
 
 @pytest.mark.parametrize("bad", ["a/b", "a\n", "..", "x" * 256])
 @pytest.mark.parametrize(
-    ("kind", "of"),
+    ("kind", "source"),
     [
         (AsyncMultiTopicStreamConsumer, "a/b"),
         (AsyncMultiTopicQueueConsumer, "a/b"),
         (AsyncStreamConsumer, "topic://a/b/c"),
         (AsyncQueueConsumer, "topic://a/b/c"),
         (AsyncKeySharedConsumer, "topic://a/b/c"),
-        (member_of_group, "topic://a/b/c"),
+        (checkpoint_consumer, "topic://a/b/c"),
     ],
 )
-def test_names_that_no_consumer_can_have_are_refused_at_once(
-    kind: Callable[..., Any], of: str, bad: str
-) -> None:
+def test_constructor_rejects_invalid_names(kind: Callable[..., Any], source: str, bad: str) -> None:
     for subscription, name in ((bad, "c"), ("s", bad)):
         with pytest.raises(InvalidName):
-            kind("http://localhost", of, subscription, "token", name=name)
+            kind("http://localhost", source, subscription, "token", name=name)
     with pytest.raises(InvalidName):
-        kind("http://localhost", of, "", "token")
+        kind("http://localhost", source, "", "token")

@@ -1,4 +1,4 @@
-"""Members of multi-topic subscriptions amid topics that come, go and split, and connections that are cut."""
+"""Multi-topic consumers under topic churn, splits and connection resets."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncMultiTopicQueueConsumer, AsyncMultiTopicStreamConsumer, AsyncProducer
 from scalable.domain.names import TopicName
 from tests.integration.client.consumer.test_multi_topic import make, space, until
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
 
 __all__ = ["space"]
@@ -22,62 +22,62 @@ PROPERTIES = {"kind": "read"}
 MESSAGES = 40
 ROUNDS = 4
 
-Place = tuple[str, bytes]
+TopicValue = tuple[str, bytes]
 
 
 class Reader:
-    """Reads with a consumer and notes, in order, what was received."""
+    """Consumes and records messages in order."""
 
     def __init__(self, consumer: Any, random: Random) -> None:
         self.consumer, self.random = consumer, random
-        self.got: list[Place] = []
+        self.received: list[TopicValue] = []
 
     async def read(self) -> None:
         async for message in self.consumer:
-            self.got.append((message.topic.name, message.value))
+            self.received.append((message.topic.name, message.value))
             if isinstance(self.consumer, AsyncMultiTopicQueueConsumer) or self.random.random() < 0.5:
                 self.consumer.acknowledge(message)
             else:
                 self.consumer.acknowledge_cumulative(message)
 
 
-async def produce(node: LiveNode, topic: TopicName, first: int) -> set[Place]:
+async def produce(node: LiveNode, topic: TopicName, first: int) -> set[TopicValue]:
     values = [str(first + number).encode() for number in range(MESSAGES)]
     async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         await asyncio.gather(*(producer.send(f"k{value[-1]}", value) for value in values))
     return {(topic.name, value) for value in values}
 
 
-async def churn(node: LiveNode, admin: Admin, space: str, relay: Relay, random: Random) -> set[Place]:
-    """Topics that come with messages, leave the filter and come back, are split; others that only pass."""
-    expected: set[Place] = set()
+async def churn(node: LiveNode, admin: Admin, space: str, proxy: TcpProxy, random: Random) -> set[TopicValue]:
+    """Create, filter out, split and delete topics. Return the messages that must be delivered."""
+    expected: set[TopicValue] = set()
     topics = []
     for turn in range(ROUNDS):
         topic = await asyncio.to_thread(make, admin, space, f"t{turn}", **PROPERTIES)
         topics.append(topic)
-        passing = await asyncio.to_thread(make, admin, space, f"passing-{turn}", **PROPERTIES)
+        temporary = await asyncio.to_thread(make, admin, space, f"passing-{turn}", **PROPERTIES)
         expected |= await produce(node, topic, 0)
-        away = random.choice(topics)
-        await asyncio.to_thread(admin.set_properties, away, {})
+        excluded = random.choice(topics)
+        await asyncio.to_thread(admin.set_properties, excluded, {})
         if turn % 2:
-            relay.cut()
+            proxy.cut()
         await asyncio.to_thread(admin.split, topic, 0)
-        await asyncio.to_thread(admin.delete_topic, passing, force=True)
+        await asyncio.to_thread(admin.delete_topic, temporary, force=True)
         expected |= await produce(node, random.choice(topics), MESSAGES * (turn + 1))
-        await asyncio.to_thread(admin.set_properties, away, PROPERTIES)
+        await asyncio.to_thread(admin.set_properties, excluded, PROPERTIES)
     return expected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stream", "queue"])
-async def test_nothing_is_lost_amid_topics_that_come_and_go(
-    live_node: LiveNode, admin: Admin, space: str, reshaping: ManagedProcess, kind: str
+async def test_no_messages_are_lost_during_topic_churn(
+    live_node: LiveNode, admin: Admin, space: str, worker: ManagedProcess, kind: str
 ) -> None:
     random = Random(kind)
     make_consumer = AsyncMultiTopicStreamConsumer if kind == "stream" else AsyncMultiTopicQueueConsumer
     tasks = len(asyncio.all_tasks())
-    async with Relay(live_node.url) as relay, AsyncExitStack() as stack:
-        urls = (relay.url, live_node.url)
+    async with TcpProxy(live_node.url) as proxy, AsyncExitStack() as stack:
+        urls = (proxy.url, live_node.url)
         readers = [
             Reader(
                 await stack.enter_async_context(
@@ -96,9 +96,9 @@ async def test_nothing_is_lost_amid_topics_that_come_and_go(
             for number, url in enumerate(urls)
         ]
         reading = [asyncio.create_task(reader.read()) for reader in readers]
-        expected = await churn(live_node, admin, space, relay, random)
-        await until(lambda: expected <= {place for reader in readers for place in reader.got})
-        assert not any(reader.consumer.troubles for reader in readers)
+        expected = await churn(live_node, admin, space, proxy, random)
+        await until(lambda: expected <= {item for reader in readers for item in reader.received})
+        assert not any(reader.consumer.topic_errors for reader in readers)
         for reader in readers:
             await reader.consumer.flush()
         await stack.aclose()
@@ -107,5 +107,5 @@ async def test_nothing_is_lost_amid_topics_that_come_and_go(
     async with make_consumer(
         live_node.url, space, "sub", live_node.admin_token, properties=PROPERTIES
     ) as late:
-        with pytest.raises(TimeoutError):  # all of it was acknowledged
+        with pytest.raises(TimeoutError):  # everything was acknowledged
             await late.receive(timeout_seconds=2.0)

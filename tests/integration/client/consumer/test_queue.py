@@ -24,15 +24,17 @@ from scalable.domain.errors import (
 )
 from tests.integration.client.consumer.test_stream import fill
 from tests.integration.client.producer.test_producer import active_ids
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 
 WAIT_SECONDS = 60
-PATIENT: dict[str, Any] = {"ack_timeout_seconds": 600.0}
+LONG_ACK_TIMEOUT: dict[str, Any] = {"ack_timeout_seconds": 600.0}
 
 
 def member(node: LiveNode, topic: str, name: str, **options: Any) -> AsyncQueueConsumer:
-    return AsyncQueueConsumer(node.url, topic, "tasks", node.admin_token, name=name, **(PATIENT | options))
+    return AsyncQueueConsumer(
+        node.url, topic, "tasks", node.admin_token, name=name, **(LONG_ACK_TIMEOUT | options)
+    )
 
 
 async def take(consumer: AsyncQueueConsumer, count: int) -> list[QueueMessage]:
@@ -44,10 +46,10 @@ def numbers(messages: list[QueueMessage]) -> list[int]:
 
 
 class Group:
-    """Members that consume side by side and note, in one list, what they got."""
+    """Runs consumers concurrently and records their messages."""
 
     def __init__(self) -> None:
-        self.got: list[tuple[str, QueueMessage]] = []
+        self.received: list[tuple[str, QueueMessage]] = []
         self.grew = asyncio.Event()
 
     @asynccontextmanager
@@ -59,33 +61,33 @@ class Group:
 
     async def _consume(self, consumer: AsyncQueueConsumer) -> None:
         async for message in consumer:
-            self.got.append((consumer.name, message))
+            self.received.append((consumer.name, message))
             consumer.acknowledge(message)
             self.grew.set()
 
     @property
     def numbers(self) -> list[int]:
-        return numbers([message for _, message in self.got])
+        return numbers([message for _, message in self.received])
 
-    async def until(self, holds: Callable[[], bool]) -> None:
+    async def until(self, predicate: Callable[[], bool]) -> None:
         async with asyncio.timeout(WAIT_SECONDS):
-            while not holds():
+            while not predicate():
                 self.grew.clear()
                 await self.grew.wait()
 
 
-async def until(holds: Callable[[], bool]) -> None:
+async def until(predicate: Callable[[], bool]) -> None:
     async with asyncio.timeout(WAIT_SECONDS):
-        while not holds():  # noqa: ASYNC110
+        while not predicate():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("per_socket", [receive_queue.SEGMENTS_PER_SOCKET, 1])
-async def test_members_share_every_segment_and_each_message_goes_to_one(
+async def test_each_message_goes_to_one_consumer(
     live_node: LiveNode,
     admin: Admin,
     topic: str,
-    reshaping: ManagedProcess,
+    worker: ManagedProcess,
     monkeypatch: pytest.MonkeyPatch,
     per_socket: int,
 ) -> None:
@@ -101,28 +103,28 @@ async def test_members_share_every_segment_and_each_message_goes_to_one(
         await fill(live_node, topic, 500, 1_000)
         await asyncio.to_thread(admin.merge, topic, active_ids(admin, topic))
         await fill(live_node, topic, 1_000, 1_500)
-        await group.until(lambda: len(group.got) == 1_500)
-        assert {name for name, _ in group.got} == {"a", "b"}
+        await group.until(lambda: len(group.received) == 1_500)
+        assert {name for name, _ in group.received} == {"a", "b"}
         # Drained sealed segments leave the set.
         await until(lambda: b.segments == tuple(active_ids(admin, topic)))
-        assert (len(b._links) > 1) == (per_socket == 1)
+        assert (len(b._fetchers) > 1) == (per_socket == 1)
     assert group.numbers == list(range(1_500))
-    assert {message.deliveries for _, message in group.got} == {1}
+    assert {message.deliveries for _, message in group.received} == {1}
     async with member(live_node, topic, "late") as late:
         with pytest.raises(TimeoutError):
             await late.receive(timeout_seconds=0.5)
 
 
-async def test_nothing_is_lost_whatever_breaks_while_the_layout_changes(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_no_loss_during_disconnects_and_layout_changes(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     group = Group()
-    async with Relay(live_node.url) as shaky, Relay(live_node.url) as steady:
+    async with TcpProxy(live_node.url) as shaky, TcpProxy(live_node.url) as steady:
         members = [
             AsyncQueueConsumer(
-                relay.url, topic, "tasks", live_node.admin_token, name=name, prefetch_messages=30
+                proxy.url, topic, "tasks", live_node.admin_token, name=name, prefetch_messages=30
             )
-            for name, relay in (("a", shaky), ("b", shaky), ("c", steady))
+            for name, proxy in (("a", shaky), ("b", shaky), ("c", steady))
         ]
         async with (
             group.consuming(members[0]),
@@ -148,8 +150,8 @@ async def test_nothing_is_lost_whatever_breaks_while_the_layout_changes(
     assert admin.get_subscription(topic, "tasks")["msgBacklog"] == 0
 
 
-async def test_a_new_subscription_gets_sealed_segments_too(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_new_subscription_reads_sealed_segments(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await asyncio.to_thread(admin.create_subscription, topic, "keeps")
     await fill(live_node, topic, 0, 10)
@@ -162,25 +164,23 @@ async def test_a_new_subscription_gets_sealed_segments_too(
             await consumer.receive(timeout_seconds=0.5)
 
 
-async def test_a_late_start_gets_only_what_follows(live_node: LiveNode, topic: str) -> None:
+async def test_start_latest_skips_existing_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a", start="latest") as consumer:
         await fill(live_node, topic, 10, 13)
         assert numbers(await take(consumer, 3)) == [10, 11, 12]
 
 
-async def test_a_loss_of_the_connection_loses_no_message_and_no_acknowledgement(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_disconnect_loses_no_messages_or_acks(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 100)
-    async with Relay(live_node.url) as relay:
-        consumer = AsyncQueueConsumer(relay.url, topic, "tasks", live_node.admin_token, **PATIENT)
+    async with TcpProxy(live_node.url) as proxy:
+        consumer = AsyncQueueConsumer(proxy.url, topic, "tasks", live_node.admin_token, **LONG_ACK_TIMEOUT)
         async with consumer:
             first = await take(consumer, 50)
             for message in first:
                 consumer.acknowledge(message)
             assert consumer.interruptions == 0
-            relay.cut()
+            proxy.cut()
             await consumer.flush()
             rest = await take(consumer, 50)
             assert consumer.interruptions == 1
@@ -193,7 +193,7 @@ async def test_a_loss_of_the_connection_loses_no_message_and_no_acknowledgement(
             await late.receive(timeout_seconds=0.5)
 
 
-async def test_another_node_takes_over_when_one_dies(processes: ProcessFactory) -> None:
+async def test_consumer_fails_over_to_another_node(processes: ProcessFactory) -> None:
     first, second = processes.node(), processes.node()
     topic = "topic://public/default/two-nodes"
     with Admin(first.url, first.admin_token) as admin:
@@ -203,33 +203,29 @@ async def test_another_node_takes_over_when_one_dies(processes: ProcessFactory) 
     urls = [first.url, second.url]
     consumer = AsyncQueueConsumer(urls, topic, "tasks", first.admin_token, ack_timeout_seconds=2.0)
     async with group.consuming(consumer):
-        await group.until(lambda: len(group.got) >= 40)
+        await group.until(lambda: len(group.received) >= 40)
         psutil.Process(first.process.pid).kill()
         await fill(second, topic, 40, 80)
         await group.until(lambda: set(group.numbers) == set(range(80)))
 
 
-async def test_what_is_not_acknowledged_in_time_comes_again_but_what_waits_here_does_not(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_ack_timeout_does_not_apply_to_prefetched_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
-    async with (  # all permits of `slow` are used up, so that what it forgets goes to `quick`
+    async with (  # `slow` has no free permits, so the redelivery goes to `quick`
         member(live_node, topic, "slow", ack_timeout_seconds=1.5, prefetch_messages=10) as slow,
         member(live_node, topic, "quick") as quick,
     ):
         (forgotten,) = await take(slow, 1)
         (again,) = await take(quick, 1)
         assert (again.message_id, again.deliveries) == (forgotten.message_id, 2)
-        # Several time-outs later, what `slow` has not handed out is still its own, and a first delivery.
+        # `slow` keeps renewing the claims on its prefetched messages.
         with pytest.raises(TimeoutError):
             await quick.receive(timeout_seconds=3)
         rest = await take(slow, 9)
         assert {message.deliveries for message in rest} == {1}
 
 
-async def test_a_process_that_was_stopped_hands_out_nothing_that_came_to_others_meanwhile(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_paused_process_discards_expired_messages(live_node: LiveNode, topic: str) -> None:
     def others_take_all() -> None:
         with Producer(live_node.url, topic, live_node.admin_token) as producer:
             for number in range(10):
@@ -242,12 +238,12 @@ async def test_a_process_that_was_stopped_hands_out_nothing_that_came_to_others_
         await fill(live_node, topic, 0, 1)
         slow.acknowledge(*await take(slow, 1))
         await slow.flush()
-        others_take_all()  # keeps this loop from running, as a signal would
+        others_take_all()  # blocks the event loop, like SIGSTOP
         with pytest.raises(TimeoutError):
             await slow.receive(timeout_seconds=2)
 
 
-async def test_a_negative_acknowledgement_rests_longer_each_time(live_node: LiveNode, topic: str) -> None:
+async def test_negative_ack_delay_grows(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 1)
     backoff = (0.2, 0.9, 3.0)
     async with member(live_node, topic, "a", negative_ack_backoff=backoff) as consumer:
@@ -257,13 +253,13 @@ async def test_a_negative_acknowledgement_rests_longer_each_time(live_node: Live
             times.append(time.monotonic())
             assert message.deliveries == deliveries
             consumer.negative_acknowledge(message)
-        rests = [after - before for before, after in pairwise(times)]
-        for rest, least in zip(rests, (0.2, 0.6, 0.9), strict=True):
-            assert rest >= least * 0.95
+        delays = [after - before for before, after in pairwise(times)]
+        for rest, minimum in zip(delays, (0.2, 0.6, 0.9), strict=True):
+            assert rest >= minimum * 0.95
 
 
-async def test_a_seek_back_opens_drained_segments_again(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_seek_reopens_drained_segments(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await asyncio.to_thread(admin.create_subscription, topic, "keeps")
     async with member(live_node, topic, "a") as consumer:
@@ -283,9 +279,7 @@ async def test_a_seek_back_opens_drained_segments_again(
         await until(lambda: 0 not in consumer.segments)
 
 
-async def test_a_deleted_subscription_ends_its_consumers_and_is_not_brought_back(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_subscription_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
         await asyncio.to_thread(admin.delete_subscription, topic, "tasks")
         with pytest.raises(SubscriptionNotFound):
@@ -293,7 +287,7 @@ async def test_a_deleted_subscription_ends_its_consumers_and_is_not_brought_back
     assert admin.list_subscriptions(topic) == []
 
 
-async def test_a_deleted_topic_ends_its_consumers(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
         await asyncio.to_thread(admin.delete_topic, topic)
         with pytest.raises(TopicDeleted):
@@ -304,13 +298,13 @@ async def test_a_deleted_topic_ends_its_consumers(live_node: LiveNode, admin: Ad
         await member(live_node, topic, "late").start()
 
 
-async def test_a_stream_subscription_has_no_queue(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_stream_subscription_is_rejected(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await asyncio.to_thread(admin.create_subscription, topic, "tasks", kind="STREAM")
     with pytest.raises(SubscriptionTypeMismatch):
         await member(live_node, topic, "a").start()
 
 
-def test_a_program_without_a_loop_consumes_too(live_node: LiveNode, topic: str) -> None:
+def test_blocking_consumer(live_node: LiveNode, topic: str) -> None:
     asyncio.run(fill(live_node, topic, 0, 2))
     with QueueConsumer(
         live_node.url, topic, "tasks", live_node.admin_token, negative_ack_backoff=(0.0, 0.0, 1.0)
@@ -339,6 +333,6 @@ def test_a_program_without_a_loop_consumes_too(live_node: LiveNode, topic: str) 
         {"max_deliveries": 1, "dead_letter_topic": "topic://public/default/t"},
     ],
 )
-def test_options_out_of_bounds_are_refused_at_once(options: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=r"is not|cannot"):
+def test_constructor_rejects_invalid_options(options: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=r"must|requires"):
         AsyncQueueConsumer("http://localhost", "topic://public/default/t", "s", "token", **options)

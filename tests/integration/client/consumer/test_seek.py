@@ -1,4 +1,4 @@
-"""Consumers whose subscription is moved or deleted under them."""
+"""Seeking or deleting a subscription while consumers are connected."""
 
 from __future__ import annotations
 
@@ -19,17 +19,16 @@ LIMIT_SECONDS = 60
 
 
 async def until_backlog(admin: Admin, topic: str, messages: int, *, subscription: str = "group") -> None:
-    """Wait until so many messages are left."""
     async with asyncio.timeout(LIMIT_SECONDS):
         while True:
-            told = await asyncio.to_thread(admin.get_subscription, topic, subscription)
-            if told["msgBacklog"] == messages:
+            response = await asyncio.to_thread(admin.get_subscription, topic, subscription)
+            if response["msgBacklog"] == messages:
                 return
             await asyncio.sleep(0.05)
 
 
-async def test_a_seek_back_gives_everything_again_to_those_who_are_there(
-    live_node: LiveNode, topic: str, admin: Admin, reshaping: ManagedProcess
+async def test_seek_backward_redelivers_to_connected_consumer(
+    live_node: LiveNode, topic: str, admin: Admin, worker: ManagedProcess
 ) -> None:
     await fill(live_node, topic, 0, 50)
     await asyncio.to_thread(admin.split, topic, 0)
@@ -37,18 +36,18 @@ async def test_a_seek_back_gives_everything_again_to_those_who_are_there(
     async with member(live_node, topic, "a") as consumer:
         first = await read(consumer, 80)
         await until_backlog(admin, topic, 0)
-        told = await asyncio.to_thread(admin.get_assignments, topic, "group")
-        (one,) = told["consumers"]
+        response = await asyncio.to_thread(admin.get_assignments, topic, "group")
+        (one,) = response["consumers"]
         assert (one["consumerName"], one["session"], one["standby"]) == ("a", "CONNECTED", False)
         await asyncio.to_thread(admin.seek, topic, "group", 0)
         again = await read(consumer, 80)
         await until_backlog(admin, topic, 0)
     assert Counter(each.value for each in again) == Counter(each.value for each in first)
-    of_key = [int(each.value) for each in again if each.key == "key-3"]
-    assert of_key == sorted(of_key)
+    key_values = [int(each.value) for each in again if each.key == "key-3"]
+    assert key_values == sorted(key_values)
 
 
-async def test_a_vector_from_before_a_seek_back_covers_nothing_of_what_is_in_process_again(
+async def test_positions_from_before_seek_acknowledge_nothing(
     live_node: LiveNode, topic: str, admin: Admin
 ) -> None:
     await fill(live_node, topic, 0, 20)
@@ -67,14 +66,12 @@ async def test_a_vector_from_before_a_seek_back_covers_nothing_of_what_is_in_pro
         await until_backlog(admin, topic, 10)
 
 
-async def test_a_seek_forward_leaves_out_what_was_not_received(
-    live_node: LiveNode, topic: str, admin: Admin
-) -> None:
+async def test_seek_forward_skips_unread_messages(live_node: LiveNode, topic: str, admin: Admin) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a") as consumer:
         (message,) = await read(consumer, 1, acknowledge=False)
         await asyncio.to_thread(admin.clear_backlog, topic, "group")
-        consumer.acknowledge(message)  # of before: it must not move the new position back or fail
+        consumer.acknowledge(message)  # a stale ack must neither fail nor rewind the cursor
         await fill(live_node, topic, 10, 12)
         async with asyncio.timeout(LIMIT_SECONDS):
             seen = 0
@@ -85,9 +82,7 @@ async def test_a_seek_forward_leaves_out_what_was_not_received(
         await until_backlog(admin, topic, 0)
 
 
-async def test_a_deleted_subscription_ends_its_consumers(
-    live_node: LiveNode, topic: str, admin: Admin
-) -> None:
+async def test_subscription_deletion_stops_consumer(live_node: LiveNode, topic: str, admin: Admin) -> None:
     await fill(live_node, topic, 0, 5)
     async with member(live_node, topic, "a") as consumer:
         await read(consumer, 5)
@@ -97,8 +92,8 @@ async def test_a_deleted_subscription_ends_its_consumers(
     assert await asyncio.to_thread(admin.list_subscriptions, topic) == []
 
 
-async def test_consumers_of_a_queue_receive_again_what_a_seek_gives_back(
-    live_node: LiveNode, topic: str, admin: Admin, reshaping: ManagedProcess
+async def test_seek_redelivers_to_queue_consumers(
+    live_node: LiveNode, topic: str, admin: Admin, worker: ManagedProcess
 ) -> None:
     await fill(live_node, topic, 0, 20)
     await asyncio.to_thread(admin.split, topic, 0)
@@ -110,7 +105,7 @@ async def test_consumers_of_a_queue_receive_again_what_a_seek_gives_back(
     assert sorted(int(each) for each in again) == list(range(30))
 
 
-async def test_co_owners_of_entry_buckets_receive_again_in_the_order_of_keys(
+async def test_seek_redelivers_to_key_shared_consumers_in_order(
     live_node: LiveNode, topic: str, admin: Admin
 ) -> None:
     await fill(live_node, topic, 0, 60)
@@ -129,13 +124,13 @@ def shared_member(node: LiveNode, topic: str, name: str) -> AsyncKeySharedConsum
 async def drain(
     admin: Admin, topic: str, subscription: str, *members: AsyncQueueConsumer | AsyncKeySharedConsumer
 ) -> list[bytes]:
-    """Receive and acknowledge until nothing is left; the values in the order in which they came."""
-    got: list[bytes] = []
+    """Consume the whole backlog and return the values in delivery order."""
+    received: list[bytes] = []
 
     async def consume(each: AsyncQueueConsumer | AsyncKeySharedConsumer) -> None:
         while True:
             message = await each.receive()
-            got.append(message.value)
+            received.append(message.value)
             each.acknowledge(message)  # type: ignore[arg-type]
 
     running = [asyncio.create_task(consume(each)) for each in members]
@@ -143,4 +138,4 @@ async def drain(
     for task in running:
         task.cancel()
     await asyncio.gather(*running, return_exceptions=True)
-    return got
+    return received

@@ -1,4 +1,4 @@
-"""Where a subscription begins that a stream consumer makes: a time, a checkpoint."""
+"""The initial position of a subscription created by a stream consumer."""
 
 from __future__ import annotations
 
@@ -20,20 +20,22 @@ async def first_value(node: LiveNode, topic: str, start: Start) -> int:
         return int(message.value)
 
 
-async def test_a_subscription_begins_at_a_checkpoint(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_subscription_starts_at_checkpoint(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 20)
     incarnation = admin.get_positions(topic)["incarnation"]
     assert await first_value(live_node, topic, Checkpoint(incarnation, {0: 7})) == 7
 
 
-async def test_a_subscription_begins_at_a_time(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_subscription_starts_at_timestamp(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 20)
     async with AsyncStreamConsumer(live_node.url, topic, "other", live_node.admin_token) as consumer:
         published_at_ms = (await read(consumer, 1))[0].published_at_ms
     assert await first_value(live_node, topic, published_at_ms - 60_000) == 0
 
 
-async def test_a_checkpoint_of_another_life_is_refused(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_checkpoint_from_another_incarnation_is_rejected(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
     incarnation = admin.get_positions(topic)["incarnation"]
     with pytest.raises(InvalidParameter):
         await first_value(live_node, topic, Checkpoint(incarnation + 1, {0: 7}))

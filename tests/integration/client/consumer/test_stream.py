@@ -17,7 +17,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from tests.integration.client.producer.test_producer import active_ids
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 
 
@@ -41,10 +41,10 @@ async def read(consumer: AsyncStreamConsumer, count: int, *, acknowledge: bool =
 
 
 class Group:
-    """Members that read side by side and note, in one list, what they got."""
+    """Runs consumers concurrently and records their messages."""
 
     def __init__(self) -> None:
-        self.got: list[tuple[str, Message]] = []
+        self.received: list[tuple[str, Message]] = []
         self.grew = asyncio.Event()
 
     @asynccontextmanager
@@ -56,29 +56,27 @@ class Group:
 
     async def _read(self, consumer: AsyncStreamConsumer) -> None:
         async for message in consumer:
-            self.got.append((consumer.name, message))
+            self.received.append((consumer.name, message))
             consumer.acknowledge(message)
             self.grew.set()
 
     async def until(self, count: int) -> None:
         async with asyncio.timeout(30):
-            while len(self.got) < count:
+            while len(self.received) < count:
                 self.grew.clear()
                 await self.grew.wait()
 
     def check(self, count: int) -> None:
-        """Everything exactly once, each key in order."""
-        numbers = [int(message.value) for _, message in self.got]
+        """Assert that every message arrived exactly once and in key order."""
+        numbers = [int(message.value) for _, message in self.received]
         assert sorted(numbers) == list(range(count))
         by_key: dict[str | None, list[int]] = {}
-        for _, message in self.got:
+        for _, message in self.received:
             by_key.setdefault(message.key, []).append(int(message.value))
         assert all(values == sorted(values) for values in by_key.values())
 
 
-async def test_messages_are_read_in_order_and_acknowledged_for_good(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_messages_are_ordered_and_acks_persist(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 100)
     async with member(live_node, topic, "a") as consumer:
         messages = await read(consumer, 60)
@@ -86,7 +84,7 @@ async def test_messages_are_read_in_order_and_acknowledged_for_good(
     assert [int(message.value) for message in messages] == list(range(60))
     async with member(live_node, topic, "b") as consumer:
         (first,) = await read(consumer, 1)
-        assert int(first.value) == 60, "what was not acknowledged comes again"
+        assert int(first.value) == 60, "unacknowledged messages are redelivered"
         await read(consumer, 39)
         consumer.acknowledge_all()
         await consumer.flush()
@@ -94,7 +92,9 @@ async def test_messages_are_read_in_order_and_acknowledged_for_good(
             await consumer.receive(timeout_seconds=0.2)
 
 
-async def test_wrong_names_are_refused(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_unknown_topic_and_wrong_subscription_type_are_rejected(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
     with pytest.raises(TopicNotFound):
         await member(live_node, "topic://public/default/none", "a").start()
     await asyncio.to_thread(admin.create_subscription, topic, "group", kind="QUEUE")
@@ -102,7 +102,7 @@ async def test_wrong_names_are_refused(live_node: LiveNode, admin: Admin, topic:
         await member(live_node, topic, "a").start()
 
 
-async def test_a_second_session_of_a_name_takes_the_place_of_the_first(
+async def test_new_session_supersedes_consumer_with_same_name(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     async with member(live_node, topic, "a") as first, member(live_node, topic, "b") as idle:
@@ -114,15 +114,15 @@ async def test_a_second_session_of_a_name_takes_the_place_of_the_first(
             assert (await second.receive(timeout_seconds=10)).value == b"0"
 
 
-async def test_a_deleted_topic_ends_its_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
         await asyncio.to_thread(admin.delete_topic, topic, force=True)
         with pytest.raises(TopicDeleted):
             await consumer.receive(timeout_seconds=10)
 
 
-async def test_children_come_after_their_parents_are_acknowledged(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_children_wait_until_parent_is_acknowledged(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await fill(live_node, topic, 0, 50)
     await asyncio.to_thread(admin.split, topic, 0)
@@ -137,8 +137,8 @@ async def test_children_come_after_their_parents_are_acknowledged(
     assert {message.message_id.segment_id for message in children} == {1, 2}
 
 
-async def test_a_group_reads_everything_once_in_order_through_joins_leaves_splits_and_merges(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_group_reads_once_in_order_through_rebalances_and_layout_changes(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     group, total = Group(), 3_000
     first, second = member(live_node, topic, "a"), member(live_node, topic, "b")
@@ -157,40 +157,40 @@ async def test_a_group_reads_everything_once_in_order_through_joins_leaves_split
         assert first.owned_segments
         assert second.owned_segments
     group.check(total + 200)
-    assert {name for name, _ in group.got} >= {"a", "b"}
+    assert {name for name, _ in group.received} >= {"a", "b"}
 
 
-async def test_cut_connections_neither_lose_nor_double_nor_reorder(processes: ProcessFactory) -> None:
+async def test_disconnects_cause_no_loss_duplicates_or_reordering(processes: ProcessFactory) -> None:
     group, total, topic = Group(), 2_000, "topic://public/default/cut"
-    async with Relay() as relay:
-        # The node names the relay as its own address, so that assignments lead through it too.
-        node = await asyncio.to_thread(lambda: processes.node(SCALABLE_NODE_URL=relay.url))
-        relay.target_url = node.url
+    async with TcpProxy() as proxy:
+        # Advertise the proxy's address so that consume sockets use it too.
+        node = await asyncio.to_thread(lambda: processes.node(SCALABLE_NODE_URL=proxy.url))
+        proxy.target_url = node.url
         with Admin(node.url, node.admin_token) as admin:
             await asyncio.to_thread(admin.create_topic, topic, initial_segments=4)
         consumers = [
-            AsyncStreamConsumer(relay.url, topic, "group", node.admin_token, name=name) for name in "ab"
+            AsyncStreamConsumer(proxy.url, topic, "group", node.admin_token, name=name) for name in "ab"
         ]
         async with group.reading(consumers[0]), group.reading(consumers[1]):
             producing = asyncio.create_task(fill(node, topic, 0, total, keys=40))
             for at in range(200, total, 300):
                 await group.until(at)
-                relay.cut()
+                proxy.cut()
             await producing
             await group.until(total)
     group.check(total)
 
 
-async def test_a_member_that_takes_its_time_hands_a_segment_over_when_it_has_acknowledged(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_handover_waits_for_acks(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await asyncio.to_thread(admin.split, topic, 0)
     async with member(live_node, topic, "a") as first:
         await fill(live_node, topic, 0, 40)
-        got = await read(first, 10, acknowledge=False)
-        while len({message.message_id.segment_id for message in got}) < 2:
-            got += await read(first, 1, acknowledge=False)
-        await fill(live_node, topic, 40, 80)  # so that each segment has both: read and unread ones
+        received = await read(first, 10, acknowledge=False)
+        while len({message.message_id.segment_id for message in received}) < 2:
+            received += await read(first, 1, acknowledge=False)
+        await fill(live_node, topic, 40, 80)  # each segment now has read and unread messages
         async with member(live_node, topic, "b") as second:
             with pytest.raises(TimeoutError):
                 await second.receive(timeout_seconds=0.5)
@@ -198,7 +198,7 @@ async def test_a_member_that_takes_its_time_hands_a_segment_over_when_it_has_ack
             handed_over = await second.receive(timeout_seconds=60)
             mine = [
                 message
-                for message in got
+                for message in received
                 if message.message_id.segment_id == handed_over.message_id.segment_id
             ]
             assert handed_over.message_id.offset == len(mine)

@@ -1,4 +1,4 @@
-"""Consumers that hold nothing back and are overtaken by trimming read on, across the splits that follow."""
+"""Consumers whose unread messages are trimmed because their subscription does not retain them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from bench.rows.rebalance import beside
+from bench.rows.rebalance import run_in_db_thread
 from launch.processes.process import ManagedProcess
 from scalable.client import (
     Admin,
@@ -38,22 +38,21 @@ KINDS: dict[str, dict[str, Any]] = {
 MESSAGES, PREFETCH = 20, 2
 
 
-def consumer_of(kind: str, node: LiveNode, topic: str) -> Any:
-    """Make the subscription's only consumer; few messages wait at it."""
-    rest: dict[str, Any] = {"name": "slow", "prefetch_messages": PREFETCH}
+def make_consumer(kind: str, node: LiveNode, topic: str) -> Any:
+    options: dict[str, Any] = {"name": "slow", "prefetch_messages": PREFETCH}
     match kind:
         case "stream":
-            return AsyncStreamConsumer(node.url, topic, "loose", node.admin_token, **rest)
+            return AsyncStreamConsumer(node.url, topic, "loose", node.admin_token, **options)
         case "key-shared":
-            return AsyncKeySharedConsumer(node.url, topic, "loose", node.admin_token, **rest)
+            return AsyncKeySharedConsumer(node.url, topic, "loose", node.admin_token, **options)
         case "queue":
-            return AsyncQueueConsumer(node.url, topic, "loose", node.admin_token, **rest)
+            return AsyncQueueConsumer(node.url, topic, "loose", node.admin_token, **options)
         case _:
-            return AsyncCheckpointConsumer(node.url, topic, node.admin_token, group="loose", **rest)
+            return AsyncCheckpointConsumer(node.url, topic, node.admin_token, group="loose", **options)
 
 
 async def read_up_to(consumer: Any, last: int) -> list[int]:
-    """Read until a message comes, and acknowledge what is read."""
+    """Read and acknowledge messages up to the value `last`."""
     found: list[int] = []
     while last not in found:
         message = await consumer.receive(timeout_seconds=60)
@@ -64,37 +63,37 @@ async def read_up_to(consumer: Any, last: int) -> list[int]:
 
 
 async def send(node: LiveNode, topic: str, numbers: range) -> None:
-    """Produce them one batch each, all of one key."""
+    """Send one message per batch, all with the same key."""
     async with AsyncProducer(node.url, topic, node.admin_token) as producer:
         for number in numbers:
             await producer.send("key", str(number).encode())
 
 
 def subscribe_both(topic: str, kind: str) -> None:
-    """Make the quick subscription, which holds messages back, and the loose one."""
-    view = topics.get_topic(name=TopicName.parse(topic))
-    subscribe(view, "quick")
-    subscribe(view, "loose", holds_pruning=False, **KINDS[kind])
+    """Create the subscription `quick`, which retains messages, and `loose`, which does not."""
+    record = topics.get_topic(name=TopicName.parse(topic))
+    subscribe(record, "quick")
+    subscribe(record, "loose", holds_pruning=False, **KINDS[kind])
 
 
 def overtake(topic: str, position: int) -> int:
-    """Let a quick subscription be done with what is before a position, trim, and give what is left first."""
-    view = topics.get_topic(name=TopicName.parse(topic))
-    acknowledge(view, position, cursor="quick")
-    retention.trim_topic(incarnation=view.incarnation)
-    return get_storage().stats(SegmentKey(view.incarnation, 0)).start_offset
+    """Acknowledge `quick` up to `position`, trim the topic and return the new start offset."""
+    record = topics.get_topic(name=TopicName.parse(topic))
+    acknowledge(record, position, cursor="quick")
+    retention.trim_topic(incarnation=record.incarnation)
+    return get_storage().stats(SegmentKey(record.incarnation, 0)).start_offset
 
 
 @pytest.mark.parametrize("more", [0, 1, 5])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_who_is_overtaken_by_trimming_reads_on_after_the_next_split(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess, kind: str, more: int
+async def test_consumer_continues_after_trim_and_split(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, kind: str, more: int
 ) -> None:
-    await beside(partial(subscribe_both, topic, kind))
+    await run_in_db_thread(partial(subscribe_both, topic, kind))
     await send(live_node, topic, range(MESSAGES))
-    async with consumer_of(kind, live_node, topic) as consumer:
+    async with make_consumer(kind, live_node, topic) as consumer:
         assert await read_up_to(consumer, 0) == [0]
-        assert await beside(partial(overtake, topic, MESSAGES)) == MESSAGES
+        assert await run_in_db_thread(partial(overtake, topic, MESSAGES)) == MESSAGES
         after = range(MESSAGES, MESSAGES + more)
         await send(live_node, topic, after)
         if after:

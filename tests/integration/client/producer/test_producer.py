@@ -28,7 +28,7 @@ from scalable.domain.errors import (
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records, values_by_key
 from tests.support.processes import LiveNode
 from tests.support.topology import ACTOR, drive, make_topic, request
@@ -42,7 +42,7 @@ def active_ids(admin: Admin, topic: str) -> list[int]:
     return [each["segmentId"] for each in sorted(active, key=lambda each: each["hashRange"]["start"])]
 
 
-async def test_a_message_is_durable_when_send_returns(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_message_is_durable_when_send_returns(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         first = await producer.send("a", b"one", properties={"unit": "kg"}, event_time_ms=5)
         second = await producer.send(None, b"two")
@@ -52,7 +52,7 @@ async def test_a_message_is_durable_when_send_returns(live_node: LiveNode, admin
     assert (records[0].properties, records[0].event_time_ms) == ({"unit": "kg"}, 5)
 
 
-async def test_what_cannot_be_sent_is_refused_by_name(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_failures_raise_specific_errors(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with pytest.raises(TopicNotFound):
         await AsyncProducer(live_node.url, "topic://public/default/none", live_node.admin_token).start()
     with pytest.raises(Unauthenticated):
@@ -63,44 +63,42 @@ async def test_what_cannot_be_sent_is_refused_by_name(live_node: LiveNode, admin
         await producer.send("a", b"x" * (5 * MIB))
 
 
-UNWRITABLE: dict[str, tuple[Any, Any, dict[str, Any]]] = {
-    "a value that is text": ("k", "text", {}),
-    "no value": ("k", None, {}),
-    "a key that is no text": (b"k", b"v", {}),
-    "a key without a form in UTF-8": ("\ud800", b"v", {}),
-    "a key that is too long": ("k" * 65_536, b"v", {}),
-    "a property without a form in UTF-8": ("k", b"v", {"properties": {"a": "\ud800"}}),
-    "a property that is no text": ("k", b"v", {"properties": {"a": 1}}),
-    "a property that is too long": ("k", b"v", {"properties": {"a": "x" * 65_536}}),
-    "a property's name that is too long": ("k", b"v", {"properties": {"x" * 65_536: "a"}}),
-    "a property that is nothing": ("k", b"v", {"properties": {"a": None}}),
-    "properties that are no mapping": ("k", b"v", {"properties": ["a"]}),
-    "properties that are nothing, and no mapping": ("k", b"v", {"properties": ""}),
-    "half a millisecond": ("k", b"v", {"event_time_ms": 1.5}),
-    "a time that is nothing": ("k", b"v", {"event_time_ms": None}),
-    "a time of no whole number": ("k", b"v", {"event_time_ms": 0.0}),
-    "a time that is too late": ("k", b"v", {"event_time_ms": 2**63}),
-    "a time that is too early": ("k", b"v", {"event_time_ms": -(2**63) - 1}),
-    "a property that is too long under a long name": (
+INVALID_MESSAGES: dict[str, tuple[Any, Any, dict[str, Any]]] = {
+    "string value": ("k", "text", {}),
+    "None value": ("k", None, {}),
+    "bytes key": (b"k", b"v", {}),
+    "surrogate in key": ("\ud800", b"v", {}),
+    "overlong key": ("k" * 65_536, b"v", {}),
+    "surrogate in property": ("k", b"v", {"properties": {"a": "\ud800"}}),
+    "integer property": ("k", b"v", {"properties": {"a": 1}}),
+    "overlong property value": ("k", b"v", {"properties": {"a": "x" * 65_536}}),
+    "overlong property name": ("k", b"v", {"properties": {"x" * 65_536: "a"}}),
+    "None property": ("k", b"v", {"properties": {"a": None}}),
+    "list as properties": ("k", b"v", {"properties": ["a"]}),
+    "empty string as properties": ("k", b"v", {"properties": ""}),
+    "fractional event time": ("k", b"v", {"event_time_ms": 1.5}),
+    "None event time": ("k", b"v", {"event_time_ms": None}),
+    "float event time": ("k", b"v", {"event_time_ms": 0.0}),
+    "event time overflow": ("k", b"v", {"event_time_ms": 2**63}),
+    "event time underflow": ("k", b"v", {"event_time_ms": -(2**63) - 1}),
+    "overlong property value with long name": (
         "k",
         b"v",
         {"properties": {"n" * 65_535: "x" * 65_536}},
     ),
-    "half a sequence": ("k", b"v", {"sequence": 1.5}),
-    "a time without its zone": ("k", b"v", {"deliver_at": datetime(2030, 1, 1)}),
+    "fractional sequence": ("k", b"v", {"sequence": 1.5}),
+    "naive deliver_at": ("k", b"v", {"deliver_at": datetime(2030, 1, 1)}),
 }
 
 
-async def test_what_cannot_be_written_is_refused_alone_and_harms_no_other(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_invalid_message_does_not_affect_others(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
-        for what, (key, value, options) in UNWRITABLE.items():
-            neighbour = await producer.submit("k", what.encode())
-            with pytest.raises(BatchInvalid) as refused:
+        for case, (key, value, options) in INVALID_MESSAGES.items():
+            neighbour = await producer.submit("k", case.encode())
+            with pytest.raises(BatchInvalid) as raised:
                 await producer.send(key, value, **options)
-            assert "format requires" not in str(refused.value), "the words of a library"
-            assert len(str(refused.value)) < 1_000, "an error is read by people"
+            assert "format requires" not in str(raised.value), "struct errors must not leak"
+            assert len(str(raised.value)) < 1_000, "errors must stay short"
             await neighbour
         octets: Any = memoryview(b"octets of any kind")
         await producer.send("k", octets)
@@ -108,30 +106,28 @@ async def test_what_cannot_be_written_is_refused_alone_and_harms_no_other(
             await producer.send("k", b"a time", event_time_ms=extreme)
     stored = await asyncio.to_thread(stored_records, admin, topic)
     values = [each.value.decode() for each in stored]
-    assert values == [*UNWRITABLE, "octets of any kind", "a time", "a time"]
+    assert values == [*INVALID_MESSAGES, "octets of any kind", "a time", "a time"]
     assert [each.event_time_ms for each in stored[-2:]] == [-(2**63), 2**63 - 1]
 
 
-async def test_texts_of_every_length_that_is_possible_arrive(
+async def test_keys_and_properties_of_extreme_sizes_are_stored(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     longest = "x" * 65_535
     many = {str(number): "" for number in range(70_000)}
-    told: list[tuple[str, dict[str, str]]] = [
+    messages: list[tuple[str, dict[str, str]]] = [
         (longest, {longest: longest}),
         ("", {"": ""}),
         ("\u00e9" * 32_767, many),
     ]
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
-        for key, properties in told:
+        for key, properties in messages:
             await producer.send(key, b"v", properties=properties)
     records = await asyncio.to_thread(stored_records, admin, topic)
-    assert [(record.key, record.properties) for record in records] == told
+    assert [(record.key, record.properties) for record in records] == messages
 
 
-async def test_what_an_application_does_with_its_properties_later_changes_no_message(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_properties_are_copied_on_submit(live_node: LiveNode, admin: Admin, topic: str) -> None:
     properties: dict[str, Any] = {"place": "0"}
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         sent = []
@@ -144,7 +140,7 @@ async def test_what_an_application_does_with_its_properties_later_changes_no_mes
     assert [record.properties for record in records] == [{"place": str(number)} for number in range(3)]
 
 
-async def test_a_deleted_topic_ends_its_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_topic_deletion_stops_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     producer = AsyncProducer(live_node.url, topic, live_node.admin_token)
     await producer.start()
     await producer.send("a", b"while it is there")
@@ -161,28 +157,28 @@ async def _send_for(producer: AsyncProducer, *, seconds: float) -> None:
             await producer.send("a", b"into the void")
 
 
-async def test_one_key_every_five_ms_through_ten_generations(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess, caplog: pytest.LogCaptureFixture
+async def test_key_order_survives_ten_layout_changes(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
-    async with Relay(live_node.url) as relay, asyncio.TaskGroup() as group:
-        async with AsyncProducer(relay.url, topic, live_node.admin_token) as producer:
+    async with TcpProxy(live_node.url) as proxy, asyncio.TaskGroup() as group:
+        async with AsyncProducer(proxy.url, topic, live_node.admin_token) as producer:
             done = asyncio.Event()
             sending = group.create_task(_send_until(producer, done))
             for turn in range(10):
-                await asyncio.to_thread(_reshape, admin, topic, turn)
+                await asyncio.to_thread(_change_layout, admin, topic, turn)
             done.set()
             sent = await sending
-            connections = relay.connections
+            connections = proxy.connections
         stored = values_by_key(await asyncio.to_thread(stored_records, admin, topic))
     assert stored == {key: values for key, values in sent.items() if values}
     assert len(sent["the one key"]) > 50
-    assert connections == 2, "the watch and the producer each kept their one connection"
+    assert connections == 2, "neither the watch nor the producer reconnected"
     own = [record for record in caplog.records if record.name == "scalable.client"]
-    assert len(own) <= 10, "not a line per message"
+    assert len(own) <= 10, "logging must not grow with the message count"
 
 
-def _reshape(admin: Admin, topic: str, turn: int) -> None:
+def _change_layout(admin: Admin, topic: str, turn: int) -> None:
     active = active_ids(admin, topic)
     if turn % 3 == 2:
         admin.merge(topic, active[:2])
@@ -190,23 +186,21 @@ def _reshape(admin: Admin, topic: str, turn: int) -> None:
         admin.split(topic, active[-1] if turn % 2 else active[0])
 
 
-async def test_a_split_that_the_watch_does_not_tell_is_told_by_the_refusal(
-    processes: ProcessFactory, settings: Settings
-) -> None:
+async def test_send_error_updates_layout_without_watch(processes: ProcessFactory, settings: Settings) -> None:
     settings.SCALABLE_PUBSUB_ENABLED = False
     node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS="600")
     topic = await asyncio.to_thread(make_topic, segments=1)
     async with AsyncProducer(node.url, topic.name, node.admin_token) as producer:
         await producer.send("a", b"before")
         for kind, children in ((OperationKind.SPLIT, {1, 2}), (OperationKind.MERGE, {3})):
-            await asyncio.to_thread(_reshape_unheard, topic, kind)
+            await asyncio.to_thread(_change_layout_silently, topic, kind)
             async with asyncio.timeout(60):
                 assert (await producer.send("a", b"after")).segment_id in children
         assert producer.topology is not None
         assert (producer.topology.epoch, [each.segmentId for each in producer.topology.active]) == (2, [3])
 
 
-def _reshape_unheard(topic: TopicRecord, kind: OperationKind) -> None:
+def _change_layout_silently(topic: TopicRecord, kind: OperationKind) -> None:
     try:
         if kind is OperationKind.SPLIT:
             drive(request(kind, topic))
@@ -217,7 +211,7 @@ def _reshape_unheard(topic: TopicRecord, kind: OperationKind) -> None:
 
 
 async def _send_until(producer: AsyncProducer, done: asyncio.Event) -> dict[str | None, list[bytes]]:
-    """Send one key and, beside it, a few others; each `send` must succeed by itself."""
+    """Send one hot key and rotating other keys until `done` is set. Every send must succeed."""
     sent: dict[str | None, list[bytes]] = {"the one key": []}
     others = cycle([f"other-{number}" for number in range(50)])
     async with asyncio.TaskGroup() as group:
@@ -237,14 +231,14 @@ async def _await(delivered: asyncio.Future[MessageId]) -> None:
     await delivered
 
 
-async def test_cut_connections_neither_lose_nor_double_nor_reorder(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_disconnects_cause_no_loss_duplicates_or_reordering(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     sent: dict[str | None, list[bytes]] = {}
     async with (
-        Relay(live_node.url) as relay,
+        TcpProxy(live_node.url) as proxy,
         AsyncProducer(
-            relay.url, topic, live_node.admin_token, limits=BatchLimits(max_records=20)
+            proxy.url, topic, live_node.admin_token, limits=BatchLimits(max_records=20)
         ) as producer,
     ):
         for number in range(6_000):
@@ -252,52 +246,52 @@ async def test_cut_connections_neither_lose_nor_double_nor_reorder(
             sent.setdefault(key, []).append(str(number).encode())
             await producer.submit(key, str(number).encode())
             if number % 500 == 250:
-                relay.hold()  # the node stores what it gets, and its answers are lost
+                proxy.pause_responses()  # the node stores the batches, but the receipts are lost
             if number % 500 == 350:
                 await asyncio.sleep(0.05)
-                relay.cut()
-                relay.let_go()
+                proxy.cut()
+                proxy.resume_responses()
             if number % 1_500 == 700:
-                await asyncio.to_thread(_reshape, admin, topic, number // 1_500)
+                await asyncio.to_thread(_change_layout, admin, topic, number // 1_500)
     stored = values_by_key(await asyncio.to_thread(stored_records, admin, topic))
     assert sorted(stored.pop(None)) == sorted(sent.pop(None))
     assert stored == sent
 
 
-async def test_memory_stays_bounded_when_the_node_takes_nothing(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
-    async with Relay(live_node.url) as relay:
+async def test_memory_is_bounded_when_node_stalls(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    async with TcpProxy(live_node.url) as proxy:
         producer = AsyncProducer(
-            relay.url, topic, live_node.admin_token, max_pending_bytes=MIB, max_pending_messages=500
+            proxy.url, topic, live_node.admin_token, max_pending_bytes=MIB, max_pending_messages=500
         )
         async with producer:
-            relay.hold()
+            proxy.pause_responses()
             flood = [asyncio.create_task(producer.send("k", str(n).encode() * 100)) for n in range(5_000)]
             for _ in range(20):
                 await asyncio.sleep(0.01)
                 assert producer.pending_messages <= 500
                 assert producer.pending_bytes <= MIB
-            assert not any(task.done() for task in flood), "senders wait: that is the back-pressure"
-            relay.let_go()
-            places = await asyncio.gather(*flood)
-    assert [place.offset for place in places] == list(range(5_000)), "waiting senders are served in order"
+            assert not any(task.done() for task in flood), "backpressure blocks the senders"
+            proxy.resume_responses()
+            message_ids = await asyncio.gather(*flood)
+    assert [message_id.offset for message_id in message_ids] == list(range(5_000)), (
+        "waiting senders are served in order"
+    )
 
 
 async def test_keyless_messages_reach_every_active_segment(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     await asyncio.to_thread(admin.split, topic, 0, boundaries=[0x4000, 0x8000, 0xC000])
     limits = BatchLimits(max_records=50)
     async with AsyncProducer(live_node.url, topic, live_node.admin_token, limits=limits) as producer:
         futures = [await producer.submit(None, b"x") for _ in range(2_000)]
-        places = await asyncio.gather(*futures)
-    per_segment = Counter(place.segment_id for place in places)
+        message_ids = await asyncio.gather(*futures)
+    per_segment = Counter(message_id.segment_id for message_id in message_ids)
     assert set(per_segment) == set(active_ids(admin, topic))
     assert max(per_segment.values()) - min(per_segment.values()) <= 100
 
 
-async def test_a_producer_that_comes_back_under_its_name_goes_on_above_its_last_sequence(
+async def test_restarted_producer_resumes_above_last_sequence(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     for value in (b"first life", b"second life"):
@@ -305,10 +299,12 @@ async def test_a_producer_that_comes_back_under_its_name_goes_on_above_its_last_
             await producer.send("k", value)
     first, second = await asyncio.to_thread(stored_records, admin, topic)
     assert (first.value, second.value) == (b"first life", b"second life")
-    assert second.sequence > first.sequence + 64 * 65_535, "what the first had in flight cannot collide"
+    assert second.sequence > first.sequence + 64 * 65_535, (
+        "ids must not collide with earlier in-flight batches"
+    )
 
 
-async def test_two_living_producers_of_one_name_are_noticed_before_a_message_is_lost(
+async def test_name_conflict_is_detected_before_message_loss(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     first, second = (
@@ -324,51 +320,47 @@ async def test_two_living_producers_of_one_name_are_noticed_before_a_message_is_
     await first.close()
 
 
-async def test_a_producer_that_was_replaced_meanwhile_does_not_take_its_successors_numbers_for_its_own(
-    live_node: LiveNode, topic: str
-) -> None:
-    async with Relay(live_node.url) as relay:
-        replaced = AsyncProducer(relay.url, topic, live_node.admin_token, name="twin")
+async def test_replaced_producer_fails_on_reconnect(live_node: LiveNode, topic: str) -> None:
+    async with TcpProxy(live_node.url) as proxy:
+        replaced = AsyncProducer(proxy.url, topic, live_node.admin_token, name="twin")
         await replaced.start()
         await replaced.send("k", b"stored")
-        relay.lose()
-        taken = await replaced.submit("k", b"on its way")
-        await relay.lost.wait()
+        proxy.drop_requests()
+        future = await replaced.submit("k", b"on its way")
+        await proxy.lost.wait()
         async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="twin") as successor:
             await successor.send("k", b"stored, too")
-        relay.cut()
+        proxy.cut()
         with pytest.raises(StreamBroken):
-            await taken
+            await future
         with pytest.raises(StreamBroken):
             await replaced.close()
 
 
-async def test_a_producer_may_be_closed_twice_and_from_two_tasks(live_node: LiveNode, topic: str) -> None:
-    async with Relay(live_node.url) as relay:
-        async with AsyncProducer(relay.url, topic, live_node.admin_token) as producer:
-            relay.hold()
-            taken = await producer.submit("k", b"1")
+async def test_close_is_idempotent_and_concurrent(live_node: LiveNode, topic: str) -> None:
+    async with TcpProxy(live_node.url) as proxy:
+        async with AsyncProducer(proxy.url, topic, live_node.admin_token) as producer:
+            proxy.pause_responses()
+            future = await producer.submit("k", b"1")
             closing = [asyncio.create_task(producer.close()) for _ in range(2)]
             await asyncio.sleep(0)
-            relay.let_go()
+            proxy.resume_responses()
             await asyncio.gather(*closing)
-            assert (await taken).offset == 0
+            assert (await future).offset == 0
         await producer.close()
     never_started = AsyncProducer(live_node.url, topic, live_node.admin_token)
     await never_started.close()
     await never_started.close()
 
 
-async def test_a_close_that_is_cancelled_ends_the_others_with_what_they_could_not_deliver(
-    live_node: LiveNode, topic: str
-) -> None:
-    async with Relay(live_node.url) as relay:
-        producer = AsyncProducer(relay.url, topic, live_node.admin_token)
+async def test_cancelled_close_fails_pending_messages(live_node: LiveNode, topic: str) -> None:
+    async with TcpProxy(live_node.url) as proxy:
+        producer = AsyncProducer(proxy.url, topic, live_node.admin_token)
         await producer.start()
-        relay.hold()
-        taken = await producer.submit("k", b"1")
+        proxy.pause_responses()
+        future = await producer.submit("k", b"1")
         closing = [asyncio.create_task(producer.close()) for _ in range(2)]
         await asyncio.sleep(0)
         closing[0].cancel()
-        found = await asyncio.gather(*closing, taken, return_exceptions=True)
+        found = await asyncio.gather(*closing, future, return_exceptions=True)
         assert [type(each) for each in found] == [asyncio.CancelledError, ConnectionLost, ConnectionLost]

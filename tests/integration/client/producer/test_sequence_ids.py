@@ -1,4 +1,4 @@
-"""Producers whose application gives the sequences, messages that are due later, and what is refused early."""
+"""Explicit sequence ids, delayed delivery and option validation."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ import pytest
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncProducer, BatchLimits
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 
 MIB = 1024 * 1024
 
 
-async def test_what_is_sent_again_under_its_number_is_acknowledged_and_stored_once(
-    live_node: LiveNode, admin: Admin, topic: str, reshaping: ManagedProcess
+async def test_resent_sequence_id_is_deduplicated(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="meter") as producer:
         assert producer.last_sequence == -1
@@ -33,14 +33,14 @@ async def test_what_is_sent_again_under_its_number_is_acknowledged_and_stored_on
         assert producer.last_sequence == 57
         for number in range(30, 90, 3):
             key = f"key-{number}" if number % 2 else None
-            place = await producer.send(key, b"%d" % number, sequence=number)
-            assert place.duplicate == (number < 60)
+            message_id = await producer.send(key, b"%d" % number, sequence=number)
+            assert message_id.duplicate == (number < 60)
     records = await asyncio.to_thread(stored_records, admin, topic)
     assert sorted(record.sequence for record in records) == list(range(0, 90, 3))
     assert all(record.value == b"%d" % record.sequence for record in records)
 
 
-async def test_numbers_must_rise_and_belong_to_all_messages_or_none(
+async def test_sequence_ids_must_increase_and_cannot_be_mixed(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
@@ -55,24 +55,22 @@ async def test_numbers_must_rise_and_belong_to_all_messages_or_none(
             await producer.send("k", b"", sequence=1)
 
 
-async def test_a_number_whose_message_found_no_room_in_time_is_free_again(
-    live_node: LiveNode, topic: str
-) -> None:
+async def test_cancelled_send_frees_its_sequence_id(live_node: LiveNode, topic: str) -> None:
     async with (
-        Relay(live_node.url) as relay,
-        AsyncProducer(relay.url, topic, live_node.admin_token, max_pending_messages=1) as producer,
+        TcpProxy(live_node.url) as proxy,
+        AsyncProducer(proxy.url, topic, live_node.admin_token, max_pending_messages=1) as producer,
     ):
-        relay.hold()
+        proxy.pause_responses()
         await producer.submit("k", b"first", sequence=1)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(producer.send("k", b"second", sequence=2), 0.1)
-        relay.let_go()
+        proxy.resume_responses()
         assert not (await producer.send("k", b"second", sequence=2)).duplicate
         with pytest.raises(BatchInvalid):
             await producer.send("k", b"third", sequence=2)
 
 
-async def test_what_cannot_be_written_is_refused_alone_and_before_it_is_sent(
+async def test_invalid_message_is_rejected_before_sending(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
@@ -95,9 +93,7 @@ async def test_what_cannot_be_written_is_refused_alone_and_before_it_is_sent(
         assert (await producer.send("k", b"good")).offset == 0
 
 
-async def test_messages_that_are_due_later_say_so_and_keep_apart(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+async def test_each_message_keeps_its_delivery_time(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await asyncio.to_thread(admin.create_subscription, topic, "jobs", kind="QUEUE")
     due = datetime(2100, 1, 1, tzinfo=UTC)
     async with AsyncProducer(live_node.url, topic, live_node.admin_token, compression="zstd") as producer:
@@ -105,30 +101,30 @@ async def test_messages_that_are_due_later_say_so_and_keep_apart(
         sent.append(await producer.submit(None, b"soon", deliver_after=timedelta(hours=1)))
         await asyncio.gather(*sent)
     messages = await asyncio.to_thread(admin.peek, topic, "jobs")
-    dues = [message["deliverAtMs"] for message in messages]
-    assert dues[0] == due.timestamp() * 1000
-    assert sorted(dues)[0] == 0
-    assert len(set(dues)) == 3
+    delivery_times = [message["deliverAtMs"] for message in messages]
+    assert delivery_times[0] == due.timestamp() * 1000
+    assert sorted(delivery_times)[0] == 0
+    assert len(set(delivery_times)) == 3
 
 
-async def test_a_split_under_five_hundred_messages_costs_few_look_ups_and_lines(
+async def test_split_under_load_needs_no_lookups_and_logs_little(
     live_node: LiveNode,
     admin: Admin,
     topic: str,
-    reshaping: ManagedProcess,
+    worker: ManagedProcess,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
     async with (
-        Relay(live_node.url) as relay,
-        AsyncProducer(relay.url, topic, live_node.admin_token, limits=BatchLimits(max_records=5)) as producer,
+        TcpProxy(live_node.url) as proxy,
+        AsyncProducer(proxy.url, topic, live_node.admin_token, limits=BatchLimits(max_records=5)) as producer,
     ):
-        relay.hold()
+        proxy.pause_responses()
         sends = [asyncio.create_task(producer.send(f"key-{n}", b"%d" % n)) for n in range(500)]
         await asyncio.to_thread(admin.split, topic, 0)
-        relay.let_go()
+        proxy.resume_responses()
         await asyncio.gather(*sends)
-        assert relay.connections == 2, "the watch told the layout: nobody had to ask"
+        assert proxy.connections == 2, "the watch supplies the layout without extra connections"
     own = [record for record in caplog.records if record.name == "scalable.client"]
     assert len(own) <= 5
     records = await asyncio.to_thread(stored_records, admin, topic)
@@ -148,10 +144,10 @@ async def test_a_split_under_five_hundred_messages_costs_few_look_ups_and_lines(
         {"linger_seconds": float("inf")},
     ],
 )
-def test_options_out_of_bounds_are_refused_at_once(options: dict[str, Any]) -> None:
-    of_batches = {field.name for field in fields(BatchLimits)}
-    with pytest.raises(ValueError, match="is not"):
-        BatchLimits(**options) if options.keys() <= of_batches else _make(**options)
+def test_constructor_rejects_invalid_options(options: dict[str, Any]) -> None:
+    batch_options = {field.name for field in fields(BatchLimits)}
+    with pytest.raises(ValueError, match="must be"):
+        BatchLimits(**options) if options.keys() <= batch_options else _make(**options)
 
 
 def _make(**options: Any) -> AsyncProducer:

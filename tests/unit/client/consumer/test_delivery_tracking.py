@@ -1,4 +1,4 @@
-"""What stands for what, among the messages of many segments; and how much may wait of each."""
+"""Cumulative acknowledgement tracking and shared prefetch limits."""
 
 from __future__ import annotations
 
@@ -9,58 +9,60 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.client.consumer.base import Prefetch, SharedPrefetch
-from scalable.client.consumer.multi_topic.stream import HandedOut, Place
+from scalable.client.consumer.multi_topic.stream import DeliveryTracker, Ownership
 from scalable.client.consumer.queue.receive_queue import QueueSegment
 from scalable.client.consumer.stream.receive_queue import OwnedSegment
-from scalable.wire.frames.control import AssignedSegment
+from scalable.wire.frames import AssignedSegment
 
-A, B = Place(1, 0, 7), Place(2, 0, 7)
+A, B = Ownership(1, 0, 7), Ownership(2, 0, 7)
 
 
-def test_a_message_stands_for_all_before_it() -> None:
-    handed_out = HandedOut()
-    numbers = [handed_out.note(place, position) for place, position in ((A, 1), (B, 1), (A, 2), (B, 2))]
+def test_message_covers_all_earlier_messages() -> None:
+    tracker = DeliveryTracker()
+    numbers = [
+        tracker.record(ownership, position) for ownership, position in ((A, 1), (B, 1), (A, 2), (B, 2))
+    ]
     assert numbers == [0, 1, 2, 3]
-    assert handed_out.up_to(0) == {A: 1}
-    assert handed_out.up_to(2) == {A: 2, B: 1}
-    handed_out.settle({A: 2, B: 1})
-    assert handed_out.up_to(3) == {B: 2}
-    handed_out.forget(B.consumer)
-    assert len(handed_out) == 0
-    assert handed_out.up_to(3) == {}
+    assert tracker.up_to(0) == {A: 1}
+    assert tracker.up_to(2) == {A: 2, B: 1}
+    tracker.acknowledge({A: 2, B: 1})
+    assert tracker.up_to(3) == {B: 2}
+    tracker.discard(B.consumer)
+    assert len(tracker) == 0
+    assert tracker.up_to(3) == {}
 
 
-def test_a_segment_that_was_lost_and_won_back_is_another_one() -> None:
-    handed_out = HandedOut()
-    handed_out.note(A, 9)
-    number = handed_out.note(A._replace(generation=8), 5)  # it begins anew, further back
-    assert handed_out.up_to(number) == {A: 9, A._replace(generation=8): 5}
+def test_generations_are_tracked_separately() -> None:
+    tracker = DeliveryTracker()
+    tracker.record(A, 9)
+    number = tracker.record(A._replace(generation=8), 5)  # restarts at an earlier position
+    assert tracker.up_to(number) == {A: 9, A._replace(generation=8): 5}
 
 
-@given(st.lists(st.sampled_from([A, B, Place(3, 1, 1)]), max_size=60), st.integers(2, 20))
-def test_what_is_kept_is_bounded_and_stands_for_nothing_later(places: list[Place], bound: int) -> None:
-    handed_out = HandedOut(bound)
-    exact = HandedOut()
-    for position, place in enumerate(places, start=1):
-        number = handed_out.note(place, position)
-        exact.note(place, position)
-        assert len(handed_out) <= bound + 1
+@given(st.lists(st.sampled_from([A, B, Ownership(3, 1, 1)]), max_size=60), st.integers(2, 20))
+def test_tracker_is_bounded_and_never_covers_later_messages(ownerships: list[Ownership], bound: int) -> None:
+    tracker = DeliveryTracker(bound)
+    exact = DeliveryTracker()
+    for position, ownership in enumerate(ownerships, start=1):
+        number = tracker.record(ownership, position)
+        exact.record(ownership, position)
+        assert len(tracker) <= bound + 1
         for earlier in range(number + 1):
             truth = exact.up_to(earlier)
-            found = handed_out.up_to(earlier)
+            found = tracker.up_to(earlier)
             assert all(found[each] <= truth[each] for each in found)
-        assert handed_out.up_to(number)[place] == position
+        assert tracker.up_to(number)[ownership] == position
 
 
-def test_a_share_is_even_and_never_nothing() -> None:
+def test_shared_prefetch_is_even_and_at_least_one() -> None:
     shared = SharedPrefetch(10)
     assert shared.per_segment == 10
-    shared.note("one", 4)
-    shared.note("two", 1)
+    shared.set_segment_count("one", 4)
+    shared.set_segment_count("two", 1)
     assert shared.per_segment == 2
-    shared.note("one", 40)
+    shared.set_segment_count("one", 40)
     assert shared.per_segment == 1
-    shared.note("one", 0)
+    shared.set_segment_count("one", 0)
     assert shared.per_segment == 10
     with pytest.raises(ValueError, match="at least 1"):
         Prefetch(0)
@@ -75,15 +77,15 @@ def owned() -> OwnedSegment:
 
 
 @pytest.mark.parametrize("make", [owned, lambda: QueueSegment(0)])
-def test_permits_follow_a_share_that_changes(make: Callable[[], OwnedSegment | QueueSegment]) -> None:
+def test_permits_follow_changing_limit(make: Callable[[], OwnedSegment | QueueSegment]) -> None:
     segment = make()
-    assert segment.first_permits(10) == 10
+    assert segment.initial_permits(10) == 10
     segment.owed_permits += 4
-    assert segment.take_permits(10) == 0  # not yet half
+    assert segment.take_permits(10) == 0  # less than half consumed
     segment.owed_permits += 1
     assert segment.take_permits(10) == 5
     segment.owed_permits += 6
-    assert segment.take_permits(4) == 0  # 4 are out still: others need the room
+    assert segment.take_permits(4) == 0  # 4 permits are still outstanding
     segment.owed_permits += 4
     assert segment.take_permits(4) == 4
-    assert segment.take_permits(10) == 6  # there is room again
+    assert segment.take_permits(10) == 6  # the limit was raised

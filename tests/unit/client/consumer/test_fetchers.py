@@ -1,4 +1,4 @@
-"""What the links of consumers send while no application asks for anything, to a scripted node."""
+"""Frames that fetchers send to a scripted node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from scalable.domain.errors import (
     SegmentNotOwned,
 )
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Ack,
@@ -61,11 +61,11 @@ from tests.unit.client.consumer.test_stream_receive_queue import (
     take,
 )
 
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 class ScriptedNode:
-    """One socket of a node, whose frames a test sends and receives."""
+    """The server side of one socket, driven by the test."""
 
     def __init__(self, frames: msgspec.json.Decoder[Frame]) -> None:
         self._frames = frames
@@ -90,24 +90,24 @@ class ScriptedNode:
             await (await self._open).send(frame if isinstance(frame, bytes) else encode(frame))
 
     async def receive(self) -> Frame:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             return decode(self._frames, await (await self._open).recv())
 
 
 @asynccontextmanager
 async def serving(node: ScriptedNode) -> AsyncIterator[str]:
     async with serve(node.serve, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
-        yield url_of(server)
+        yield server_url(server)
 
 
-def url_of(server: Server) -> str:
+def server_url(server: Server) -> str:
     (socket,) = server.sockets
     return f"http://127.0.0.1:{socket.getsockname()[1]}"
 
 
 @asynccontextmanager
-async def running(link: StreamFetcher | QueueFetcher) -> AsyncIterator[None]:
-    task = asyncio.create_task(link.run())
+async def running(fetcher: StreamFetcher | QueueFetcher) -> AsyncIterator[None]:
+    task = asyncio.create_task(fetcher.run())
     try:
         yield
     finally:
@@ -116,45 +116,46 @@ async def running(link: StreamFetcher | QueueFetcher) -> AsyncIterator[None]:
 
 
 class Consumer:
-    """An inbox that owns segment 0, and the link that fills it from a scripted node."""
+    """A receive queue that owns segment 0, and its fetcher."""
 
-    def __init__(self, url: str, owning: Callable[[AssignedSegment], OwnedSegment], *, prefetch: int) -> None:
-        self.inbox = StreamReceiveQueue(TOPIC, owning)
+    def __init__(
+        self, url: str, segment_factory: Callable[[AssignedSegment], OwnedSegment], *, prefetch: int
+    ) -> None:
+        self.receive_queue = StreamReceiveQueue(TOPIC, segment_factory)
         self.url = url
-        self.link = StreamFetcher(
+        self.fetcher = StreamFetcher(
             ServiceAddress(url, "token"),
             Membership("c", TOPIC, "group"),
-            inbox=self.inbox,
+            receive_queue=self.receive_queue,
             prefetch=Prefetch(prefetch),
-            changed=self._note,
+            on_change=self._notify,
         )
         self._changed = asyncio.Event()
         self.assign(generation=1)
 
-    def _note(self) -> None:
+    def _notify(self) -> None:
         self._changed.set()
 
     def assign(self, *, generation: int, releasing: tuple[int, ...] = ()) -> None:
-        """Take an assignment over, as a member does."""
         mine = msgspec.structs.replace(assigned(0), url=self.url)
-        self.inbox.apply(assignment(mine, generation=generation, releasing=releasing))
-        self.link.wake()
+        self.receive_queue.apply(assignment(mine, generation=generation, releasing=releasing))
+        self.fetcher.wake()
 
     async def until_received(self, position: int) -> None:
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while self.inbox.owned[BucketKey(0)].received < position:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while self.receive_queue.owned[BucketKey(0)].received < position:
                 self._changed.clear()
                 await self._changed.wait()
 
 
 @asynccontextmanager
 async def consuming(
-    owning: Callable[[AssignedSegment], OwnedSegment] = OwnedSegment, *, prefetch: int
+    segment_factory: Callable[[AssignedSegment], OwnedSegment] = OwnedSegment, *, prefetch: int
 ) -> AsyncIterator[tuple[ScriptedNode, Consumer]]:
     node = ScriptedNode(decoder(ConsumeClientFrame))
     async with serving(node) as url:
-        consumer = Consumer(url, owning, prefetch=prefetch)
-        async with running(consumer.link):
+        consumer = Consumer(url, segment_factory, prefetch=prefetch)
+        async with running(consumer.fetcher):
             assert await node.receive() == attach(prefetch)
             yield node, consumer
 
@@ -163,15 +164,15 @@ def attach(permits: int) -> Attach:
     return Attach(segment_id=0, generation=1, permits=permits, bucket=0)
 
 
-@pytest.mark.parametrize("owning", [OwnedSegment, OwnedBucket])
-async def test_what_is_delivered_twice_gives_its_permits_back_at_once(
-    owning: Callable[[AssignedSegment], OwnedSegment],
+@pytest.mark.parametrize("segment_factory", [OwnedSegment, OwnedBucket])
+async def test_duplicate_delivery_returns_permits(
+    segment_factory: Callable[[AssignedSegment], OwnedSegment],
 ) -> None:
-    async with consuming(owning, prefetch=1) as (node, consumer):
+    async with consuming(segment_factory, prefetch=1) as (node, consumer):
         await node.send(encode_delivery(delivery(0, 1)))
         await consumer.until_received(1)
-        assert offsets(take(consumer.inbox)) == [0]
-        consumer.link.wake()
+        assert offsets(take(consumer.receive_queue)) == [0]
+        consumer.fetcher.wake()
         flow = Flow(segment_id=0, permits=1, bucket=0)
         assert await node.receive() == flow
         for _ in range(3):
@@ -179,11 +180,11 @@ async def test_what_is_delivered_twice_gives_its_permits_back_at_once(
             assert await node.receive() == flow
 
 
-async def test_a_hand_over_that_is_called_off_at_once_brings_what_was_dropped_again() -> None:
+async def test_cancelled_handover_refetches_dropped_messages() -> None:
     async with consuming(prefetch=10) as (node, consumer):
         await node.send(encode_delivery(delivery(0, 4)))
         await consumer.until_received(4)
-        consumer.inbox.next_message()
+        consumer.receive_queue.next_message()
         consumer.assign(generation=2, releasing=(0,))
         consumer.assign(generation=3)
         assert await node.receive() == Detach(segment_id=0, bucket=0)
@@ -191,23 +192,23 @@ async def test_a_hand_over_that_is_called_off_at_once_brings_what_was_dropped_ag
         assert await node.receive() == attach(10)
         await node.send(encode_delivery(delivery(0, 6)))
         await consumer.until_received(6)
-        assert offsets(take(consumer.inbox)) == [1, 2, 3, 4, 5]
+        assert offsets(take(consumer.receive_queue)) == [1, 2, 3, 4, 5]
 
 
-async def test_a_refused_attachment_is_tried_again() -> None:
+async def test_rejected_attach_is_retried() -> None:
     async with consuming(prefetch=10) as (node, _):
-        refusal = error_frame(SegmentNotOwned(consumer="c", segment_id=0), segment_id=0)
-        await node.send(refusal, Detached(segment_id=0, generation=1))
+        error = error_frame(SegmentNotOwned(consumer="c", segment_id=0), segment_id=0)
+        await node.send(error, Detached(segment_id=0, generation=1))
         assert await node.receive() == attach(10)
 
 
-async def test_a_refused_acknowledgement_is_sent_again_and_skips_nothing() -> None:
+async def test_rejected_ack_is_resent() -> None:
     async with consuming(prefetch=2) as (node, consumer):
         await node.send(encode_delivery(delivery(0, 1)))
         await consumer.until_received(1)
-        take(consumer.inbox)
-        consumer.inbox.acknowledge(0, 1)
-        consumer.link.wake()
+        take(consumer.receive_queue)
+        consumer.receive_queue.acknowledge(0, 1)
+        consumer.fetcher.wake()
         ack = Ack(segment_id=0, generation=1, position=1)
         assert await node.receive() == ack
         assert await node.receive() == Flow(segment_id=0, permits=1, bucket=0)
@@ -220,65 +221,63 @@ async def test_a_refused_acknowledgement_is_sent_again_and_skips_nothing() -> No
 
 @asynccontextmanager
 async def queueing() -> AsyncIterator[tuple[ScriptedNode, QueueFetcher, QueueReceiveQueue]]:
-    """A queue's link that attached segment 0 with one permit, and was delivered one message."""
+    """Run a queue fetcher that has attached segment 0 with one permit and received one message."""
     node, changed = ScriptedNode(decoder(QueueClientFrame)), asyncio.Event()
-    inbox = queue.inbox_of(0)
+    receive_queue = queue.make_queue(0)
     async with serving(node) as url:
-        link = QueueFetcher(
+        fetcher = QueueFetcher(
             ServiceAddress(url, "token"),
             Membership("c", TOPIC, "queue"),
-            inbox=inbox,
+            receive_queue=receive_queue,
             prefetch=Prefetch(1),
             ack_timeout_seconds=None,
             socket=0,
-            changed=changed.set,
+            on_change=changed.set,
         )
-        async with running(link):
+        async with running(fetcher):
             assert isinstance(await node.receive(), QueueAttach)
             await node.send(encode_queue_delivery(queue.delivery((0, 1, 1))))
-            await until_waiting(inbox, changed)
-            yield node, link, inbox
+            await until_waiting(receive_queue, changed)
+            yield node, fetcher, receive_queue
 
 
-async def test_a_queue_message_that_is_delivered_twice_gives_its_permit_back_at_once() -> None:
-    async with queueing() as (node, link, inbox):
-        (message,) = queue.take(inbox, asyncio.get_running_loop().time())
-        inbox.acknowledge(message)
-        link.wake()
+async def test_duplicate_queue_delivery_returns_permit() -> None:
+    async with queueing() as (node, fetcher, receive_queue):
+        (message,) = queue.take(receive_queue, asyncio.get_running_loop().time())
+        receive_queue.acknowledge(message)
+        fetcher.wake()
         assert isinstance(await node.receive(), QueueAck)
         for _ in range(3):
             assert await node.receive() == QueueFlow(segment_id=0, permits=1)
             await node.send(encode_queue_delivery(queue.delivery((0, 1, 2))))
 
 
-async def test_an_attachment_that_the_node_ended_leaves_nothing_to_hand_out() -> None:
-    async with queueing() as (node, _, inbox):
+async def test_server_detach_discards_prefetched_messages() -> None:
+    async with queueing() as (node, _, receive_queue):
         await node.send(Detached(segment_id=0))
         assert isinstance(await node.receive(), QueueAttach)
-        assert not inbox.waiting_count
+        assert not receive_queue.waiting_count
 
 
-@pytest.mark.parametrize("known", [True, False], ids=["told-here-first", "told-by-the-watch-first"])
-async def test_the_end_of_a_pruned_segment_is_nothing_to_warn_of(
-    known: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("known", [True, False], ids=["fetcher-first", "watch-first"])
+async def test_pruned_segment_logs_no_warning(known: bool, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
-    async with queueing() as (node, link, inbox):
-        inbox.set_segments([0, 1])
-        link.wake()
+    async with queueing() as (node, fetcher, receive_queue):
+        receive_queue.set_segments([0, 1])
+        fetcher.wake()
         assert isinstance(await node.receive(), QueueAttach)
         if not known:
-            inbox.set_segments([1])
+            receive_queue.set_segments([1])
         await node.send(error_frame(SegmentNotFound(segment_id=0), segment_id=0), Detached(segment_id=0))
         await node.send(error_frame(Internal(reference="r"), segment_id=1), Detached(segment_id=1))
         assert isinstance(await node.receive(), QueueAttach)
-        assert list(inbox.segments) == [1]
+        assert list(receive_queue.segments) == [1]
     own = [record for record in caplog.records if record.name == "scalable.client"]
     assert [(record.levelname, "segment 1" in record.message) for record in own] == [("WARNING", True)]
 
 
 @pytest.mark.parametrize(
-    ("refusal", "levels"),
+    ("error", "levels"),
     [
         (GenerationSuperseded(segment_id=0, generation=1, current_generation=2), []),
         (SegmentNotOwned(consumer="c", segment_id=0), []),
@@ -286,17 +285,17 @@ async def test_the_end_of_a_pruned_segment_is_nothing_to_warn_of(
     ],
     ids=["superseded", "not-owned", "internal"],
 )
-def test_what_a_hand_over_overtook_is_nothing_to_warn_of(
-    refusal: ScalableError, levels: list[str], caplog: pytest.LogCaptureFixture
+def test_handover_race_logs_no_warning(
+    error: ScalableError, levels: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
     consumer = AsyncStreamConsumer("http://node", TOPIC, "group", "token")
-    consumer._refused(error_frame(refusal, segment_id=0))
+    consumer._on_error(error_frame(error, segment_id=0))
     assert [record.levelname for record in caplog.records] == levels
 
 
-async def until_waiting(inbox: QueueReceiveQueue, changed: asyncio.Event) -> None:
-    async with asyncio.timeout(PATIENCE_SECONDS):
-        while not inbox.waiting_count:
+async def until_waiting(receive_queue: QueueReceiveQueue, changed: asyncio.Event) -> None:
+    async with asyncio.timeout(TIMEOUT_SECONDS):
+        while not receive_queue.waiting_count:
             changed.clear()
             await changed.wait()

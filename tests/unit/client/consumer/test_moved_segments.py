@@ -1,4 +1,4 @@
-"""A segment that the controller names at another node: what the former one still has leaps over nothing."""
+"""No message is skipped when a segment moves to another node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Ack,
     AssignedSegment,
     Attach,
@@ -29,7 +29,7 @@ from scalable.wire.frames.control import (
     decoder,
     encode_delivery,
 )
-from tests.unit.client.consumer.test_fetchers import PATIENCE_SECONDS, ScriptedNode, running, serving
+from tests.unit.client.consumer.test_fetchers import TIMEOUT_SECONDS, ScriptedNode, running, serving
 from tests.unit.client.consumer.test_stream_receive_queue import (
     TOPIC,
     assigned,
@@ -39,90 +39,92 @@ from tests.unit.client.consumer.test_stream_receive_queue import (
     take,
 )
 
-Owning = Callable[[AssignedSegment], OwnedSegment]
-KINDS: dict[str, Owning] = {
+SegmentFactory = Callable[[AssignedSegment], OwnedSegment]
+KINDS: dict[str, SegmentFactory] = {
     "stream": OwnedSegment,
     "key-shared": OwnedBucket,
-    "checkpoint": lambda one: CheckpointSegment(one, lambda note: pytest.fail(f"nothing was pruned: {note}")),
+    "checkpoint": lambda one: CheckpointSegment(
+        one, lambda skipped: pytest.fail(f"nothing was pruned: {skipped}")
+    ),
 }
 DETACH, DETACHED = Detach(segment_id=0, bucket=0), Detached(segment_id=0, generation=1)
 
 
-class Roaming:
-    """An inbox that owns segment 0 at one of two scripted nodes, and a link to each."""
+class TwoNodeConsumer:
+    """A receive queue that owns segment 0, with a fetcher for each of two nodes."""
 
-    def __init__(self, urls: list[str], owning: Owning) -> None:
-        self.inbox, self.urls = StreamReceiveQueue(TOPIC, owning), urls
+    def __init__(self, urls: list[str], segment_factory: SegmentFactory) -> None:
+        self.receive_queue, self.urls = StreamReceiveQueue(TOPIC, segment_factory), urls
         self._changed = asyncio.Event()
-        self.links = [self._link(url) for url in urls]
+        self.fetchers = [self._make_fetcher(url) for url in urls]
         self.move_to(0)
 
-    def _link(self, url: str) -> StreamFetcher:
+    def _make_fetcher(self, url: str) -> StreamFetcher:
         return StreamFetcher(
             ServiceAddress(url, "token"),
             Membership("c", TOPIC, "group"),
-            inbox=self.inbox,
+            receive_queue=self.receive_queue,
             prefetch=Prefetch(100),
-            changed=self._changed.set,
+            on_change=self._changed.set,
         )
 
     def move_to(self, node: int, *, generation: int = 1) -> None:
-        """Hear from the controller that the segment is at this node."""
+        """Apply an assignment that places the segment on `node`."""
         segment = msgspec.structs.replace(assigned(0, generation=generation), url=self.urls[node])
-        self.inbox.apply(assignment(segment))
-        for link in self.links:
-            link.wake()
+        self.receive_queue.apply(assignment(segment))
+        for fetcher in self.fetchers:
+            fetcher.wake()
 
-    async def until(self, holds: Callable[[OwnedSegment], bool]) -> None:
-        """Wait for what frames make of the segment."""
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while not holds(self.inbox.owned[BucketKey(0)]):
+    async def until(self, predicate: Callable[[OwnedSegment], bool]) -> None:
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while not predicate(self.receive_queue.owned[BucketKey(0)]):
                 self._changed.clear()
                 await self._changed.wait()
 
     async def until_received(self, position: int) -> None:
-        """Wait until everything below a position has come."""
-        await self.until(lambda held: held.received >= position)
+        await self.until(lambda segment: segment.received >= position)
 
 
 @asynccontextmanager
-async def roaming(owning: Owning) -> AsyncIterator[tuple[ScriptedNode, ScriptedNode, Roaming]]:
+async def two_nodes(
+    segment_factory: SegmentFactory,
+) -> AsyncIterator[tuple[ScriptedNode, ScriptedNode, TwoNodeConsumer]]:
     one, other = nodes = [ScriptedNode(decoder(ConsumeClientFrame)) for _ in range(2)]
     async with AsyncExitStack() as stack:
         urls = [await stack.enter_async_context(serving(node)) for node in nodes]
-        consumer = Roaming(urls, owning)
-        for link in consumer.links:
-            await stack.enter_async_context(running(link))
+        consumer = TwoNodeConsumer(urls, segment_factory)
+        for fetcher in consumer.fetchers:
+            await stack.enter_async_context(running(fetcher))
         assert isinstance(await one.receive(), Attach)
         yield one, other, consumer
 
 
-@pytest.mark.parametrize("owning", KINDS.values(), ids=KINDS)
-async def test_what_was_dropped_while_acknowledgements_were_refused_comes_from_the_next_node(
-    owning: Owning,
+@pytest.mark.parametrize("segment_factory", KINDS.values(), ids=KINDS)
+async def test_messages_dropped_while_suspended_come_from_new_node(
+    segment_factory: SegmentFactory,
 ) -> None:
-    async with roaming(owning) as (one, other, consumer):
+    async with two_nodes(segment_factory) as (one, other, consumer):
         await one.send(encode_delivery(delivery(0, 2)))
         await consumer.until_received(2)
         await one.send(error_frame(Internal(reference="r"), segment_id=0))
-        await consumer.until(lambda held: held.has_gap)
+        await consumer.until(lambda segment: segment.has_gap)
         await one.send(encode_delivery(delivery(2, 2)))
         consumer.move_to(1)
         assert await one.receive() == DETACH
-        await one.send(encode_delivery(delivery(4, 2)))  # it was on its way
+        await one.send(encode_delivery(delivery(4, 2)))  # already in flight
         await one.send(Skipped(segment_id=0, bucket=0, position=6, generation=1))
         await one.send(EndOfSegment(segment_id=0, end_offset=6, generation=1), DETACHED)
         assert isinstance(await other.receive(), Attach)
         await other.send(encode_delivery(delivery(0, 4)), encode_delivery(delivery(4, 2)))
         await consumer.until_received(6)
-        assert offsets(take(consumer.inbox)) == [0, 1, 2, 3, 4, 5]
+        assert offsets(take(consumer.receive_queue)) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("owning", KINDS.values(), ids=KINDS)
-async def test_a_segment_that_comes_back_is_attached_anew_behind_the_end_of_the_former_attachment(
-    owning: Owning,
+@pytest.mark.parametrize("segment_factory", KINDS.values(), ids=KINDS)
+async def test_returning_segment_reattaches_after_detach(
+    segment_factory: SegmentFactory,
 ) -> None:
-    async with roaming(owning) as (one, other, consumer):
+    async with two_nodes(segment_factory) as (one, other, consumer):
         await one.send(encode_delivery(delivery(0, 2)))
         await consumer.until_received(2)
         consumer.move_to(1)
@@ -130,34 +132,34 @@ async def test_a_segment_that_comes_back_is_attached_anew_behind_the_end_of_the_
         assert isinstance(await other.receive(), Attach)
         consumer.move_to(0)
         assert await other.receive() == DETACH
-        await one.send(encode_delivery(delivery(4, 2)))  # of the former attachment, behind what was dropped
+        await one.send(encode_delivery(delivery(4, 2)))  # from the old attachment, after a gap
         await other.send(encode_delivery(delivery(6, 2)), DETACHED)
         await one.send(DETACHED)
         assert isinstance(await one.receive(), Attach)
         await one.send(encode_delivery(delivery(2, 4)))
         await consumer.until_received(6)
-        assert offsets(take(consumer.inbox)) == [0, 1, 2, 3, 4, 5]
+        assert offsets(take(consumer.receive_queue)) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("owning", KINDS.values(), ids=KINDS)
-async def test_who_owns_it_anew_at_the_former_node_need_not_wait_for_the_end_there(owning: Owning) -> None:
-    async with roaming(owning) as (one, other, consumer):
+@pytest.mark.parametrize("segment_factory", KINDS.values(), ids=KINDS)
+async def test_new_generation_attaches_without_waiting_for_detach(segment_factory: SegmentFactory) -> None:
+    async with two_nodes(segment_factory) as (one, other, consumer):
         consumer.move_to(1)
         assert await one.receive() == DETACH
         assert isinstance(await other.receive(), Attach)
-        consumer.move_to(0, generation=2)  # a seek, and a leader that came back, in one push
+        consumer.move_to(0, generation=2)  # a seek and a move in one assignment
         attach = await one.receive()
         assert isinstance(attach, Attach)
         assert attach.generation == 2
         await one.send(DETACHED, encode_delivery(delivery(0, 2, generation=2)))
         await consumer.until_received(2)
-        assert offsets(take(consumer.inbox)) == [0, 1]
+        assert offsets(take(consumer.receive_queue)) == [0, 1]
 
 
-class Slow:
-    """A connection that waits for room, while the controller names the segment at the other node."""
+class SlowConnection:
+    """A connection on which the segment moves to the other node during each send."""
 
-    def __init__(self, consumer: Roaming) -> None:
+    def __init__(self, consumer: TwoNodeConsumer) -> None:
         self._consumer, self.sent = consumer, list[object]()
 
     async def send(self, frame: object) -> None:
@@ -165,27 +167,27 @@ class Slow:
         self._consumer.move_to(1)
 
 
-async def test_what_moves_while_a_frame_waits_for_room_is_not_attached_at_the_former_node() -> None:
-    consumer = Roaming(["http://one", "http://other"], OwnedSegment)
-    consumer.inbox.deliver(delivery(0, 2))
-    take(consumer.inbox)
-    consumer.inbox.acknowledge(0, 2)
-    slow, held = Slow(consumer), consumer.inbox.owned[BucketKey(0)]
-    await consumer.links[0]._attend(slow, held)  # type: ignore[arg-type]
+async def test_segment_moved_during_send_is_not_attached() -> None:
+    consumer = TwoNodeConsumer(["http://one", "http://other"], OwnedSegment)
+    consumer.receive_queue.deliver(delivery(0, 2))
+    take(consumer.receive_queue)
+    consumer.receive_queue.acknowledge(0, 2)
+    slow, segment = SlowConnection(consumer), consumer.receive_queue.owned[BucketKey(0)]
+    await consumer.fetchers[0]._sync_segment(slow, segment)  # type: ignore[arg-type]
     assert slow.sent == [Ack(segment_id=0, generation=1, position=2)]
-    assert not held.attached
+    assert not segment.attached
 
 
-async def test_an_error_of_the_former_node_does_not_hold_up_the_next_one() -> None:
-    async with roaming(OwnedSegment) as (one, other, consumer):
+async def test_old_nodes_error_does_not_suspend_segment() -> None:
+    async with two_nodes(OwnedSegment) as (one, other, consumer):
         await one.send(encode_delivery(delivery(0, 1)))
         await consumer.until_received(1)
-        take(consumer.inbox)
+        take(consumer.receive_queue)
         consumer.move_to(1)
         assert await one.receive() == DETACH
         await one.send(error_frame(Internal(reference="r"), segment_id=0), DETACHED)
         assert isinstance(await other.receive(), Attach)
-        consumer.inbox.acknowledge(0, 1)
-        consumer.links[1].wake()
+        consumer.receive_queue.acknowledge(0, 1)
+        consumer.fetchers[1].wake()
         assert await other.receive() == Ack(segment_id=0, generation=1, position=1)
-        assert not consumer.inbox.owned[BucketKey(0)].refused
+        assert not consumer.receive_queue.owned[BucketKey(0)].suspended

@@ -1,4 +1,4 @@
-"""The producer's outbox against a model server: nothing lost, doubled or out of order."""
+"""Simulations of the message accumulator against a model server."""
 
 from __future__ import annotations
 
@@ -11,35 +11,37 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.client.producer.accumulator import MessageAccumulator, Settled
+from scalable.client.producer.accumulator import MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId
 from scalable.client.producer.validation import MessageLimits, make_entry
 from scalable.client.watch.topology import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.topics.operations import OperationKind
-from scalable.wire.frames.control import SegmentFrame
+from scalable.wire.frames import SegmentFrame
 from tests.support.client.server_model import ModelServer
 
 KEYS = [f"key-{number}" for number in range(24)]
 
 
-class World:
-    """An outbox, a server, a wire between them that can be cut, and a layout that arrives late."""
+class Simulation:
+    """An accumulator and a model server, with an unreliable connection and delayed layout updates."""
 
     def __init__(self, seed: int, permits: int = 8) -> None:
         self.random = Random(seed)
         self.server = ModelServer()
-        self.outbox = MessageAccumulator(BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0))
+        self.accumulator = MessageAccumulator(
+            BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0)
+        )
         self.routes = self.server.topology()
-        self.outbox.set_topology(self.routes)
+        self.accumulator.set_topology(self.routes)
         self.permits = permits
         self.to_server: deque[Batch] = deque()
         self.to_client: deque[tuple[Batch, int | ScalableError]] = deque()
         self.sent: dict[str | None, list[bytes]] = {}
-        self.settled: Counter[bytes] = Counter()
-        self.told = self.random.choice([0.0, 0.5, 1.0])
-        self.told_late: list[Topology] = []
+        self.completed: Counter[bytes] = Counter()
+        self.successor_hint_rate = self.random.choice([0.0, 0.5, 1.0])
+        self.delayed_layouts: list[Topology] = []
         self.now = 0.0
         self.number = 0
 
@@ -49,79 +51,81 @@ class World:
         self.number += 1
         self.sent.setdefault(key, []).append(value)
         hash16 = 0 if key is None else segment_hash(key_hash(key))
-        self.outbox.add(Entry(key=key, value=value, hash16=hash16, added_at=self.now))
+        self.accumulator.add(Entry(key=key, value=value, hash16=hash16, added_at=self.now))
 
     def take(self) -> None:
-        batch = self.outbox.take(self.now, self.permits)
+        batch = self.accumulator.take(self.now, self.permits)
         if batch is not None:
             self.to_server.append(batch)
-        assert self.outbox.in_flight_count <= self.permits
+        assert self.accumulator.in_flight_count <= self.permits
 
     def serve(self) -> None:
         if self.to_server:
             batch = self.to_server.popleft()
             self.to_client.append((batch, self.server.publish(batch)))
 
-    def answer(self) -> None:
+    def reply(self) -> None:
         if self.to_client:
-            batch, answer = self.to_client.popleft()
-            self._note(self._settle(batch, answer))
+            batch, reply = self.to_client.popleft()
+            self._record(self._handle_reply(batch, reply))
 
-    def _settle(self, batch: Batch, answer: int | ScalableError) -> list[Settled]:
-        if isinstance(answer, int):
-            return self.outbox.on_receipt(batch.segment_id, batch.request_id, answer, duplicate=answer < 0)
-        body = answer.to_json()
-        settled = self.outbox.on_refused(batch.segment_id, batch.request_id, answer.code, body, self.now)
-        if isinstance(answer, SegmentTerminated) and self.random.random() < self.told:
-            successors = msgspec.convert(answer.successors, list[SegmentFrame])
-            self._route_by(with_successors(self.routes, answer.epoch, successors))
-        return settled
+    def _handle_reply(self, batch: Batch, reply: int | ScalableError) -> list[SendResult]:
+        if isinstance(reply, int):
+            return self.accumulator.on_receipt(batch.segment_id, batch.request_id, reply, duplicate=reply < 0)
+        body = reply.to_json()
+        completed = self.accumulator.on_send_error(
+            batch.segment_id, batch.request_id, reply.code, body, self.now
+        )
+        if isinstance(reply, SegmentTerminated) and self.random.random() < self.successor_hint_rate:
+            successors = msgspec.convert(reply.successors, list[SegmentFrame])
+            self._route_by(with_successors(self.routes, reply.epoch, successors))
+        return completed
 
     def _route_by(self, topology: Topology | None) -> None:
         if topology is not None and topology.epoch >= self.routes.epoch:
             self.routes = topology
-            self.outbox.set_topology(topology)
+            self.accumulator.set_topology(topology)
 
-    def _note(self, outcomes: list[Settled]) -> None:
-        for settled in outcomes:
-            assert isinstance(settled.result, MessageId)
-            self.settled[settled.entry.value] += 1
+    def _record(self, outcomes: list[SendResult]) -> None:
+        for completed in outcomes:
+            assert isinstance(completed.result, MessageId)
+            self.completed[completed.entry.value] += 1
 
-    def reshape(self) -> None:
+    def change_layout(self) -> None:
         active = [segment.segment_id for segment in self.server.layout.active]
         if len(active) > 1 and self.random.random() < 0.5:
             at = self.random.randrange(len(active) - 1)
-            self.server.reshape(OperationKind.MERGE, active[at : at + self.random.choice([2, 3])])
+            self.server.change_layout(OperationKind.MERGE, active[at : at + self.random.choice([2, 3])])
         elif len(active) < 8:
-            self.server.reshape(OperationKind.SPLIT, [self.random.choice(active)])
+            self.server.change_layout(OperationKind.SPLIT, [self.random.choice(active)])
 
-    def learn(self) -> None:
-        """The watch tells a layout, of now or of a while ago."""
-        self.told_late.append(self.server.topology())
-        late = self.random.randrange(len(self.told_late))
-        self._route_by(self.told_late[late])
-        del self.told_late[: late + 1]
+    def update_layout(self) -> None:
+        """Deliver a current or stale layout, as the watch would."""
+        self.delayed_layouts.append(self.server.topology())
+        late = self.random.randrange(len(self.delayed_layouts))
+        self._route_by(self.delayed_layouts[late])
+        del self.delayed_layouts[: late + 1]
 
-    def cut_wire(self) -> None:
-        """Some of what was sent is still processed by the server, none of the answers arrives."""
+    def disconnect(self) -> None:
+        """Drop the connection. The server processes some in-flight batches, but all responses are lost."""
         for _ in range(self.random.randint(0, len(self.to_server))):
             self.serve()
         self.to_server.clear()
         self.to_client.clear()
         self.server.broken.clear()
-        self.outbox.on_connection_lost()
+        self.accumulator.on_connection_lost()
 
     def finish(self) -> None:
-        """Let everything happen until nothing is left; a stuck outbox fails."""
+        """Run until every entry has completed, or fail if the accumulator is stuck."""
         self._route_by(self.server.topology())
         for _ in range(20_000):
             self.now += 0.1
             self.take()
             self.serve()
-            self.answer()
-            if sum(self.settled.values()) == self.number:
+            self.reply()
+            if sum(self.completed.values()) == self.number:
                 return
-        raise AssertionError(f"{self.number - sum(self.settled.values())} entries are stuck")
+        raise AssertionError(f"{self.number - sum(self.completed.values())} entries are stuck")
 
     def check(self) -> None:
         stored = self.server.stored()
@@ -131,33 +135,33 @@ class World:
                 assert sorted(stored[None]) == sorted(values)
             else:
                 assert stored[key] == values, key
-        assert set(self.settled.values()) <= {1}
+        assert set(self.completed.values()) <= {1}
 
 
 STEPS = {
-    World.add: 30,
-    World.take: 12,
-    World.serve: 12,
-    World.answer: 12,
-    World.reshape: 2,
-    World.learn: 2,
-    World.cut_wire: 1,
+    Simulation.add: 30,
+    Simulation.take: 12,
+    Simulation.serve: 12,
+    Simulation.reply: 12,
+    Simulation.change_layout: 2,
+    Simulation.update_layout: 2,
+    Simulation.disconnect: 1,
 }
 
 
 @settings(max_examples=300, deadline=None)
-@given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), most_records=st.integers(1, 5))
-def test_nothing_is_lost_doubled_or_out_of_order(seed: int, steps: int, most_records: int) -> None:
-    world = World(seed)
-    world.server.most_records = most_records
-    for step in world.random.choices(list(STEPS), weights=list(STEPS.values()), k=steps):
-        step(world)
-    world.finish()
-    world.check()
+@given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), max_records=st.integers(1, 5))
+def test_no_loss_duplicates_or_reordering(seed: int, steps: int, max_records: int) -> None:
+    sim = Simulation(seed)
+    sim.server.max_records = max_records
+    for step in sim.random.choices(list(STEPS), weights=list(STEPS.values()), k=steps):
+        step(sim)
+    sim.finish()
+    sim.check()
 
 
-class NumberedWorld(World):
-    """The application numbers its messages, with gaps; it dies and sends again what it saw no answer for."""
+class ExplicitSequenceSimulation(Simulation):
+    """An application that sets sequence ids, crashes and resends its unconfirmed messages."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -177,109 +181,111 @@ class NumberedWorld(World):
         key, value, sequence, due_ms = message
         entry = make_entry(key, value, handle=None, limits=MessageLimits(100, 1_000), sequence=sequence)
         entry.added_at, entry.deliver_at_ms = self.now, due_ms
-        self.outbox.add(entry)
+        self.accumulator.add(entry)
 
     def take(self) -> None:
         super().take()
         if self.to_server:
             assert len({entry.deliver_at_ms for entry in self.to_server[-1].entries}) == 1
 
-    def die(self) -> None:
-        self.cut_wire()
-        self.outbox = MessageAccumulator(BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0))
+    def crash(self) -> None:
+        self.disconnect()
+        self.accumulator = MessageAccumulator(
+            BatchLimits(max_records=5, max_bytes=1 << 20, linger_seconds=0.0)
+        )
         self.routes = self.server.topology()
-        self.outbox.set_topology(self.routes)
+        self.accumulator.set_topology(self.routes)
         for message in self.log:
-            if not self.settled[message[1]]:
+            if not self.completed[message[1]]:
                 self._put(message)
 
 
 @settings(max_examples=300, deadline=None)
-@given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), most_records=st.integers(1, 5))
-def test_numbers_of_the_application_survive_its_death(seed: int, steps: int, most_records: int) -> None:
-    world = NumberedWorld(seed)
-    world.server.most_records = most_records
-    weights: dict[Callable[..., None], int] = {**STEPS, NumberedWorld.die: 1}
-    for step in world.random.choices(list(weights), weights=list(weights.values()), k=steps):
-        getattr(world, step.__name__)()
-    world.finish()
-    world.check()
+@given(seed=st.integers(0, 2**32), steps=st.integers(1, 600), max_records=st.integers(1, 5))
+def test_explicit_sequence_ids_survive_crashes(seed: int, steps: int, max_records: int) -> None:
+    sim = ExplicitSequenceSimulation(seed)
+    sim.server.max_records = max_records
+    weights: dict[Callable[..., None], int] = {**STEPS, ExplicitSequenceSimulation.crash: 1}
+    for step in sim.random.choices(list(weights), weights=list(weights.values()), k=steps):
+        getattr(sim, step.__name__)()
+    sim.finish()
+    sim.check()
 
 
-def test_a_seal_under_full_flight_costs_no_more_than_one_refusal_per_batch() -> None:
-    world = World(seed=7, permits=64)
-    world.told = 0.0
+def test_seal_rejects_each_in_flight_batch_once() -> None:
+    sim = Simulation(seed=7, permits=64)
+    sim.successor_hint_rate = 0.0
     for _ in range(500):
-        world.add()
+        sim.add()
     for _ in range(64):
-        world.take()
-    world.server.reshape(OperationKind.SPLIT, [0])
-    refused = 0
-    while world.to_server:
-        world.serve()
-        refused += isinstance(world.to_client[-1][1], ScalableError)
-        world.answer()
-    assert refused == 64
-    assert world.outbox.take(world.now, 64) is None, "nothing is sent before the new layout is known"
-    world.finish()
-    world.check()
+        sim.take()
+    sim.server.change_layout(OperationKind.SPLIT, [0])
+    rejected = 0
+    while sim.to_server:
+        sim.serve()
+        rejected += isinstance(sim.to_client[-1][1], ScalableError)
+        sim.reply()
+    assert rejected == 64
+    assert sim.accumulator.take(sim.now, 64) is None, "nothing is sent before the new layout is known"
+    sim.finish()
+    sim.check()
 
 
-def test_a_message_that_a_seal_refused_is_new_wherever_it_goes() -> None:
-    """Another producer of the name stored a higher number there: its mark says nothing of this message."""
-    world = World(seed=3)
-    world.add()
-    world.take()
-    world.server.reshape(OperationKind.SPLIT, [0])
-    world.serve()
-    world.answer()
-    world.learn()
-    batch = world.outbox.take(world.now, 8)
+def test_duplicate_receipt_after_seal_is_name_conflict() -> None:
+    """A rejected message was never stored, so only another producer can have used its sequence id."""
+    sim = Simulation(seed=3)
+    sim.add()
+    sim.take()
+    sim.server.change_layout(OperationKind.SPLIT, [0])
+    sim.serve()
+    sim.reply()
+    sim.update_layout()
+    batch = sim.accumulator.take(sim.now, 8)
     assert batch is not None
     with pytest.raises(StreamBroken):
-        world.outbox.on_receipt(batch.segment_id, batch.request_id, -1, duplicate=True)
+        sim.accumulator.on_receipt(batch.segment_id, batch.request_id, -1, duplicate=True)
 
 
-def test_what_may_be_stored_is_not_sent_again_among_numbers_of_another_producer() -> None:
-    world = World(seed=3)
-    world.add()
-    world.outbox.check_stored(10**6)  # nothing is in doubt
-    world.take()
-    world.outbox.on_connection_lost()
-    world.outbox.check_stored(0)
+def test_uncertain_batch_is_not_retried_after_name_conflict() -> None:
+    sim = Simulation(seed=3)
+    sim.add()
+    sim.accumulator.check_name_conflict(10**6)  # nothing has been sent yet
+    sim.take()
+    sim.accumulator.on_connection_lost()
+    sim.accumulator.check_name_conflict(0)
     with pytest.raises(StreamBroken):
-        world.outbox.check_stored(1)
+        sim.accumulator.check_name_conflict(1)
 
 
 @pytest.mark.parametrize("code", ["unavailable", "internal"])
-def test_what_was_stored_with_a_batch_whose_commit_nobody_heard_of_is_a_duplicate(code: str) -> None:
-    """The server stores a group by one commit, and names the error for the first batch of it only."""
-    world = World(seed=3)
+def test_uncertain_group_commit_accepts_duplicate_receipts(code: str) -> None:
+    """The server reports the cause of a failed group commit only for the first batch."""
+    sim = Simulation(seed=3)
     for _ in range(11):
-        world.add()
-    first, second = world.outbox.take(0.0, 8), world.outbox.take(0.0, 8)
+        sim.add()
+    first, second = sim.accumulator.take(0.0, 8), sim.accumulator.take(0.0, 8)
     assert first is not None
     assert second is not None
-    world.outbox.on_refused(0, first.request_id, code, {"fields": {}}, 0.0)
-    world.outbox.on_refused(0, second.request_id, "stream_broken", {"fields": {"problem": code}}, 0.0)
+    sim.accumulator.on_send_error(0, first.request_id, code, {"fields": {}}, 0.0)
+    sim.accumulator.on_send_error(0, second.request_id, "stream_broken", {"fields": {"problem": code}}, 0.0)
     for batch in (first, second):
-        assert world.outbox.take(60.0, 8) is batch
-        settled = world.outbox.on_receipt(0, batch.request_id, 0, duplicate=True)
-        assert [one.entry for one in settled] == batch.entries
+        assert sim.accumulator.take(60.0, 8) is batch
+        completed = sim.accumulator.on_receipt(0, batch.request_id, 0, duplicate=True)
+        assert [one.entry for one in completed] == batch.entries
 
 
 @pytest.mark.parametrize("count", [1, 4])
 def test_keyless_messages_are_spread_evenly_in_full_batches(count: int) -> None:
-    world = World(seed=1)
-    while len(world.server.layout.active) < count:
-        world.server.reshape(OperationKind.SPLIT, [world.server.layout.active[0].segment_id])
-    world.learn()
+    sim = Simulation(seed=1)
+    while len(sim.server.layout.active) < count:
+        sim.server.change_layout(OperationKind.SPLIT, [sim.server.layout.active[0].segment_id])
+    sim.update_layout()
     for number in range(200):
-        world.outbox.add(Entry(key=None, value=str(number).encode(), hash16=0))
-    world.sent[None] = [str(number).encode() for number in range(200)]
-    world.number = 200
+        sim.accumulator.add(Entry(key=None, value=str(number).encode(), hash16=0))
+    sim.sent[None] = [str(number).encode() for number in range(200)]
+    sim.number = 200
     batches = []
-    while (batch := world.outbox.take(0.0, 1_000)) is not None:
+    while (batch := sim.accumulator.take(0.0, 1_000)) is not None:
         batches.append(batch)
     per_segment = Counter(batch.segment_id for batch in batches)
     assert len(per_segment) == count
@@ -287,34 +293,34 @@ def test_keyless_messages_are_spread_evenly_in_full_batches(count: int) -> None:
     assert all(len(batch.entries) == 5 for batch in batches)
 
 
-def test_only_a_single_message_is_given_up_as_too_large_a_batch() -> None:
-    world = World(seed=3)
+def test_oversized_batch_is_split_before_failing() -> None:
+    sim = Simulation(seed=3)
     for _ in range(5):
-        world.add()
+        sim.add()
     body = BatchTooLarge(size_bytes=2, limit_bytes=1).to_json()
     sizes = []
-    while (batch := world.outbox.take(0.0, 8)) is not None:
+    while (batch := sim.accumulator.take(0.0, 8)) is not None:
         sizes.append(len(batch.entries))
-        failed = world.outbox.on_refused(0, batch.request_id, "batch_too_large", body, 0.0)
+        failed = sim.accumulator.on_send_error(0, batch.request_id, "batch_too_large", body, 0.0)
         assert [one.entry for one in failed] == (batch.entries if len(batch.entries) == 1 else [])
         assert all(isinstance(one.result, BatchTooLarge) for one in failed)
     assert max(sizes) > 2
-    assert sizes.count(1) == 5, "each is sent alone before it is given up"
+    assert sizes.count(1) == 5, "each message is tried alone before it fails"
 
 
-def test_a_batch_that_can_never_be_stored_fails_alone() -> None:
-    world = World(seed=3)
+def test_invalid_batch_does_not_fail_later_batches() -> None:
+    sim = Simulation(seed=3)
     for _ in range(11):
-        world.add()
-    first, second = world.outbox.take(0.0, 8), world.outbox.take(0.0, 8)
+        sim.add()
+    first, second = sim.accumulator.take(0.0, 8), sim.accumulator.take(0.0, 8)
     assert first is not None
     assert second is not None
-    body = {"code": "batch_invalid", "fields": {"problem": "it is odd"}}
-    failed = world.outbox.on_refused(0, first.request_id, "batch_invalid", body, 0.0)
-    assert [settled.entry for settled in failed] == first.entries
-    assert all(isinstance(settled.result, ScalableError) for settled in failed)
-    assert world.outbox.take(0.0, 8) is None, "what was in flight behind it must be answered first"
-    world.outbox.on_refused(0, second.request_id, "stream_broken", {}, 0.0)
-    again = world.outbox.take(0.0, 8)
+    body = {"code": "batch_invalid", "fields": {"problem": "malformed"}}
+    failed = sim.accumulator.on_send_error(0, first.request_id, "batch_invalid", body, 0.0)
+    assert [completed.entry for completed in failed] == first.entries
+    assert all(isinstance(completed.result, ScalableError) for completed in failed)
+    assert sim.accumulator.take(0.0, 8) is None, "sending resumes only when nothing is in flight"
+    sim.accumulator.on_send_error(0, second.request_id, "stream_broken", {}, 0.0)
+    again = sim.accumulator.take(0.0, 8)
     assert again is second
     assert again.restart

@@ -1,4 +1,4 @@
-"""Where a producer begins the sub-blocks of a batch: at entry buckets, and not for a handful of records."""
+"""How the producer divides a batch into sub-blocks."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def test_small_batches_have_fewer_sub_blocks(records: int, starts: tuple[int, ..
     assert tuple(sub_block_starts(FOUR, records)) == starts
 
 
-def test_a_segment_of_one_bucket_is_not_cut() -> None:
+def test_single_bucket_needs_no_boundaries() -> None:
     assert tuple(sub_block_starts((), 1_000)) == ()
 
 
 @pytest.mark.parametrize("records", [100, 1_000, 65_535])
-def test_sub_blocks_begin_at_entry_buckets_however_many_there_are(records: int) -> None:
+def test_sub_blocks_start_at_bucket_boundaries(records: int) -> None:
     splits = equal_splits(1_024)
     starts = sub_block_starts(splits, records)
     assert set(starts) <= set(splits)

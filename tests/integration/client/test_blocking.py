@@ -1,4 +1,4 @@
-"""The synchronous faces: threads share a producer, futures resolve, errors arrive where the call was made."""
+"""The blocking clients against a live node."""
 
 from __future__ import annotations
 
@@ -36,15 +36,13 @@ ASKED_BY_CONSUMERS_OF_MANY_TOPICS = {
 """What such a consumer, which has a face of its own, asks of the consumer of each topic in its loop."""
 
 
-def test_threads_share_a_producer_and_a_consumer_reads_it_all(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+def test_producer_can_be_shared_by_threads(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with Producer(live_node.url, topic, live_node.admin_token) as producer:
         with ThreadPoolExecutor(4) as pool:
-            places = list(pool.map(lambda n: producer.send(f"k{n % 3}", str(n).encode()), range(40)))
+            message_ids = list(pool.map(lambda n: producer.send(f"k{n % 3}", str(n).encode()), range(40)))
         durable = [producer.submit("k", b"x") for _ in range(10)]
         producer.flush(timeout_seconds=10)
-        assert len({future.result(timeout=0) for future in durable} | set(places)) == 50
+        assert len({future.result(timeout=0) for future in durable} | set(message_ids)) == 50
         with pytest.raises(MessageTooLarge):
             producer.send("k", b"x" * (6 * 1024 * 1024))
     assert len(stored_records(admin, topic)) == 50
@@ -64,44 +62,42 @@ def fill(node: LiveNode, topic: str, count: int) -> None:
             producer.submit(f"k{number % 7}", str(number).encode())
 
 
-def test_members_that_share_keys_read_a_segment_together(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
+def test_key_shared_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     fill(live_node, topic, 60)
-    place = (live_node.url, topic, "s", live_node.admin_token)
-    with KeySharedConsumer(*place, name="a") as consumer:
+    args = (live_node.url, topic, "s", live_node.admin_token)
+    with KeySharedConsumer(*args, name="a") as consumer:
         assert (consumer.name, consumer.owned_segments, consumer.standby) == ("a", (0, 0, 0, 0), False)
         assert [bucket for _, bucket in consumer.owned_buckets] == [0, 1, 2, 3]
-        got = [consumer.receive(timeout_seconds=60) for _ in range(60)]
-        assert consumer.acknowledge_individually(got[0])
-        assert all(consumer.acknowledge(message) for message in got)
+        received = [consumer.receive(timeout_seconds=60) for _ in range(60)]
+        assert consumer.acknowledge_individually(received[0])
+        assert all(consumer.acknowledge(message) for message in received)
         consumer.flush()
-    assert {int(message.value) for message in got} == set(range(60))
+    assert {int(message.value) for message in received} == set(range(60))
     assert admin.get_subscription(topic, "s")["msgBacklog"] == 0
 
 
-def test_a_group_goes_on_from_a_checkpoint(live_node: LiveNode, topic: str) -> None:
+def test_checkpoint_commit_and_restore(live_node: LiveNode, topic: str) -> None:
     fill(live_node, topic, 30)
-    place = (live_node.url, topic, live_node.admin_token)
-    with CheckpointConsumer(*place, group="g") as consumer:
+    args = (live_node.url, topic, live_node.admin_token)
+    with CheckpointConsumer(*args, group="g") as consumer:
         for _ in range(10):
             consumer.receive(timeout_seconds=60)
-        kept = consumer.checkpoint()
-        assert consumer.commit(kept).positions == {0: 10}
+        saved = consumer.checkpoint()
+        assert consumer.commit(saved).positions == {0: 10}
         consumer.receive(timeout_seconds=60)
-        assert consumer.restore(kept).positions == {0: 10}
+        assert consumer.restore(saved).positions == {0: 10}
         assert int(consumer.receive(timeout_seconds=60).value) == 10
         assert consumer.skipped == ()
         with pytest.raises(CheckpointSuperseded):
-            consumer.commit(kept)
+            consumer.commit(saved)
 
 
-def test_a_block_that_fails_gives_its_place_up_as_a_crash_would(live_node: LiveNode, topic: str) -> None:
+def test_exception_in_with_block_discards_uncommitted_progress(live_node: LiveNode, topic: str) -> None:
     fill(live_node, topic, 20)
-    place = (live_node.url, topic, live_node.admin_token)
-    with pytest.raises(MessageTooLarge), CheckpointConsumer(*place, group="g") as consumer:
+    args = (live_node.url, topic, live_node.admin_token)
+    with pytest.raises(MessageTooLarge), CheckpointConsumer(*args, group="g") as consumer:
         _fail_after(10, consumer)
-    with CheckpointConsumer(*place, group="g") as consumer:
+    with CheckpointConsumer(*args, group="g") as consumer:
         assert int(consumer.receive(timeout_seconds=60).value) == 0
 
 
@@ -111,7 +107,7 @@ def _fail_after(count: int, consumer: CheckpointConsumer) -> None:
     raise MessageTooLarge(size_bytes=2, limit_bytes=1)
 
 
-def test_what_is_closed_says_so_and_may_be_closed_again(live_node: LiveNode, topic: str) -> None:
+def test_closed_consumer_raises_and_can_be_closed_again(live_node: LiveNode, topic: str) -> None:
     with KeySharedConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
         consumer.close()
     with pytest.raises(ConnectionLost):
@@ -138,7 +134,7 @@ def operations(kind: type) -> set[str]:
     return {name for name, _ in found if not name.startswith("_")} - {"name", "skipped"}
 
 
-def test_a_start_that_fails_leaves_no_thread_behind(live_node: LiveNode) -> None:
+def test_failed_start_leaks_no_thread(live_node: LiveNode) -> None:
     with pytest.raises(TopicNotFound):
         Producer(live_node.url, "topic://public/default/none", live_node.admin_token)
     assert "scalable-client" not in {thread.name for thread in threading.enumerate()}

@@ -1,4 +1,4 @@
-"""A client is started once, and leaves in good order even when not all that it did became durable."""
+"""Starting and closing clients."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from scalable.client import (
     AsyncStreamConsumer,
 )
 from scalable.client.connection import ConnectionLost
-from scalable.wire.frames.control import Frame, Leave
+from scalable.wire.frames import Frame, Leave
 from tests.support.processes import LiveNode
 
 Make = Callable[[str, str, str], Any]
@@ -37,24 +37,24 @@ CLIENTS: dict[str, Make] = {
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-async def test_a_client_is_started_once(live_node: LiveNode, topic: str, kind: str) -> None:
+async def test_client_cannot_be_restarted(live_node: LiveNode, topic: str, kind: str) -> None:
     client = CLIENTS[kind](live_node.url, topic, live_node.admin_token)
     await client.start()
     try:
         if kind == "queue":
             await client.start()
         else:
-            with pytest.raises(RuntimeError, match="started already"):
+            with pytest.raises(RuntimeError, match="already started"):
                 async with client:
                     pass
     finally:
         await client.close()
-    with pytest.raises(RuntimeError, match="make another one"):
+    with pytest.raises(RuntimeError, match="cannot be restarted"):
         await client.start()
 
 
 class Session:
-    """A controller's socket that takes frames and never answers."""
+    """A controller connection that records frames and never responds."""
 
     def __init__(self) -> None:
         self.sent: list[Frame] = []
@@ -64,9 +64,7 @@ class Session:
 
 
 @pytest.mark.parametrize("kind", ["stream", "key-shared"])
-async def test_what_never_becomes_durable_keeps_no_member_from_leaving(
-    monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
+async def test_consumer_leaves_even_if_flush_times_out(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     member, session = MEMBERS[kind]("http://node", "topic://public/default/t", "token"), Session()
     monkeypatch.setattr(member, "_finish", asyncio.Event().wait)
     member._task = asyncio.create_task(member._report(session))

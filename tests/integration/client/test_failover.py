@@ -1,4 +1,4 @@
-"""Clients that know several nodes go on when the one they speak to dies."""
+"""Client failover between nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from launch.ports import free_port
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, ConnectionLost, ServiceAddress
 from scalable.domain.errors import TopicExists
-from tests.support.client.proxy import Relay
+from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.ws.peers import eventually
 
@@ -18,50 +18,50 @@ TOPIC = "topic://public/default/several"
 QUICK = {"SCALABLE_NODE_HEARTBEAT_SECONDS": "0.2", "SCALABLE_NODE_TIMEOUT_SECONDS": "2"}
 
 
-def test_of_several_urls_the_first_is_used_until_it_fails() -> None:
-    endpoint = ServiceAddress("http://a/, http://b:1,http://a", "token")
-    assert endpoint.urls == ("http://a", "http://b:1")
-    assert ServiceAddress(["http://a/", "http://b:1"], "token").urls == endpoint.urls
-    endpoint.failed("http://b:1")
-    assert endpoint.url == "http://a", "one that is not in use says nothing about the one that is"
-    endpoint.failed("http://a")
-    endpoint.failed("http://a")
-    assert endpoint.url == "http://b:1", "two who noticed the same move on once"
-    endpoint.failed("http://b:1")
-    assert endpoint.url == "http://a"
+def test_first_url_is_used_until_it_fails() -> None:
+    address = ServiceAddress("http://a/, http://b:1,http://a", "token")
+    assert address.urls == ("http://a", "http://b:1")
+    assert ServiceAddress(["http://a/", "http://b:1"], "token").urls == address.urls
+    address.mark_failed("http://b:1")
+    assert address.url == "http://a", "the failure of another node is ignored"
+    address.mark_failed("http://a")
+    address.mark_failed("http://a")
+    assert address.url == "http://b:1", "a repeated report advances only once"
+    address.mark_failed("http://b:1")
+    assert address.url == "http://a"
 
 
-def test_a_named_node_is_preferred_and_the_others_stand_in() -> None:
-    endpoint = ServiceAddress("http://a,http://b", "token")
-    leader = endpoint.at("http://b/")
+def test_preferred_node_falls_back_to_others() -> None:
+    address = ServiceAddress("http://a,http://b", "token")
+    leader = address.at("http://b/")
     assert leader.urls == ("http://b", "http://a")
-    leader.failed("http://b")
-    assert (leader.url, endpoint.url) == ("http://a", "http://a")
-    assert endpoint.at("http://elsewhere").urls == ("http://elsewhere", "http://a", "http://b")
+    leader.mark_failed("http://b")
+    assert (leader.url, address.url) == ("http://a", "http://a")
+    assert address.at("http://elsewhere").urls == ("http://elsewhere", "http://a", "http://b")
 
 
 @pytest.mark.parametrize("url", [None, "", " ", "node-1", "http://", "http://node:port"])
-def test_a_node_that_names_no_address_changes_nothing(url: str | None) -> None:
-    endpoint = ServiceAddress("http://a,http://b", "token")
-    assert endpoint.at(url) is endpoint
+def test_invalid_preferred_url_is_ignored(url: str | None) -> None:
+    address = ServiceAddress("http://a,http://b", "token")
+    assert address.at(url) is address
 
 
 @pytest.mark.parametrize("urls", [[], "http://a,", ["http://a", "b"]])
-def test_a_list_with_what_is_no_url_is_refused(urls: list[str] | str) -> None:
-    with pytest.raises(ValueError, match="URL of a node"):
+def test_invalid_url_list_is_rejected(urls: list[str] | str) -> None:
+    with pytest.raises(ValueError, match="valid node URL"):
         ServiceAddress(urls, "token")
 
 
 @pytest.fixture
 def nodes(processes: ProcessFactory) -> list[LiveNode]:
-    """Two nodes and the topic `several` of two segments."""
+    """Two nodes and a topic with two segments."""
     started = [processes.node(**QUICK), processes.node(**QUICK)]
     with Admin(started[0].url, started[0].admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
     return started
 
 
-def test_an_admin_asks_the_next_node(nodes: list[LiveNode]) -> None:
+def test_admin_fails_over(nodes: list[LiveNode]) -> None:
     dead = f"http://127.0.0.1:{free_port()}"
     with Admin([dead, nodes[1].url], nodes[0].admin_token) as admin:
         with pytest.raises(TopicExists):
@@ -74,33 +74,33 @@ def test_an_admin_asks_the_next_node(nodes: list[LiveNode]) -> None:
         admin.get_topic(TOPIC)
 
 
-async def test_what_a_node_may_have_done_is_asked_of_another_and_done_once(nodes: list[LiveNode]) -> None:
-    """The relay takes the request and holds the answer up; the other node gives it from memory."""
-    async with Relay(nodes[0].url) as relay:
-        relay.hold()
+async def test_retried_write_is_applied_once(nodes: list[LiveNode]) -> None:
+    """The first node's response is withheld, so the second replays it by idempotency key."""
+    async with TcpProxy(nodes[0].url) as proxy:
+        proxy.pause_responses()
 
-        def ask() -> dict[str, str]:
-            with Admin([relay.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
+        def request() -> dict[str, str]:
+            with Admin([proxy.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
                 admin.create_topic(f"{TOPIC}-too", properties={"a": "b"})
                 return admin.get_properties(f"{TOPIC}-too")
 
-        assert await asyncio.to_thread(ask) == {"a": "b"}
-        assert relay.connections == 1
+        assert await asyncio.to_thread(request) == {"a": "b"}
+        assert proxy.connections == 1
 
 
-async def test_a_token_is_not_asked_for_twice(nodes: list[LiveNode]) -> None:
-    async with Relay(nodes[0].url) as relay:
-        relay.hold()
+async def test_mint_token_is_not_retried(nodes: list[LiveNode]) -> None:
+    async with TcpProxy(nodes[0].url) as proxy:
+        proxy.pause_responses()
 
-        def ask() -> None:
-            with Admin([relay.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
+        def request() -> None:
+            with Admin([proxy.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
                 admin.mint_token("worker")
 
         with pytest.raises(ConnectionLost):
-            await asyncio.to_thread(ask)
+            await asyncio.to_thread(request)
 
 
-async def test_producer_and_consumers_go_on_when_the_node_they_speak_to_is_killed(
+async def test_producer_and_consumer_survive_node_kill(
     nodes: list[LiveNode],
 ) -> None:
     urls, token = [node.url for node in nodes], nodes[0].admin_token
@@ -124,10 +124,8 @@ async def test_producer_and_consumers_go_on_when_the_node_they_speak_to_is_kille
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
-async def test_a_leave_while_the_leader_dies_is_told_to_the_next(
-    processes: ProcessFactory, end: signal.Signals
-) -> None:
-    """The next one leads after 7 s; who stays has all segments then, not after the grace of a minute."""
+async def test_leave_is_repeated_at_new_leader(processes: ProcessFactory, end: signal.Signals) -> None:
+    """Segments are reassigned after the 7-second failover, well before the 60-second grace period."""
     slow = {**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "7"}
     leader, other = processes.node(**slow), processes.node(**slow)
     urls, token = [leader.url, other.url], leader.admin_token
@@ -136,104 +134,102 @@ async def test_a_leave_while_the_leader_dies_is_told_to_the_next(
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
         leaves = AsyncStreamConsumer(urls, TOPIC, "s", token, name="leaves")
         await leaves.start()
-        await owns(stays, 1)
+        await wait_for_segments(stays, 1)
         leader.process.send_signal(end)
         await leaves.close()
-        await owns(stays, 2)
+        await wait_for_segments(stays, 2)
 
 
-async def test_who_leaves_late_does_not_end_a_successor_of_its_name(nodes: list[LiveNode]) -> None:
-    """Both wait for the next leader; whoever comes to it first, the one that stays has its place."""
+async def test_late_leave_does_not_evict_successor(nodes: list[LiveNode]) -> None:
+    """The successor keeps its assignment whichever consumer reaches the new leader first."""
     urls, token = [node.url for node in nodes], nodes[0].admin_token
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
         former = AsyncStreamConsumer(urls, TOPIC, "s", token, name="again")
         await former.start()
-        await owns(stays, 1)
+        await wait_for_segments(stays, 1)
         nodes[0].process.send_signal(signal.SIGKILL)
         closing = asyncio.create_task(former.close())
         async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="again") as successor:
             await closing
-            await owns(successor, 1)
-            await owns(stays, 1)
+            await wait_for_segments(successor, 1)
+            await wait_for_segments(stays, 1)
 
 
-async def test_who_still_makes_acknowledgements_durable_does_not_end_a_successor_either(
+async def test_flushing_consumer_does_not_evict_successor(
     processes: ProcessFactory,
 ) -> None:
-    """It finds the next leader before it can acknowledge there, and after its successor."""
+    """The closing consumer reaches the new leader after its successor, with acks still pending."""
     first = processes.node(**QUICK)
     token = first.admin_token
     with Admin(first.url, token) as admin:
         admin.create_topic(TOPIC)
-    async with Controlled(first.url) as relay:
-        former = AsyncStreamConsumer(relay.url, TOPIC, "s", token, name="again")
+    async with ControllerProxy(first.url) as proxy:
+        former = AsyncStreamConsumer(proxy.url, TOPIC, "s", token, name="again")
         await former.start()
         async with AsyncProducer(first.url, TOPIC, token) as producer:
             await producer.send("key", b"one")
         message = await former.receive(timeout_seconds=60)
-        relay.shut("/consume/", "/controller/")
+        proxy.block("/consume/", "/controller/")
         first.process.send_signal(signal.SIGKILL)
         former.acknowledge(message)
         closing = asyncio.create_task(former.close(60))
         second = processes.node(**QUICK)
-        relay.target_url = second.url
+        proxy.target_url = second.url
         async with AsyncStreamConsumer(second.url, TOPIC, "s", token, name="again") as successor:
-            relay.let_in("/consume/")
-            await relay.controlled.wait()
-            relay.let_in()
+            proxy.unblock_except("/consume/")
+            await proxy.session_opened.wait()
+            proxy.unblock_except()
             await closing
             async with AsyncProducer(second.url, TOPIC, token) as producer:
                 await producer.send("key", b"two")
-            await reads(successor, b"two")
-            with pytest.raises(TimeoutError):  # what had ended it would be raised
+            await read_until(successor, b"two")
+            with pytest.raises(TimeoutError):  # rather than SessionSuperseded
                 await successor.receive(timeout_seconds=0.2)
 
 
-class Controlled(Relay):
-    """Tells when a controller's session had its first frame from the node, since the relay was shut last."""
+class ControllerProxy(TcpProxy):
+    """Signals the first frame that a controller session receives after the last `block` call."""
 
     def __init__(self, target_url: str) -> None:
         super().__init__(target_url)
-        self.controlled = asyncio.Event()
-        self._asked = False
+        self.session_opened = asyncio.Event()
+        self._requested = False
 
-    def shut(self, *requests: str) -> None:
-        super().shut(*requests)
-        self._asked = False
-        self.controlled.clear()
+    def block(self, *requests: str) -> None:
+        super().block(*requests)
+        self._requested = False
+        self.session_opened.clear()
 
-    def passed(self, data: bytes, *, answers: bool) -> None:
-        self._asked |= b"/controller/" in data
-        if answers and self._asked and b"101 Switching" not in data:
-            self.controlled.set()
+    def on_data(self, data: bytes, *, from_node: bool) -> None:
+        self._requested |= b"/controller/" in data
+        if from_node and self._requested and b"101 Switching" not in data:
+            self.session_opened.set()
 
 
-async def reads(consumer: AsyncStreamConsumer, value: bytes) -> None:
-    """Read until a value comes; what a former one did not acknowledge may come before it."""
+async def read_until(consumer: AsyncStreamConsumer, value: bytes) -> None:
+    """Read and acknowledge messages, including redeliveries, until `value` arrives."""
     while (message := await consumer.receive(timeout_seconds=60)).value != value:
         consumer.acknowledge(message)
     consumer.acknowledge(message)
 
 
-async def owns(consumer: AsyncStreamConsumer, count: int) -> None:
-    async def look() -> bool:
+async def wait_for_segments(consumer: AsyncStreamConsumer, count: int) -> None:
+    async def check() -> bool:
         return len(consumer.owned_segments) == count
 
-    await eventually(look)
+    await eventually(check)
 
 
-async def test_a_consumer_without_a_leader_reads_and_acknowledges_at_another_node(
-    nodes: list[LiveNode], processes: ProcessFactory
-) -> None:
-    """The leader is dead and its lease, of an hour, is not over: the other node may not lead."""
-    patient = processes.node(**{**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
+async def test_consumer_continues_without_leader(nodes: list[LiveNode], processes: ProcessFactory) -> None:
+    """The dead leader's one-hour lease prevents the other node from taking over."""
+    leader = processes.node(**{**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
     other = processes.node(**{**QUICK, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
     for node in nodes:
         node.process.stop()
-    urls, token = [patient.url, other.url], patient.admin_token
+    urls, token = [leader.url, other.url], leader.admin_token
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="a") as consumer:
-        patient.process.send_signal(signal.SIGKILL)
-        patient.process.wait(30)
+        leader.process.send_signal(signal.SIGKILL)
+        leader.process.wait(30)
         async with AsyncProducer(other.url, TOPIC, token) as producer:
             for number in range(20):
                 await producer.send(f"key-{number}", b"")

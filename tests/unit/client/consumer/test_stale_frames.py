@@ -1,7 +1,6 @@
-"""What a consume socket says late of an ownership that the controller has already renewed.
+"""Late frames from an earlier assignment generation.
 
-The two sockets are read side by side: a seek's assignment may be taken before the last frames of the reader
-that it ended.
+The controller and consume sockets are independent, so a new assignment can overtake these frames.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Acked,
     AssignedSegment,
     Detached,
@@ -63,40 +62,44 @@ LATE = [
 
 @pytest.mark.parametrize("late", LATE, ids=lambda frame: f"{type(frame).__name__}")
 @pytest.mark.parametrize("kind", OWNERS)
-async def test_a_former_ownership_says_nothing_of_the_present_one(
+async def test_stale_frames_are_ignored(
     kind: str, late: Acked | Skipped | EndOfSegment | Detached | ErrorFrame, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
-    inbox = StreamReceiveQueue(TOPIC, OWNERS[kind])
-    link = StreamFetcher(
+    receive_queue = StreamReceiveQueue(TOPIC, OWNERS[kind])
+    fetcher = StreamFetcher(
         ServiceAddress("http://node", "token"),
         Membership("c", TOPIC, "group"),
-        inbox=inbox,
+        receive_queue=receive_queue,
         prefetch=Prefetch(10),
-        changed=lambda: None,
+        on_change=lambda: None,
     )
-    inbox.apply(assignment(assigned(0)))
-    inbox.deliver(delivery(0, 5))
-    assert offsets(take(inbox)) == [0, 1, 2, 3, 4]
-    inbox.apply(assignment(assigned(0, generation=2), generation=2))  # a seek to the beginning
-    held = inbox.owned[BucketKey(0)]
-    held.attached = True
-    link._attachments[held.key] = held
+    receive_queue.apply(assignment(assigned(0)))
+    receive_queue.deliver(delivery(0, 5))
+    assert offsets(take(receive_queue)) == [0, 1, 2, 3, 4]
+    receive_queue.apply(assignment(assigned(0, generation=2), generation=2))  # a seek to the beginning
+    segment = receive_queue.owned[BucketKey(0)]
+    segment.attached = True
+    fetcher._attachments[segment.key] = segment
 
     if isinstance(late, ErrorFrame):
-        link._on_error(late)
+        fetcher._on_error(late)
     else:
-        link._on_progress(late)
+        fetcher._on_progress(late)
 
-    assert (inbox.owned[BucketKey(0)] is held, held.attached, held.refused) == (True, True, False)
-    assert link._delivers(held)
-    assert not caplog.records, "every hand-over leaves such frames behind: nobody is told of them"
-    inbox.deliver(delivery(0, 5, generation=2))
-    again = take(inbox)
+    assert (receive_queue.owned[BucketKey(0)] is segment, segment.attached, segment.suspended) == (
+        True,
+        True,
+        False,
+    )
+    assert fetcher._accepts_deliveries(segment)
+    assert not caplog.records, "stale frames are normal and must not be logged"
+    receive_queue.deliver(delivery(0, 5, generation=2))
+    again = take(receive_queue)
     assert offsets(again) == [0, 1, 2, 3, 4]
     if kind != "checkpoint":
-        inbox.acknowledge(0, 5)
-        assert held.unacknowledged
-        ack = held.next_ack()
+        receive_queue.acknowledge(0, 5)
+        assert segment.unconfirmed
+        ack = segment.next_ack()
         assert ack is not None
         assert (ack.position, ack.generation) == (5, 2)
