@@ -1,1 +1,1 @@
-"""The command line `scalable-topics`: everything that the client can do, by hand and by scripts."""
+"""The `scalable-topics` command-line tool."""

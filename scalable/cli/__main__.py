@@ -1,4 +1,4 @@
-"""`python -m scalable.cli`, the same as `scalable-topics`."""
+"""Entry point for `python -m scalable.cli`."""
 
 from scalable.cli.app import main
 

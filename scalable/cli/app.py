@@ -1,4 +1,4 @@
-"""The entry of `scalable-topics`: streams that are closed, and Ctrl-C at any moment, end it in order."""
+"""Entry point of the `scalable-topics` console script."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from scalable.cli.exit_codes import INTERRUPTED
 
 
 def main() -> None:
-    """Entry of the console script."""
-    # Whoever started this may have it ignored.
+    """Run the CLI. Ctrl-C exits without a traceback at any point."""
+    # If the parent process ignores SIGINT, keep ignoring it.
     interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if interruptible:
-        signal.signal(signal.SIGINT, _leave)
-    from scalable.cli.root import run  # takes a while, in which there is nothing to end in order
-    from scalable.cli.streams import drop_unwritten, watch_streams
+        signal.signal(signal.SIGINT, _exit_interrupted)
+    from scalable.cli.root import run  # Slow, so imported after the handler is set.
+    from scalable.cli.streams import drop_unwritten, wrap_streams
 
-    watch_streams()
+    wrap_streams()
     try:
         if interruptible:
             signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -26,11 +26,11 @@ def main() -> None:
     except KeyboardInterrupt:
         status = INTERRUPTED
     if interruptible:
-        signal.signal(signal.SIGINT, _leave)
+        signal.signal(signal.SIGINT, _exit_interrupted)
     drop_unwritten()
     sys.exit(status)
 
 
-def _leave(*_: object) -> None:
-    """End at once, without a word: an exception in the midst of an import would be shown, or passed over."""
+def _exit_interrupted(*_: object) -> None:
+    """Exit without raising, because an import could print or swallow KeyboardInterrupt."""
     os._exit(INTERRUPTED)

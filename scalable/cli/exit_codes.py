@@ -1,6 +1,6 @@
-"""The exit statuses (docs/how-to/cli.md), without imports: Ctrl-C may need one before anything is loaded."""
+"""Exit statuses. This module has no imports because the SIGINT handler needs it during startup."""
 
-REFUSED = 1
+FAILED = 1
 USAGE = 2
 UNREACHABLE = 3
 NO_ACCESS = 4

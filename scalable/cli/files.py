@@ -1,4 +1,4 @@
-"""Files that only their owner may read."""
+"""Write files with mode 0600."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import click
 
 @contextmanager
 def private_file(path: str) -> Iterator[IO[str]]:
-    """Make a file with mode 0600 to be written; raises UsageError, also when it exists.
+    """Create a file for writing. Raises UsageError if it exists or cannot be created.
 
-    When the block fails the file goes: nobody shall take a part for the whole.
+    The file is deleted if the block raises, so that no partial output remains.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
-        raise click.UsageError(f"{Path(path)} cannot be made: {error.strerror}") from error
+        raise click.UsageError(f"Cannot create {path}: {error.strerror}") from error
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             yield file
@@ -30,10 +30,7 @@ def private_file(path: str) -> Iterator[IO[str]]:
 
 
 def replace_private_file(path: str, content: str) -> None:
-    """Put another content into a file with mode 0600: who reads it finds the former one or the new one.
-
-    Raises click.ClickException when it cannot be written.
-    """
+    """Replace a file atomically. Raises ClickException on failure."""
     new = Path(path).with_name(f".{Path(path).name}.{os.getpid()}")
     try:
         descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -42,4 +39,4 @@ def replace_private_file(path: str, content: str) -> None:
         new.replace(path)
     except OSError as error:
         new.unlink(missing_ok=True)
-        raise click.ClickException(f"{path} cannot be written: {error.strerror}") from error
+        raise click.ClickException(f"Cannot write {path}: {error.strerror}") from error

@@ -1,64 +1,62 @@
-"""What the command prints: tables for people, JSON for scripts; errors on stderr in the same form.
-
-Lists that come in pages, put together.
-"""
+"""Print results and errors as text or JSON."""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
 
 import click
 from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from scalable.cli.exit_codes import NO_ACCESS, REFUSED, UNREACHABLE
+from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE
 from scalable.client import ConnectionLost
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
 
 PIPE_WIDTH = 240
-"""Columns where the output is no terminal: nothing is cut that a script could want."""
+"""Line width when stdout is not a terminal, wide enough to avoid wrapping."""
 
 
 class Output:
-    """Prints what commands give; `as_json` makes each answer one JSON document, and each event one line."""
+    """Prints command results. With `as_json`, a result is one JSON document and an event is one line."""
 
     def __init__(self, *, as_json: bool) -> None:
         self.as_json = as_json
         self.console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
 
     def document(self, body: Any) -> None:
-        """Print one answer."""
+        """Print a single result."""
         if self.as_json:
             click.echo(json.dumps(body, indent=2, ensure_ascii=False))
         elif isinstance(body, Mapping):
-            self.picture(_fields(body))
+            self.render(_fields(body))
         else:
-            self.picture(Text(_cell(body)))
+            self.render(Text(_cell(body)))
 
     def rows(self, rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, empty: str) -> None:
-        """Print a list; people see the named columns, scripts everything."""
+        """Print a table of `columns`. JSON output includes all fields."""
         if self.as_json:
             self.document(list(rows))
         elif rows:
-            self.picture(_table(rows, columns))
+            self.render(_table(rows, columns))
         else:
             self.note(empty)
 
-    def picture(self, drawn: RenderableType) -> None:
-        """Print what rich draws; in a pipe without the blanks that fill its lines."""
+    def render(self, renderable: RenderableType) -> None:
+        """Print a Rich renderable, without trailing spaces if stdout is not a terminal."""
         if self.console.is_terminal:
-            self.console.print(drawn)
+            self.console.print(renderable)
             return
         with self.console.capture() as capture:
-            self.console.print(drawn)
+            self.console.print(renderable)
         click.echo("\n".join(line.rstrip() for line in capture.get().splitlines()))
 
     def names(self, names: Iterable[str]) -> None:
-        """Print names, one a line."""
+        """Print one name per line."""
         if self.as_json:
             self.document(list(names))
         else:
@@ -66,66 +64,65 @@ class Output:
                 click.echo(name)
 
     def event(self, body: Mapping[str, Any], line: str) -> None:
-        """Print one of a stream of things, at once."""
+        """Print one item of a stream and flush."""
         click.echo(json.dumps(body, ensure_ascii=False) if self.as_json else line)
         sys.stdout.flush()
 
-    def done(self, sentence: str, **fields: Any) -> None:
-        """Say that a change is made."""
+    def done(self, message: str, **fields: Any) -> None:
+        """Confirm a successful change."""
         if self.as_json:
             self.document({"done": True, **fields})
         else:
-            self.note(sentence)
+            self.note(message)
 
-    def note(self, sentence: str) -> None:
-        """Tell people something beside the answer."""
+    def note(self, message: str) -> None:
+        """Print a status message to stderr, except in JSON mode."""
         if not self.as_json:
-            click.echo(sentence, err=True)
+            click.echo(message, err=True)
 
 
-def report(error: ScalableError | ConnectionLost, *, as_json: bool) -> int:
-    """Print an error on stderr as REST gives it, and give the exit status."""
+def report_error(error: ScalableError | ConnectionLost, *, as_json: bool) -> int:
+    """Print a server or connection error to stderr and return the exit status."""
     body = error.to_json() if isinstance(error, ScalableError) else _unreachable(error)
     if as_json:
-        _complain(body)
+        _print_json_error(body)
     else:
         click.echo(f"error: {body['reason']} [{body['code']}]", err=True)
         if body["hint"]:
             click.echo(f"hint: {body['hint']}", err=True)
     if isinstance(error, ConnectionLost):
         return UNREACHABLE
-    return NO_ACCESS if isinstance(error, Unauthenticated | Forbidden) else REFUSED
+    return NO_ACCESS if isinstance(error, Unauthenticated | Forbidden) else FAILED
 
 
-def report_mistake(error: click.ClickException, *, as_json: bool) -> int:
-    """Print on stderr what is wrong with the command line, or with this machine, and give the exit status."""
+def report_click_error(error: click.ClickException, *, as_json: bool) -> int:
+    """Print a usage or local I/O error to stderr and return the exit status."""
     if not as_json:
         error.show()
         return error.exit_code
     context = error.ctx if isinstance(error, click.UsageError) else None
-    _complain(
+    _print_json_error(
         {
             "code": "usage" if isinstance(error, click.UsageError) else "failed",
             "reason": error.format_message(),
             "fields": {},
-            "hint": f"{context.command_path} --help explains it." if context else "",
+            "hint": f"Run '{context.command_path} --help' for usage." if context else "",
         }
     )
     return error.exit_code
 
 
-def _complain(body: Mapping[str, Any]) -> None:
+def _print_json_error(body: Mapping[str, Any]) -> None:
     click.echo(json.dumps(body, ensure_ascii=False), err=True)
 
 
 def _unreachable(error: ConnectionLost) -> dict[str, Any]:
     return {
         "code": "unreachable",
-        "reason": f"No node answers: {error}.",
+        "reason": f"Cannot reach the server: {error}",
         "fields": {},
-        "hint": "Is the product running, and is --url (SCALABLE_URL) its address? "
-        "By https it may want a certificate (SCALABLE_TLS_CERT, SCALABLE_TLS_KEY), or have its own from an "
-        "authority that this machine does not know (SCALABLE_TLS_CA).",
+        "hint": "Check that the server is running and that --url or SCALABLE_URL is correct. "
+        "For HTTPS, also check SCALABLE_TLS_CA, SCALABLE_TLS_CERT and SCALABLE_TLS_KEY.",
     }
 
 
@@ -148,7 +145,7 @@ def _fields(body: Mapping[str, Any]) -> Table:
 
 
 def _cell(value: Any) -> str:
-    """Write a value for people; what is nested goes line by line."""
+    """Format a table cell, with one line per nested object."""
     if isinstance(value, Mapping):
         nested = any(isinstance(each, Mapping) for each in value.values())
         return ("\n" if nested else ", ").join(f"{key}: {_cell(each)}" for key, each in value.items()) or "-"
@@ -168,21 +165,26 @@ def _scalar(value: Any) -> str:
     return str(value)
 
 
-PAGE = 1_000
-"""The most that a node gives at once."""
+def format_timestamp(milliseconds: int | None) -> str | None:
+    """Format Unix milliseconds as an ISO 8601 time in UTC."""
+    if milliseconds is None:
+        return None
+    return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
 
-T = TypeVar("T")
 
-limit_option = click.option("--limit", type=click.IntRange(1), help="No more than so many.")
+def format_range(segment: dict[str, Any]) -> str:
+    return "{start:04x}-{end:04x}".format(**segment["hashRange"])
 
 
-def gather(page: Callable[[int, int], list[T]], limit: int | None) -> list[T]:
-    """Read page after page; `page` takes how many and behind how many."""
-    found: list[T] = []
-    while limit is None or len(found) < limit:
-        size = PAGE if limit is None else min(PAGE, limit - len(found))
-        got = page(size, len(found))
-        found += got
-        if len(got) < size:
-            break
-    return found
+def lineage_row(node: dict[str, Any], parents: list[int]) -> dict[str, Any]:
+    sealed = node["sealedAtMs"]
+    return {
+        "segment": node["segmentId"],
+        "state": node["state"],
+        "range": format_range(node),
+        "parents": ",".join(map(str, parents)),
+        "created epoch": node["createdAtEpoch"],
+        "sealed": format_timestamp(sealed if sealed is not None and sealed >= 0 else None),
+        "pruned": format_timestamp(node["prunedAtMs"]),
+        "end offset": node["endOffset"],
+    }

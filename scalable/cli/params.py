@@ -1,9 +1,4 @@
-"""What is typed at the command line: names, properties, spans of time, points in time, starts.
-
-Points in time as people read them.
-
-What is set for a topic, or for a namespace and so for its topics.
-"""
+"""Parameter types, arguments and options shared by the commands."""
 
 from __future__ import annotations
 
@@ -18,18 +13,21 @@ import click
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, SegmentName, TopicName
-from scalable.domain.strict_json import load_shallow_json, unique_names
+from scalable.domain.strict_json import load_shallow_json, unique_keys
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-ORDINARY_SCHEME = "persistent://"
-LONGEST_SPAN_SECONDS = 100 * 366 * 86_400
-LONGEST_TIMEOUT_SECONDS = 7 * 86_400.0
-_SPAN = re.compile(r"(?P<number>\d+(\.\d+)?)(?P<unit>[smhdw]?)", re.ASCII)
+PERSISTENT_SCHEME = "persistent://"
+MAX_DURATION_SECONDS = 100 * 366 * 86_400
+MAX_TIMEOUT_SECONDS = 7 * 86_400.0
+_DURATION = re.compile(r"(?P<number>\d+(\.\d+)?)(?P<unit>[smhdw]?)", re.ASCII)
 
 
-def is_text(value: str) -> bool:
-    """Tell whether all of it can be written as UTF-8: a lone surrogate stands for what was no text."""
+Target = TopicName | NamespaceName
+
+
+def is_utf8(value: str) -> bool:
+    """Return whether the string can be encoded as UTF-8. Invalid bytes in argv become lone surrogates."""
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -51,16 +49,16 @@ class TopicType(click.ParamType[TopicName]):
             self.fail(error.reason, param, ctx)
 
 
-class OrdinaryTopicType(TopicType):
-    """The same of an ordinary topic, whose scheme is another."""
+class RegularTopicType(TopicType):
+    """A regular Pulsar topic, which may also have the `persistent://` scheme."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> TopicName:
-        plain = value.removeprefix(ORDINARY_SCHEME) if isinstance(value, str) else value
+        plain = value.removeprefix(PERSISTENT_SCHEME) if isinstance(value, str) else value
         return super().convert(value if "://" in plain and plain != value else plain, param, ctx)
 
 
-class SegmentPlaceType(click.ParamType["TopicName | SegmentName"]):
-    """The whole name of a segment, or its topic's."""
+class TopicOrSegmentType(click.ParamType["TopicName | SegmentName"]):
+    """A full segment name or a topic name."""
 
     name = "segment"
 
@@ -76,14 +74,14 @@ class SegmentPlaceType(click.ParamType["TopicName | SegmentName"]):
 
 
 class TimeoutType(click.ParamType[float]):
-    """Seconds that an operating system can wait; click's own range lets what is no number pass."""
+    """A positive, bounded number of seconds. `click.FloatRange` would accept NaN."""
 
     name = "seconds"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         seconds: float = click.FLOAT.convert(value, param, ctx)
-        if not 0 < seconds <= LONGEST_TIMEOUT_SECONDS:
-            self.fail(f"{value} is not above 0 and at most {LONGEST_TIMEOUT_SECONDS:g}", param, ctx)
+        if not 0 < seconds <= MAX_TIMEOUT_SECONDS:
+            self.fail(f"{value} must be greater than 0 and at most {MAX_TIMEOUT_SECONDS:g}.", param, ctx)
         return seconds
 
 
@@ -94,12 +92,12 @@ class NamespaceType(click.ParamType[str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         if value.count("/") != 1 or not all(value.split("/")):
-            self.fail(f"{value!r} is not tenant/namespace", param, ctx)
+            self.fail(f"Expected tenant/namespace, got {value!r}.", param, ctx)
         return str(value)
 
 
 class ScopeType(click.ParamType["TopicName | NamespaceName | str"]):
-    """`tenant`, `tenant/namespace` or `tenant/namespace/name`; where `tenants` is false no tenant alone."""
+    """A topic or namespace name, or also a tenant name if `tenants` is true."""
 
     def __init__(self, *, tenants: bool) -> None:
         self._tenants = tenants
@@ -120,7 +118,7 @@ class ScopeType(click.ParamType["TopicName | NamespaceName | str"]):
 
 
 class PairType(click.ParamType[tuple[str, str]]):
-    """`key=value`; the first `=` divides."""
+    """`key=value`, split at the first `=`."""
 
     name = "key=value"
 
@@ -131,49 +129,49 @@ class PairType(click.ParamType[tuple[str, str]]):
             return value
         key, found, rest = value.partition("=")
         if not key or not found:
-            self.fail(f"{value!r} is not key=value", param, ctx)
+            self.fail(f"Expected key=value, got {value!r}.", param, ctx)
         return key, rest
 
 
-class SpanType(click.ParamType[float]):
-    """A span of time, in seconds: `90`, `90s`, `15m`, `1h`, `2d`, `1w`."""
+class DurationType(click.ParamType[float]):
+    """A duration such as `90`, `90s`, `15m`, `1h`, `2d` or `1w`, converted to seconds."""
 
-    name = "span"
+    name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, int | float):
             return float(value)
-        found = _SPAN.fullmatch(value)
+        found = _DURATION.fullmatch(value)
         if found is None:
-            self.fail(f"{value!r} is no span of time such as 90s, 15m, 1h, 2d", param, ctx)
+            self.fail(f"Expected a duration such as 90s, 15m, 1h or 2d, got {value!r}.", param, ctx)
         seconds = float(found["number"]) * UNIT_SECONDS.get(found["unit"], 1)
-        if seconds > LONGEST_SPAN_SECONDS:
-            self.fail(f"{value!r} is more than a hundred years", param, ctx)
+        if seconds > MAX_DURATION_SECONDS:
+            self.fail(f"{value!r} exceeds the maximum of 100 years.", param, ctx)
         return seconds
 
 
-class MomentType(click.ParamType[int]):
-    """A point in time, in milliseconds since 1970: a span ago (`1h`), or ISO 8601 with a zone."""
+class TimestampType(click.ParamType[int]):
+    """An ISO 8601 time with a zone, or an age such as `1h`, converted to Unix milliseconds."""
 
-    name = "moment"
+    name = "time"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        if _SPAN.fullmatch(value):
-            ago = SPAN.convert(value, param, ctx)
+        if _DURATION.fullmatch(value):
+            ago = DURATION.convert(value, param, ctx)
             return max(0, int((datetime.now(UTC).timestamp() - ago) * 1000))
         try:
-            moment = datetime.fromisoformat(value)
+            timestamp = datetime.fromisoformat(value)
         except ValueError:
-            self.fail(f"{value!r} is neither a span ago such as 1h nor a time by ISO 8601", param, ctx)
-        if moment.tzinfo is None:
-            self.fail(f"{value!r} has no time zone; append Z or +01:00", param, ctx)
-        return int(moment.timestamp() * 1000)
+            self.fail(f"Expected an ISO 8601 time or an age such as 1h, got {value!r}.", param, ctx)
+        if timestamp.tzinfo is None:
+            self.fail(f"{value!r} has no time zone. Append Z or an offset such as +01:00.", param, ctx)
+        return int(timestamp.timestamp() * 1000)
 
 
 class DayType(click.ParamType[date]):
-    """A day, `YYYY-MM-DD`; whether it has begun, the server's clock says."""
+    """A `YYYY-MM-DD` date. The server checks that it is not in the future."""
 
     name = "YYYY-MM-DD"
 
@@ -183,13 +181,13 @@ class DayType(click.ParamType[date]):
         try:
             return parse_day(value)
         except ValueError:
-            self.fail(f"{value!r} is no day such as 2026-11-27, from {FIRST_DAY} on", param, ctx)
+            self.fail(f"{value!r} is not a valid date. Use YYYY-MM-DD, {FIRST_DAY} or later.", param, ctx)
 
 
 class StartType(click.ParamType["str | int | Checkpoint"]):
-    """Where reading begins: `earliest`, `latest`, a moment, or the text of a checkpoint."""
+    """A start position: `earliest`, `latest`, a time or a serialized checkpoint."""
 
-    name = "earliest|latest|moment|checkpoint"
+    name = "earliest|latest|time|checkpoint"
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
@@ -199,63 +197,67 @@ class StartType(click.ParamType["str | int | Checkpoint"]):
         try:
             return checkpoint_from_text(value)
         except ScalableError:
-            return MOMENT.convert(value, param, ctx)
+            return TIMESTAMP.convert(value, param, ctx)
 
 
-TOPIC, SEGMENT_PLACE, NAMESPACE, SCOPE, PLACE, PAIR, SPAN, MOMENT, DAY, START, TIMEOUT = (
-    TopicType(),
-    SegmentPlaceType(),
-    NamespaceType(),
-    ScopeType(tenants=True),
-    ScopeType(tenants=False),
-    PairType(),
-    SpanType(),
-    MomentType(),
-    DayType(),
-    StartType(),
-    TimeoutType(),
+TOPIC = TopicType()
+TOPIC_OR_SEGMENT = TopicOrSegmentType()
+NAMESPACE = NamespaceType()
+SCOPE = ScopeType(tenants=True)
+TARGET = ScopeType(tenants=False)
+PAIR = PairType()
+DURATION = DurationType()
+TIMESTAMP = TimestampType()
+DAY = DayType()
+START = StartType()
+TIMEOUT = TimeoutType()
+
+target_argument = click.argument("target", type=TARGET, metavar="TOPIC|NAMESPACE")
+topic_argument = click.argument("topic", type=TOPIC)
+property_option = click.option(
+    "-p", "--property", "properties", type=PAIR, multiple=True, help="Property to set. Repeatable."
 )
+epoch_option = click.option(
+    "--expected-epoch", type=int, help="Fail unless the topic's layout is at this epoch."
+)
+wait_option = click.option(
+    "--wait/--no-wait", default=True, help="Wait for the operation to finish (the default)."
+)
+preview_option = click.option("--preview", is_flag=True, help="Show the result without changing anything.")
+filter_option = click.option(
+    "-p",
+    "--property",
+    "properties",
+    type=PAIR,
+    multiple=True,
+    help="Select topics that have this property. Repeatable.",
+)
+limit_option = click.option("--limit", type=click.IntRange(1), help="Maximum number of results.")
+yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
-def properties_of(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Join pairs; raises UsageError when a key comes twice."""
+def pairs_to_dict(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Build a dict. Raises UsageError for a duplicate key."""
     found: dict[str, str] = {}
     for key, value in pairs:
         if key in found:
-            raise click.UsageError(f"{key!r} is given twice")
+            raise click.UsageError(f"Duplicate key {key!r}.")
         found[key] = value
     return found
 
 
 def read_json(text: str) -> Any:
-    """Read JSON; raises ValueError, also for NaN, Infinity and 1e400, which no request can hold.
-
-    What has a name twice raises RepeatedName, what nests too deep NestedTooDeep.
-    """
-    return load_shallow_json(
-        text, object_pairs_hook=unique_names, parse_constant=_finite, parse_float=_finite
-    )
+    """Parse JSON. Raises ValueError for bad syntax, non-finite numbers, duplicate keys or deep nesting."""
+    return load_shallow_json(text, object_pairs_hook=unique_keys, parse_constant=_finite, parse_float=_finite)
 
 
 def _finite(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
-        raise ValueError(f"{text} is no finite number")
+        raise ValueError(f"{text} is not a finite number")
     return number
 
 
-def as_text(milliseconds: int | None) -> str | None:
-    """Write milliseconds since 1970 by ISO 8601, to the second; None stays."""
-    if milliseconds is None:
-        return None
-    return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
-
-
-Place = TopicName | NamespaceName
-
-place_argument = click.argument("place", type=PLACE, metavar="TOPIC|NAMESPACE")
-
-
-def named(place: Place) -> dict[str, str]:
-    """Name the place in an answer for scripts."""
-    return {"topic" if isinstance(place, TopicName) else "namespace": str(place)}
+def target_field(target: Target) -> dict[str, str]:
+    """Return the field that identifies the target in JSON output."""
+    return {"topic" if isinstance(target, TopicName) else "namespace": str(target)}

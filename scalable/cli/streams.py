@@ -1,4 +1,4 @@
-"""The three standard streams, also where the caller has closed them or nothing more fits into their file."""
+"""Handle standard streams that are closed or point to a full disk."""
 
 from __future__ import annotations
 
@@ -14,28 +14,25 @@ if TYPE_CHECKING:
 
 
 class OutputFailed(OSError):
-    """The standard output takes no more."""
+    """Writing to stdout failed."""
 
 
-class Watched(io.TextIOWrapper):
-    """The standard output, whose own errors can be told from all others; raises OutputFailed."""
+class CheckedStdout(io.TextIOWrapper):
+    """Raises OutputFailed, so that stdout errors can be distinguished from other I/O errors."""
 
     def write(self, text: str) -> int:
-        """Write a text."""
-        with _told_apart():
+        with _as_output_failure():
             return super().write(text)
 
     def flush(self) -> None:
-        """Write what waits."""
-        with _told_apart():
+        with _as_output_failure():
             super().flush()
 
 
-class Complaints(io.FileIO):
-    """The standard error: what it does not take is dropped, as nobody is left to tell of it."""
+class BestEffortStderr(io.FileIO):
+    """Ignores write errors, because there is nowhere left to report them."""
 
     def write(self, data: Buffer, /) -> int:
-        """Write what can be written."""
         with suppress(OSError):
             if (written := super().write(data)) is not None:
                 return written
@@ -43,44 +40,48 @@ class Complaints(io.FileIO):
 
 
 @contextmanager
-def _told_apart() -> Iterator[None]:
+def _as_output_failure() -> Iterator[None]:
     try:
         yield
     except OSError as error:
         raise OutputFailed(error.errno, error.strerror) from error
 
 
-def watch_streams() -> None:
-    """Watch the output; closed streams become no input, errors to nobody, an output that takes nothing."""
+def wrap_streams() -> None:
+    """Wrap the standard streams. If closed, stdin is empty, stdout fails and stderr discards."""
     if sys.stdin is None:
         sys.stdin = os.fdopen(os.open(os.devnull, os.O_RDONLY))
-    sys.stdout = _watched(sys.stdout)
-    sys.stderr = _forgiving(sys.stderr)
-    # The former output is detached, and who wants the terminal's width asks this one.
+    sys.stdout = _wrap_stdout(sys.stdout)
+    sys.stderr = _wrap_stderr(sys.stderr)
+    # shutil.get_terminal_size() uses sys.__stdout__, and the original stream is now detached.
     for name in ("stdout", "stderr"):
         setattr(sys, f"__{name}__", getattr(sys, name))
 
 
-def _watched(stream: TextIO | None) -> Watched:
+def _wrap_stdout(stream: TextIO | None) -> CheckedStdout:
     if stream is None:
         stream = os.fdopen(os.open(os.devnull, os.O_RDONLY), "w")
     assert isinstance(stream, io.TextIOWrapper)
     encoding, errors = stream.encoding, stream.errors
-    by_line, at_once = stream.line_buffering, stream.write_through
-    return Watched(
-        stream.detach(), encoding=encoding, errors=errors, line_buffering=by_line, write_through=at_once
+    line_buffering, write_through = stream.line_buffering, stream.write_through
+    return CheckedStdout(
+        stream.detach(),
+        encoding=encoding,
+        errors=errors,
+        line_buffering=line_buffering,
+        write_through=write_through,
     )
 
 
-def _forgiving(stream: TextIO | None) -> TextIO:
+def _wrap_stderr(stream: TextIO | None) -> TextIO:
     descriptor = os.open(os.devnull, os.O_WRONLY) if stream is None else stream.fileno()
-    file = io.BufferedWriter(Complaints(descriptor, "wb", closefd=False))
+    file = io.BufferedWriter(BestEffortStderr(descriptor, "wb", closefd=False))
     encoding = None if stream is None else stream.encoding
     return io.TextIOWrapper(file, encoding=encoding, errors="backslashreplace", line_buffering=True)
 
 
 def drop_unwritten() -> None:
-    """Forget output that could not be written, of which the interpreter would complain at its end."""
+    """Discard unwritable output. Otherwise Python prints an error when it flushes at exit."""
     try:
         sys.stdout.flush()
     except OSError:

@@ -1,4 +1,4 @@
-"""A topic's DAG as a tree of text: pure, so that every layout can be tried."""
+"""Render a topic's segment DAG as a text tree."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from rich.tree import Tree
 
 from scalable.client import Topology
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.wire.frames.control import SegmentFrame
+from scalable.wire.frames import SegmentFrame
 
 BAR_CELLS = 32
 MAX_LINES = 200
-"""Segments that are drawn; the rest is counted in one line."""
+"""Segments beyond this limit are summarized in one line."""
 
 Loads = Mapping[str, Mapping[str, Any]]
 
 
 def draw(topology: Topology, *, loads: Loads, active_only: bool) -> Tree:
-    """Draw a topology: below each segment the children that came of it, each once."""
+    """Build the tree. A merged segment appears only under its first parent."""
     tree = Tree(_title(topology))
     if active_only:
         _add_rows(tree, topology.active, loads)
@@ -31,8 +31,8 @@ def draw(topology: Topology, *, loads: Loads, active_only: bool) -> Tree:
 
 def _title(topology: Topology) -> Text:
     counts = f"{len(topology.active)} active of {len(topology.segments)} segments"
-    where = f"   led by {topology.controller_url}" if topology.controller_url else ""
-    return Text(f"epoch {topology.epoch}   {counts}{where}", style="bold")
+    leader = f"   led by {topology.controller_url}" if topology.controller_url else ""
+    return Text(f"epoch {topology.epoch}   {counts}{leader}", style="bold")
 
 
 def _add_rows(tree: Tree, segments: Sequence[SegmentFrame], loads: Loads) -> None:
@@ -42,19 +42,19 @@ def _add_rows(tree: Tree, segments: Sequence[SegmentFrame], loads: Loads) -> Non
 
 
 def _add_descendants(tree: Tree, topology: Topology, loads: Loads) -> None:
-    """Walk from the oldest kept segments down, without recursion: a history may be long."""
+    """Add segments depth first. The walk is iterative because a lineage can be very deep."""
     known = topology.segments
     roots = [each for each in known.values() if not any(parent in known for parent in each.parentIds)]
-    waiting = [(tree, each) for each in sorted(roots, key=_order, reverse=True)]
+    stack = [(tree, each) for each in sorted(roots, key=_order, reverse=True)]
     drawn: set[int] = set()
-    while waiting and len(drawn) < MAX_LINES:
-        above, segment = waiting.pop()
+    while stack and len(drawn) < MAX_LINES:
+        parent_node, segment = stack.pop()
         if segment.segmentId in drawn:
             continue
         drawn.add(segment.segmentId)
-        node = above.add(_line(segment, loads))
+        node = parent_node.add(_line(segment, loads))
         children = [known[child] for child in segment.childIds if child in known]
-        waiting += [(node, child) for child in sorted(children, key=_order, reverse=True)]
+        stack += [(node, child) for child in sorted(children, key=_order, reverse=True)]
     _add_rest(tree, len(known) - len(drawn))
 
 
@@ -82,7 +82,7 @@ def _line(segment: SegmentFrame, loads: Loads) -> Text:
 
 
 def _bar(segment: SegmentFrame) -> str:
-    """Draw the range's place in the hash space; a narrow one still has a cell."""
+    """Draw the segment's share of the hash space, at least one cell wide."""
     first = segment.start * BAR_CELLS // KEYSPACE_SIZE
     last = max(first + 1, -(-(segment.end + 1) * BAR_CELLS // KEYSPACE_SIZE))
     return "·" * first + "█" * (last - first) + "·" * (BAR_CELLS - last)

@@ -1,4 +1,4 @@
-"""The audit: who did or tried what, to what, when (superusers only)."""
+"""The `audit` commands."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ import click
 from rich.console import Console
 
 from scalable.cli.files import private_file
-from scalable.cli.output import PAGE
-from scalable.cli.params import MOMENT, as_text
+from scalable.cli.output import format_timestamp
+from scalable.cli.pagination import MAX_PAGE_SIZE
+from scalable.cli.params import (
+    TIMESTAMP,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 
@@ -23,14 +26,13 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def filter_options(command: Command) -> Command:
-    """Add the options that say which events are wanted."""
     options = (
-        click.option("--actor", default="", help="Whoever did it: a role, or user:NAME."),
-        click.option("--action", default="", help="What was done (topic.create)."),
-        click.option("--target", default="", help="To what, or to what lies below it."),
-        click.option("--outcome", default="", help="done, or the code of an error."),
-        click.option("--from", "from_ms", type=MOMENT, help="Not before: a span ago (1d), or ISO 8601."),
-        click.option("--to", "to_ms", type=MOMENT, help="Before."),
+        click.option("--actor", default="", help="Filter by role or user:NAME."),
+        click.option("--action", default="", help="Filter by action, such as topic.create."),
+        click.option("--target", default="", help="Filter by resource, including resources within it."),
+        click.option("--outcome", default="", help="Filter by outcome: done or an error code."),
+        click.option("--from", "from_ms", type=TIMESTAMP, help="Start time: ISO 8601 or an age such as 1d."),
+        click.option("--to", "to_ms", type=TIMESTAMP, help="End time (exclusive), in the same format."),
     )
     for option in reversed(options):
         command = option(command)
@@ -39,47 +41,53 @@ def filter_options(command: Command) -> Command:
 
 @click.group()
 def audit() -> None:
-    """Who did or tried what, to what, when: list, export."""
+    """Read the audit log (superusers only)."""
 
 
 @audit.command("list")
 @filter_options
-@click.option("--limit", type=click.IntRange(1, PAGE), default=50, show_default=True)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, MAX_PAGE_SIZE),
+    default=50,
+    show_default=True,
+    help="Maximum number of results.",
+)
 @with_admin
-def list_events(session: Session, admin: Admin, /, limit: int, **wanted: Any) -> None:
-    """List events, the newest first."""
-    rows = [{**each, "at": as_text(each["atMs"])} for each in admin.list_audit_events(limit=limit, **wanted)]
-    session.output.rows(rows, COLUMNS, empty="no events")
+def list_events(session: Session, admin: Admin, /, limit: int, **filters: Any) -> None:
+    """List audit events, newest first."""
+    rows = [
+        {**event, "at": format_timestamp(event["atMs"])}
+        for event in admin.list_audit_events(limit=limit, **filters)
+    ]
+    session.output.rows(rows, COLUMNS, empty="No events.")
 
 
 @audit.command()
 @filter_options
-@click.option("-f", "--file", "path", help="New file, mode 0600; without it, the standard output.")
+@click.option("-f", "--file", "path", help="Write to a new file with mode 0600 instead of stdout.")
 @with_admin
-def export(session: Session, admin: Admin, /, path: str | None, **wanted: Any) -> None:
-    """Write all events as lines of JSON, the newest first."""
-    ask = partial(admin.list_audit_events, limit=PAGE, **wanted)
+def export(session: Session, admin: Admin, /, path: str | None, **filters: Any) -> None:
+    """Export audit events as JSON Lines, newest first."""
+    fetch = partial(admin.list_audit_events, limit=MAX_PAGE_SIZE, **filters)
     console = Console(stderr=True, quiet=session.output.as_json)
     count = 0
     with (
         private_file(path) if path else nullcontext(sys.stdout) as out,
         console.status("exporting") as status,
     ):
-        for page in _pages(ask):
-            out.writelines(json.dumps(each, ensure_ascii=False) + "\n" for each in page)
+        for page in _pages(fetch):
+            out.writelines(json.dumps(event, ensure_ascii=False) + "\n" for event in page)
             count += len(page)
             status.update(f"exporting: {count:,} events")
-    session.output.note(f"{count} events")
+    session.output.note(f"Exported {count} events")
 
 
-def _pages(ask: Callable[..., list[dict[str, Any]]]) -> Iterator[list[dict[str, Any]]]:
-    """Read page after page; what happens meanwhile comes into none of them twice."""
-    below: int | None = None
-    while page := ask(below_id=below):
+def _pages(fetch: Callable[..., list[dict[str, Any]]]) -> Iterator[list[dict[str, Any]]]:
+    """Page by event id, so that events added during the export cause no duplicates."""
+    before_id: int | None = None
+    while page := fetch(before_id=before_id):
         yield page
-        if len(page) < PAGE:
+        if len(page) < MAX_PAGE_SIZE:
             return
-        below = page[-1]["eventId"]
-
-
-COMMANDS = (audit,)
+        before_id = page[-1]["eventId"]

@@ -1,4 +1,4 @@
-"""Batch jobs on Spark: start, list, follow, cancel, and fetch what they wrote (superusers only)."""
+"""The `jobs` commands."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from scalable.cli.params import DAY, NAMESPACE, as_text, read_json
+from scalable.cli.exit_codes import FAILED
+from scalable.cli.output import format_timestamp
+from scalable.cli.params import (
+    DAY,
+    NAMESPACE,
+    read_json,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.domain.jobs import UNFINISHED, JobKind, JobState
@@ -20,83 +26,84 @@ from scalable.domain.jobs import UNFINISHED, JobKind, JobState
 COLUMNS = ("created", "jobId", "kind", "state", "tasks", "actor", "error")
 POLICY_COLUMNS = ("policy", "topics", "violation_percent", "segments_over_clairvoyant", "actions")
 POLL_SECONDS = 0.5
-FAILED = 1
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-wait_option = click.option(
-    "--wait/--no-wait", default=True, help="Follow it to its end, or print it at once."
-)
+wait_option = click.option("--wait/--no-wait", default=True, help="Wait for the job to finish (the default).")
 job_argument = click.argument("job_id")
 
 
 @click.group()
 def jobs() -> None:
-    """Batch jobs on Spark: daily report, compaction, policy replay."""
+    """Run and monitor Spark batch jobs (superusers only)."""
 
 
 @jobs.command("daily-report")
-@click.option("--day", type=DAY, help="UTC; without it yesterday.")
-@click.option("--namespace", type=NAMESPACE, help="Without it all topics.")
-@click.option("--segment-rate", type=float, help="Messages/s that one segment can take.")
+@click.option("--day", type=DAY, help="UTC date to report on. Defaults to yesterday.")
+@click.option("--namespace", type=NAMESPACE, help="Limit the report to one namespace.")
+@click.option("--segment-rate", type=float, help="Capacity of one segment in messages/s.")
 @wait_option
 @with_admin
 def daily_report(session: Session, admin: Admin, /, wait: bool, **options: Any) -> int:
-    """Report hot segments, hot keys, skew, trend and waste of a day."""
+    """Report a day's hot spots, skew and unused capacity."""
     return _start(session, admin, JobKind.DAILY_REPORT, options, wait)
 
 
 @jobs.command()
-@click.option("--before", type=DAY, help="UTC; without it today.")
+@click.option("--before", type=DAY, help="Compact days before this UTC date. Defaults to today.")
 @wait_option
 @with_admin
 def compact(session: Session, admin: Admin, /, wait: bool, **options: Any) -> int:
-    """Make one file of each day of the history that is over."""
+    """Compact the load history into one file per day."""
     return _start(session, admin, JobKind.COMPACT, options, wait)
 
 
 @jobs.command("policy-replay")
-@click.option("--day", type=DAY, help="UTC; without it yesterday.")
-@click.option("--last-day", type=DAY, help="Without it the same day.")
-@click.option("--namespace", type=NAMESPACE, help="Without it all topics.")
-@click.option("--profile", "profiles", multiple=True, help="A rule; may be repeated. Without any all.")
+@click.option("--day", type=DAY, help="First UTC date to replay. Defaults to yesterday.")
+@click.option("--last-day", type=DAY, help="Last UTC date to replay. Defaults to --day.")
+@click.option("--namespace", type=NAMESPACE, help="Limit the replay to one namespace.")
+@click.option(
+    "--profile", "profiles", multiple=True, help="Built-in policy to compare. Repeatable. Defaults to all."
+)
 @click.option(
     "--policy",
     "policies",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="JSON with fields of a policy, shown by the file's name; may be repeated.",
+    help="JSON policy to compare, labelled with its file name. Repeatable.",
 )
-@click.option("--capacity", type=float, help="Messages/s that one segment can take.")
-@click.option("--max-segments", type=int, help="Segments at most, whatever the policy.")
-@click.option("--warm-up-seconds", type=float, help="So long at the start nothing is counted.")
+@click.option("--capacity", type=float, help="Capacity of one segment in messages/s.")
+@click.option("--max-segments", type=int, help="Segment limit for all policies.")
+@click.option("--warm-up-seconds", type=float, help="Initial period to exclude from the results.")
 @wait_option
 @with_admin
 def policy_replay(
     session: Session, admin: Admin, /, wait: bool, policies: tuple[Path, ...], **options: Any
 ) -> int:
-    """Tell what other policies would have done with the load of a day."""
+    """Compare autoscaling policies on recorded load."""
     bodies = {path.stem: _read_policy(path) for path in policies}
     if len(bodies) < len(policies):
-        raise click.UsageError("two files have the same name, by which results are told apart")
+        raise click.UsageError("Policy files need distinct names because the names label the results.")
     return _start(session, admin, JobKind.POLICY_REPLAY, {**options, "policies": bodies}, wait)
 
 
 @jobs.command("list")
-@click.option("--kind", type=click.Choice([kind.value for kind in JobKind]))
-@click.option("--state", type=click.Choice([state.value for state in JobState]))
-@click.option("--limit", type=click.IntRange(1, 1_000), default=50, show_default=True)
+@click.option("--kind", type=click.Choice([kind.value for kind in JobKind]), help="Filter by kind.")
+@click.option("--state", type=click.Choice([state.value for state in JobState]), help="Filter by state.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Maximum number of results."
+)
 @with_admin
 def list_jobs(session: Session, admin: Admin, /, kind: str | None, state: str | None, limit: int) -> None:
-    """List jobs, the newest first."""
+    """List jobs, newest first."""
     rows = [_row(job) for job in admin.list_jobs(kind=kind or "", state=state or "", limit=limit)]
-    session.output.rows(rows, COLUMNS, empty="no jobs")
+    session.output.rows(rows, COLUMNS, empty="No jobs.")
 
 
 @jobs.command()
 @job_argument
 @with_admin
 def get(session: Session, admin: Admin, /, job_id: str) -> None:
-    """Show a job: state, progress, result."""
+    """Show a job's state, progress and result."""
     session.output.document(admin.get_job(job_id))
 
 
@@ -104,7 +111,10 @@ def get(session: Session, admin: Admin, /, job_id: str) -> None:
 @job_argument
 @with_admin
 def watch(session: Session, admin: Admin, /, job_id: str) -> int:
-    """Follow a job to its end; the exit status is 0 when it succeeded."""
+    """Show a job's progress until it ends.
+
+    Exits with 0 only if the job succeeds. Ctrl-C does not cancel the job.
+    """
     return _follow(session, admin, admin.get_job(job_id))
 
 
@@ -112,7 +122,7 @@ def watch(session: Session, admin: Admin, /, job_id: str) -> int:
 @job_argument
 @with_admin
 def cancel(session: Session, admin: Admin, /, job_id: str) -> None:
-    """Cancel a job that is not over."""
+    """Cancel a queued or running job."""
     session.output.document(admin.cancel_job(job_id))
 
 
@@ -120,57 +130,64 @@ def cancel(session: Session, admin: Admin, /, job_id: str) -> None:
 @job_argument
 @click.argument("file", default="")
 @click.option(
-    "-f", "--file", "path", type=click.Path(path_type=Path), help="Where to; without it the same name."
+    "-f", "--file", "path", type=click.Path(path_type=Path), help="Destination. Defaults to the file's name."
 )
 @with_admin
 def download(session: Session, admin: Admin, /, job_id: str, file: str, path: Path | None) -> None:
-    """Fetch a file of a job's result; without a name the first, which is the report."""
+    """Download a result file.
+
+    FILE defaults to the job's main result, such as report.html.
+    """
     name = file or next(iter((admin.get_job(job_id)["result"] or {}).get("files", ())), "")
     if not name:
-        raise click.UsageError("the job has no files (yet)")
+        raise click.UsageError("The job has no result files. Check its state with `jobs get`.")
     target = path or Path(name)
     target.write_bytes(admin.get_job_file(job_id, name))
-    session.output.done(f"written: {target}", file=name, path=str(target))
+    session.output.done(f"Wrote {target}", file=name, path=str(target))
 
 
 def _row(job: dict[str, Any]) -> dict[str, Any]:
     tasks = job["tasks"]
-    return {**job, "created": as_text(job["createdAtMs"]), "tasks": f"{tasks['done']}/{tasks['total']}"}
+    return {
+        **job,
+        "created": format_timestamp(job["createdAtMs"]),
+        "tasks": f"{tasks['done']}/{tasks['total']}",
+    }
 
 
 def _read_policy(path: Path) -> Any:
     try:
         return read_json(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise click.UsageError(f"{path} cannot be read: {error}") from error
+        raise click.UsageError(f"Cannot read {path}: {error}") from error
 
 
 def _start(session: Session, admin: Admin, kind: JobKind, options: dict[str, Any], wait: bool) -> int:
-    said = {name: value for name, value in options.items() if value not in (None, (), {})}
-    given = {_wire(name): _plain(value) for name, value in said.items()}
-    job = admin.start_job(kind.value, given)
+    provided = {name: value for name, value in options.items() if value not in (None, (), {})}
+    body = {_camel_case(name): _to_json(value) for name, value in provided.items()}
+    job = admin.start_job(kind.value, body)
     if wait:
         return _follow(session, admin, job)
     session.output.document(job)
     return 0
 
 
-def _wire(name: str) -> str:
+def _camel_case(name: str) -> str:
     head, *rest = name.split("_")
     return head + "".join(word.title() for word in rest)
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     if isinstance(value, date):
         return value.isoformat()
     return list(value) if isinstance(value, tuple) else value
 
 
 def _follow(session: Session, admin: Admin, job: dict[str, Any]) -> int:
-    """Show stages and tasks until the job is over; whoever interrupts that ends the looking, not the job."""
+    """Show progress until the job ends and return the exit status."""
     console = Console(stderr=True, quiet=session.output.as_json)
-    shown = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    with Progress(*shown, console=console) as progress:
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    with Progress(*columns, console=console) as progress:
         bars = {name: progress.add_task(name, total=None) for name in ("stages", "tasks")}
         while True:
             for name, bar in bars.items():
@@ -181,17 +198,14 @@ def _follow(session: Session, admin: Admin, job: dict[str, Any]) -> int:
                 break
             time.sleep(POLL_SECONDS)
             job = admin.get_job(job["jobId"])
-    _show_end(session, job)
+    _show_result(session, job)
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED
 
 
-def _show_end(session: Session, job: dict[str, Any]) -> None:
+def _show_result(session: Session, job: dict[str, Any]) -> None:
     policies = (job["result"] or {}).get("policies")
     if session.output.as_json or not policies:
         session.output.document(job)
     else:
-        session.output.rows(policies, POLICY_COLUMNS, empty="no topics")
-        session.output.note(f"{job['state']}: scalable-topics jobs download {job['jobId']}")
-
-
-COMMANDS = (jobs,)
+        session.output.rows(policies, POLICY_COLUMNS, empty="No topics.")
+        session.output.note(f"Download the full results with: scalable-topics jobs download {job['jobId']}")

@@ -1,11 +1,16 @@
-"""Namespaces: listed, made, looked at, deleted."""
+"""The `namespaces` commands."""
 
 from __future__ import annotations
 
 import click
 
-from scalable.cli.output import gather, limit_option
-from scalable.cli.params import NAMESPACE
+from scalable.cli.commands.watch import watch_namespace
+from scalable.cli.pagination import fetch_all
+from scalable.cli.params import (
+    NAMESPACE,
+    limit_option,
+    yes_option,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 
@@ -14,7 +19,7 @@ namespace_argument = click.argument("namespace", type=NAMESPACE)
 
 @click.group()
 def namespaces() -> None:
-    """Namespaces: list, get, create, delete. See also `policies` and `lifetimes`."""
+    """Manage namespaces."""
 
 
 @namespaces.command("list")
@@ -22,9 +27,9 @@ def namespaces() -> None:
 @limit_option
 @with_admin
 def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | None) -> None:
-    """Name a tenant's namespaces in which you may do anything."""
+    """List the namespaces that you can access in a tenant."""
     session.output.names(
-        gather(lambda n, behind: admin.list_namespaces(tenant, limit=n, offset=behind), limit)
+        fetch_all(lambda size, offset: admin.list_namespaces(tenant, limit=size, offset=offset), limit)
     )
 
 
@@ -32,7 +37,7 @@ def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | No
 @namespace_argument
 @with_admin
 def get(session: Session, admin: Admin, namespace: str) -> None:
-    """Show all that a namespace sets for its topics."""
+    """Show a namespace's settings."""
     session.output.document(admin.get_namespace(namespace))
 
 
@@ -40,23 +45,23 @@ def get(session: Session, admin: Admin, namespace: str) -> None:
 @namespace_argument
 @with_admin
 def create(session: Session, admin: Admin, namespace: str) -> None:
-    """Create a namespace, unless it exists."""
+    """Create a namespace if it does not exist."""
     admin.create_namespace(namespace)
-    session.output.done(f"{namespace} is there", namespace=namespace)
+    session.output.done(f"Namespace {namespace} is ready", namespace=namespace)
 
 
 @namespaces.command()
 @namespace_argument
-@click.option("-f", "--force", is_flag=True, help="With all its topics.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("-f", "--force", is_flag=True, help="Also delete its topics.")
+@yes_option
 @with_admin
 def delete(session: Session, admin: Admin, namespace: str, force: bool, yes: bool) -> None:
-    """Delete a namespace; --force deletes its topics too."""
+    """Delete a namespace."""
     if not yes:
         click.confirm(f"Delete {namespace}?", abort=True, err=True)
     finished = admin.delete_namespace(namespace, force=force)
-    sentence = f"deleted {namespace}" if finished else f"{namespace} is being deleted"
-    session.output.done(sentence, namespace=namespace, finished=finished)
+    message = f"Deleted {namespace}" if finished else f"Deleting {namespace} in the background"
+    session.output.done(message, namespace=namespace, finished=finished)
 
 
-COMMANDS = (namespaces,)
+namespaces.add_command(watch_namespace)

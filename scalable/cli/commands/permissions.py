@@ -1,4 +1,4 @@
-"""Grants: which role may do what in a tenant, a namespace, or on a topic."""
+"""The `permissions` commands."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from typing import get_args
 
 import click
 
-from scalable.cli.params import SCOPE
+from scalable.cli.params import (
+    SCOPE,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin.access import Action, Permissions
@@ -19,9 +21,9 @@ scope_argument = click.argument("scope", type=SCOPE)
 
 @click.group()
 def permissions() -> None:
-    """What roles may do: list, grant, revoke. A scope is tenant, tenant/namespace, or tenant/namespace/topic.
+    """Grant and revoke permissions.
 
-    The role is the subject of a token, or user:NAME.
+    SCOPE is tenant, tenant/namespace or tenant/namespace/topic. ROLE is a token's subject or user:NAME.
     """
 
 
@@ -29,13 +31,16 @@ def permissions() -> None:
 @scope_argument
 @with_admin
 def list_permissions(session: Session, admin: Admin, scope: Scope) -> None:
-    """List what each role was granted; of a topic with what its namespace and tenant grant."""
+    """List the actions granted to each role.
+
+    For a topic, this includes grants inherited from its namespace and tenant.
+    """
     granted = _granted(admin, scope)
     if session.output.as_json:
         session.output.document(granted)
         return
     rows = [{"role": role, "actions": actions} for role, actions in granted.items()]
-    session.output.rows(rows, ("role", "actions"), empty="no permissions")
+    session.output.rows(rows, ("role", "actions"), empty="No permissions.")
 
 
 def _granted(admin: Admin, scope: Scope) -> Permissions:
@@ -52,15 +57,18 @@ def _granted(admin: Admin, scope: Scope) -> Permissions:
 @click.argument("actions", type=click.Choice(ACTIONS), nargs=-1, required=True)
 @with_admin
 def grant(session: Session, admin: Admin, scope: Scope, role: str, actions: tuple[Action, ...]) -> None:
-    """Let a role do these ACTIONS, and no others, in a scope and below it."""
+    """Grant actions to a role.
+
+    Replaces the role's previous grant on SCOPE and applies to everything within SCOPE.
+    """
     if isinstance(scope, TopicName):
         admin.grant_on_topic(scope, role, actions)
     elif isinstance(scope, NamespaceName):
         admin.grant_on_namespace(str(scope), role, actions)
     else:
         admin.grant_on_tenant(scope, role, actions)
-    what = f"{role} may {', '.join(actions)} in {scope}"
-    session.output.done(what, scope=str(scope), role=role, actions=list(actions))
+    message = f"Granted {', '.join(actions)} on {scope} to {role}"
+    session.output.done(message, scope=str(scope), role=role, actions=list(actions))
 
 
 @permissions.command()
@@ -68,14 +76,14 @@ def grant(session: Session, admin: Admin, scope: Scope, role: str, actions: tupl
 @click.argument("role")
 @with_admin
 def revoke(session: Session, admin: Admin, scope: Scope, role: str) -> None:
-    """Take away what a role was granted in exactly this scope."""
+    """Revoke a role's grant on a scope.
+
+    Grants on enclosing or nested scopes are not affected.
+    """
     if isinstance(scope, TopicName):
         admin.revoke_on_topic(scope, role)
     elif isinstance(scope, NamespaceName):
         admin.revoke_on_namespace(str(scope), role)
     else:
         admin.revoke_on_tenant(scope, role)
-    session.output.done(f"took away what {role} was granted in {scope}", scope=str(scope), role=role)
-
-
-COMMANDS = (permissions,)
+    session.output.done(f"Revoked the grant of {role} on {scope}", scope=str(scope), role=role)

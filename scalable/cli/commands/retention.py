@@ -1,70 +1,105 @@
-"""How long messages of drained segments and sessions of consumers are kept."""
+"""Commands for retention and session grace."""
 
 from __future__ import annotations
 
 import click
 
-from scalable.cli.params import SPAN, Place, named, place_argument
+from scalable.cli.params import (
+    DURATION,
+    Target,
+    target_argument,
+    target_field,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 
-FOR_EVER = -1
+FOREVER = -1
 
 
-@click.group()
-def lifetimes() -> None:
-    """How long topics keep messages and sessions: get, set, remove; of a topic or a namespace."""
+@click.group("retention")
+def retention() -> None:
+    """Manage how long consumed messages are kept."""
 
 
-@lifetimes.command()
-@place_argument
+@retention.command("get")
+@target_argument
 @with_admin
-def get(session: Session, admin: Admin, place: Place) -> None:
-    """Show what a topic or a namespace sets; of a topic also what holds, and whose setting it is."""
-    if isinstance(place, TopicName):
-        session.output.document(admin.lifetimes(place))
+def get_retention(session: Session, admin: Admin, target: Target) -> None:
+    """Show the retention of a topic or namespace and the level that sets it."""
+    if isinstance(target, TopicName):
+        session.output.document(admin.get_retention(target))
     else:
-        session.output.document(admin.namespace_lifetimes(str(place)))
+        session.output.document(admin.get_namespace_retention(str(target)))
 
 
-@lifetimes.command("set")
-@place_argument
-@click.option("--retention", type=SPAN, help="How long drained segments are kept (7d).")
-@click.option("--forever", is_flag=True, help="Keep everything.")
-@click.option("--session-grace", type=SPAN, help="How long a consumer that went away keeps its segments.")
+@retention.command("set")
+@target_argument
+@click.option("--time", "duration", type=DURATION, help="How long to keep consumed messages, such as 7d.")
+@click.option("--forever", is_flag=True, help="Never delete messages.")
 @with_admin
-def set_lifetimes(
-    session: Session,
-    admin: Admin,
-    place: Place,
-    retention: float | None,
-    forever: bool,
-    session_grace: float | None,
+def set_retention(
+    session: Session, admin: Admin, target: Target, duration: float | None, forever: bool
 ) -> None:
-    """Replace what a topic or a namespace sets; what is not named is inherited."""
-    if forever and retention is not None:
-        raise click.UsageError("give either --retention or --forever")
-    if not forever and retention is None and session_grace is None:
-        raise click.UsageError("name something to set; `lifetimes remove` takes all away")
-    kept = FOR_EVER if forever else None if retention is None else int(retention)
-    if isinstance(place, TopicName):
-        admin.set_lifetimes(place, retention_seconds=kept, session_grace_seconds=session_grace)
+    """Set the retention of a topic or namespace."""
+    if forever == (duration is not None):
+        raise click.UsageError("Pass either --time or --forever.")
+    seconds = FOREVER if duration is None else int(duration)
+    if isinstance(target, TopicName):
+        admin.set_retention(target, seconds)
     else:
-        admin.set_namespace_lifetimes(str(place), retention_seconds=kept, session_grace_seconds=session_grace)
-    session.output.done(f"set the lifetimes of {place}", **named(place))
+        admin.set_namespace_retention(str(target), seconds)
+    session.output.done(f"Set the retention of {target}", **target_field(target))
 
 
-@lifetimes.command()
-@place_argument
+@retention.command("remove")
+@target_argument
 @with_admin
-def remove(session: Session, admin: Admin, place: Place) -> None:
-    """Let a topic or a namespace inherit them."""
-    if isinstance(place, TopicName):
-        admin.remove_lifetimes(place)
+def remove_retention(session: Session, admin: Admin, target: Target) -> None:
+    """Make a topic or namespace inherit its retention."""
+    if isinstance(target, TopicName):
+        admin.remove_retention(target)
     else:
-        admin.remove_namespace_lifetimes(str(place))
-    session.output.done(f"removed the lifetimes of {place}", **named(place))
+        admin.remove_namespace_retention(str(target))
+    session.output.done(f"Removed the retention of {target}", **target_field(target))
 
 
-COMMANDS = (lifetimes,)
+@click.group("session-grace")
+def session_grace() -> None:
+    """Manage how long a disconnected consumer keeps its segments."""
+
+
+@session_grace.command("get")
+@target_argument
+@with_admin
+def get_session_grace(session: Session, admin: Admin, target: Target) -> None:
+    """Show the session grace of a topic or namespace and the level that sets it."""
+    if isinstance(target, TopicName):
+        session.output.document(admin.get_session_grace(target))
+    else:
+        session.output.document(admin.get_namespace_session_grace(str(target)))
+
+
+@session_grace.command("set")
+@target_argument
+@click.option("--time", "seconds", type=DURATION, required=True, help="The grace period, such as 30s.")
+@with_admin
+def set_session_grace(session: Session, admin: Admin, target: Target, seconds: float) -> None:
+    """Set the session grace of a topic or namespace."""
+    if isinstance(target, TopicName):
+        admin.set_session_grace(target, seconds)
+    else:
+        admin.set_namespace_session_grace(str(target), seconds)
+    session.output.done(f"Set the session grace of {target}", **target_field(target))
+
+
+@session_grace.command("remove")
+@target_argument
+@with_admin
+def remove_session_grace(session: Session, admin: Admin, target: Target) -> None:
+    """Make a topic or namespace inherit its session grace."""
+    if isinstance(target, TopicName):
+        admin.remove_session_grace(target)
+    else:
+        admin.remove_namespace_session_grace(str(target))
+    session.output.done(f"Removed the session grace of {target}", **target_field(target))

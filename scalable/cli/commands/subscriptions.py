@@ -1,4 +1,4 @@
-"""Subscriptions: made, moved, looked into, deleted."""
+"""The `subscriptions` commands."""
 
 from __future__ import annotations
 
@@ -7,20 +7,24 @@ from typing import Any
 
 import click
 
-from scalable.cli.commands.topics import topic_argument
-from scalable.cli.params import MOMENT, START
+from scalable.cli.params import (
+    START,
+    TIMESTAMP,
+    preview_option,
+    topic_argument,
+    yes_option,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 
 KINDS = click.Choice(["STREAM", "QUEUE", "CHECKPOINT"], case_sensitive=False)
-subscription_option = click.option("-s", "--subscription", required=True)
-preview_option = click.option("--preview", is_flag=True, help="Only show what would move.")
+subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
 
 
 @click.group()
 def subscriptions() -> None:
-    """Subscriptions: list, get, create, delete, skip, peek, assignments."""
+    """Manage subscriptions and their positions."""
 
 
 @subscriptions.command("list")
@@ -29,7 +33,7 @@ def subscriptions() -> None:
 def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None:
     """List a topic's subscriptions."""
     rows = admin.list_subscriptions(topic)
-    session.output.rows(rows, ("name", "type", "keyShared", "holdsPruning"), empty="no subscriptions")
+    session.output.rows(rows, ("name", "type", "keyShared", "holdsPruning"), empty="No subscriptions.")
 
 
 @subscriptions.command()
@@ -37,17 +41,21 @@ def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None
 @subscription_option
 @with_admin
 def get(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
-    """Show the backlog by segment, what waits for what, and the consumers."""
+    """Show a subscription's backlog and consumers."""
     session.output.document(admin.get_subscription(topic, subscription))
 
 
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("--type", "kind", type=KINDS, default="STREAM", show_default=True)
-@click.option("--from", "start", type=START, default="earliest", show_default=True)
-@click.option("--key-shared", is_flag=True, help="Consumers share the keys of a segment (STREAM).")
-@click.option("--holds-pruning/--lets-pruning", default=True, help="Whether what it has not read is kept.")
+@click.option("--type", "kind", type=KINDS, default="STREAM", show_default=True, help="Subscription type.")
+@click.option("--from", "start", type=START, default="earliest", show_default=True, help="Initial position.")
+@click.option("--key-shared", is_flag=True, help="Let consumers share a segment by key (STREAM only).")
+@click.option(
+    "--holds-pruning/--no-holds-pruning",
+    default=True,
+    help="Keep messages until this subscription has read them (the default).",
+)
 @with_admin
 def create(
     session: Session,
@@ -59,24 +67,24 @@ def create(
     key_shared: bool,
     holds_pruning: bool,
 ) -> None:
-    """Create a subscription, unless it exists."""
+    """Create a subscription if it does not exist."""
     admin.create_subscription(
         topic, subscription, kind=kind, start=start, key_shared=key_shared, holds_pruning=holds_pruning
     )
-    session.output.done(f"{subscription} is there", topic=str(topic), subscription=subscription)
+    session.output.done(f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription)
 
 
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @with_admin
 def delete(session: Session, admin: Admin, topic: TopicName, subscription: str, yes: bool) -> None:
-    """Delete a subscription, which ends its consumers."""
+    """Delete a subscription and disconnect its consumers."""
     if not yes:
         click.confirm(f"Delete {subscription} of {topic}?", abort=True, err=True)
     admin.delete_subscription(topic, subscription)
-    session.output.done(f"deleted {subscription}", topic=str(topic), subscription=subscription)
+    session.output.done(f"Deleted {subscription}", topic=str(topic), subscription=subscription)
 
 
 @subscriptions.command()
@@ -84,23 +92,25 @@ def delete(session: Session, admin: Admin, topic: TopicName, subscription: str, 
 @subscription_option
 @with_admin
 def assignments(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
-    """Show the consumers, with what each owns under which generation."""
+    """Show the segments assigned to each consumer."""
     session.output.document(admin.get_assignments(topic, subscription))
 
 
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("-n", "--count", type=click.IntRange(1, 100), default=10, show_default=True)
+@click.option(
+    "-n", "--count", type=click.IntRange(1, 100), default=10, show_default=True, help="Number of messages."
+)
 @with_admin
 def peek(session: Session, admin: Admin, topic: TopicName, subscription: str, count: int) -> None:
-    """Show the next messages; nothing is moved."""
-    rows = [{**each, "value": _readable(each)} for each in admin.peek(topic, subscription, count=count)]
-    session.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="nothing is waiting")
+    """Show the next messages without consuming them."""
+    rows = [{**each, "value": _decode_value(each)} for each in admin.peek(topic, subscription, count=count)]
+    session.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
 
 
-def _readable(message: dict[str, Any]) -> Any:
-    """Give the value as text where it is some, else as it came (base64)."""
+def _decode_value(message: dict[str, Any]) -> Any:
+    """Decode the value as UTF-8, falling back to its base64 form."""
     try:
         return base64.b64decode(message["value"]).decode()
     except (KeyError, ValueError):
@@ -110,25 +120,25 @@ def _readable(message: dict[str, Any]) -> Any:
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("-n", "--count", type=click.IntRange(1), required=True)
+@click.option("-n", "--count", type=click.IntRange(1), required=True, help="Number of messages.")
 @preview_option
 @with_admin
 def skip(
     session: Session, admin: Admin, topic: TopicName, subscription: str, count: int, preview: bool
 ) -> None:
-    """Skip the next messages, those of ancestors first."""
-    _moved(
+    """Skip messages, starting with the oldest segments."""
+    _show_result(
         session,
-        f"skipped the next {count}, or what there was",
+        f"Skipped up to {count} messages",
         admin.skip(topic, subscription, count, preview=preview),
     )
 
 
-@click.command()
+@subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("-t", "--time", "moment", type=MOMENT, help="A span ago (1h), or a time by ISO 8601.")
-@click.option("--checkpoint", type=START, help="Text of a checkpoint instead of a time.")
+@click.option("-t", "--time", "moment", type=TIMESTAMP, help="Publish time: ISO 8601 or an age such as 1h.")
+@click.option("--checkpoint", type=START, help="Serialized checkpoint.")
 @preview_option
 @with_admin
 def seek(
@@ -136,38 +146,42 @@ def seek(
     admin: Admin,
     topic: TopicName,
     subscription: str,
-    moment: int | None,
+    timestamp_ms: int | None,
     checkpoint: Any,
     preview: bool,
 ) -> None:
-    """Go on from a time or a checkpoint, in all segments or in none."""
-    if (moment is None) == (checkpoint is None):
-        raise click.UsageError("give either --time or --checkpoint")
-    start = checkpoint if moment is None else moment
+    """Reset a subscription to a time or checkpoint.
+
+    The reset is atomic across all segments.
+    """
+    if (timestamp_ms is None) == (checkpoint is None):
+        raise click.UsageError("Pass either --time or --checkpoint.")
+    start = checkpoint if timestamp_ms is None else timestamp_ms
     if isinstance(start, str):
-        raise click.UsageError("--checkpoint wants the text of a checkpoint")
-    _moved(session, f"moved {subscription}", admin.seek(topic, subscription, start, preview=preview))
+        raise click.UsageError("--checkpoint must be a serialized checkpoint.")
+    _show_result(
+        session,
+        f"Reset the position of {subscription}",
+        admin.seek(topic, subscription, start, preview=preview),
+    )
 
 
-@click.command("clear-backlog")
+@subscriptions.command("clear-backlog")
 @topic_argument
 @subscription_option
 @preview_option
 @with_admin
 def clear_backlog(session: Session, admin: Admin, topic: TopicName, subscription: str, preview: bool) -> None:
-    """Skip all messages that there are."""
-    _moved(
+    """Skip all messages in the backlog."""
+    _show_result(
         session,
-        f"cleared the backlog of {subscription}",
+        f"Cleared the backlog of {subscription}",
         admin.clear_backlog(topic, subscription, preview=preview),
     )
 
 
-def _moved(session: Session, sentence: str, preview: dict[str, Any] | None) -> None:
+def _show_result(session: Session, message: str, preview: dict[str, Any] | None) -> None:
     if preview is None:
-        session.output.done(sentence)
+        session.output.done(message)
     else:
         session.output.document(preview)
-
-
-COMMANDS = (subscriptions, seek, clear_backlog)

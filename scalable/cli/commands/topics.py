@@ -1,35 +1,49 @@
-"""Topics: list, create, look at, delete.
-
-Topics of a namespace with their figures, searched and sorted by the server.
-
-Properties of topics, by which watches and consumers of a namespace choose.
-"""
+"""The `topics` commands."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any, get_args
 
 import click
 
-from scalable.cli.output import gather, limit_option
-from scalable.cli.params import NAMESPACE, PAIR, TOPIC, properties_of
+from scalable.cli.commands.watch import watch
+from scalable.cli.output import format_range, format_timestamp, lineage_row
+from scalable.cli.pagination import fetch_all
+from scalable.cli.params import (
+    DURATION,
+    NAMESPACE,
+    PAIR,
+    TIMESTAMP,
+    RegularTopicType,
+    epoch_option,
+    filter_option,
+    limit_option,
+    pairs_to_dict,
+    property_option,
+    topic_argument,
+    yes_option,
+)
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.names import TopicName
 
-property_option = click.option(
-    "-p", "--property", "properties", type=PAIR, multiple=True, help="key=value; may be repeated."
-)
-topic_argument = click.argument("topic", type=TOPIC)
-epoch_option = click.option(
-    "--expected-epoch", type=int, help="Refuse when the layout is at another epoch by now."
-)
+SEGMENT_COLUMNS = ("segment", "state", "range", "parents", "children", "created epoch", "sealed epoch")
+SUMMARY_COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
+LINEAGE_COLUMNS = ("segment", "state", "range", "parents", "created epoch", "sealed", "pruned", "end offset")
+POSITION_COLUMNS = ("subscription", "segmentId", "position", "endOffset", "msgBacklog", "owner")
+LOAD_COLUMNS = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
 
 
-@click.command("list")
+@click.group()
+def topics() -> None:
+    """Create, inspect and delete topics."""
+
+
+@topics.command("list")
 @click.argument("namespace", type=NAMESPACE)
-@property_option
+@filter_option
 @limit_option
 @with_admin
 def list_topics(
@@ -39,19 +53,25 @@ def list_topics(
     properties: tuple[tuple[str, str], ...],
     limit: int | None,
 ) -> None:
-    """Name the topics of a namespace, those with all the properties."""
-    wanted = properties_of(properties)
+    """List the topic names in a namespace."""
+    values = pairs_to_dict(properties)
     session.output.names(
-        gather(
-            lambda n, behind: admin.list_topics(namespace, properties=wanted, limit=n, offset=behind), limit
+        fetch_all(
+            lambda size, offset: admin.list_topics(namespace, properties=values, limit=size, offset=offset),
+            limit,
         )
     )
 
 
-@click.command()
+@topics.command()
 @topic_argument
 @click.option(
-    "-s", "--segments", type=click.IntRange(1), default=1, show_default=True, help="Initial segments."
+    "-s",
+    "--segments",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Initial number of segments.",
 )
 @property_option
 @with_admin
@@ -63,31 +83,23 @@ def create(
     properties: tuple[tuple[str, str], ...],
 ) -> None:
     """Create a topic."""
-    admin.create_topic(topic, initial_segments=segments, properties=properties_of(properties))
-    session.output.done(f"created {topic}", topic=str(topic))
+    admin.create_topic(topic, initial_segments=segments, properties=pairs_to_dict(properties))
+    session.output.done(f"Created {topic}", topic=str(topic))
 
 
-@click.command("get-metadata")
+@topics.command("get-metadata")
 @topic_argument
 @with_admin
 def get_metadata(session: Session, admin: Admin, topic: TopicName) -> None:
-    """Show epoch, segments, properties and policy."""
+    """Show a topic's epoch, segments, properties and policy."""
     body = admin.get_topic(topic)
     session.output.document(body if session.output.as_json else _without_segments(body))
     if not session.output.as_json:
-        session.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="no segments")
-
-
-SEGMENT_COLUMNS = ("segment", "state", "range", "parents", "children", "created epoch", "sealed epoch")
+        session.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
 
 
 def _without_segments(body: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in body.items() if key != "segments"}
-
-
-def range_text(segment: dict[str, Any]) -> str:
-    """Write the hash range of a segment."""
-    return "{start:04x}-{end:04x}".format(**segment["hashRange"])
 
 
 def _segment_rows(body: dict[str, Any]) -> list[dict[str, Any]]:
@@ -96,7 +108,7 @@ def _segment_rows(body: dict[str, Any]) -> list[dict[str, Any]]:
         {
             "segment": segment["segmentId"],
             "state": segment["state"],
-            "range": range_text(segment),
+            "range": format_range(segment),
             "parents": ",".join(map(str, segment["parentIds"])),
             "children": ",".join(map(str, segment["childIds"])),
             "created epoch": segment["createdAtEpoch"],
@@ -106,11 +118,11 @@ def _segment_rows(body: dict[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
-@click.command()
+@topics.command()
 @topic_argument
 @with_admin
 def stats(session: Session, admin: Admin, topic: TopicName) -> None:
-    """Show rates, and every subscription with its backlog and consumers."""
+    """Show a topic's rates, backlogs and consumer counts."""
     body = admin.get_stats(topic)
     if session.output.as_json:
         session.output.document(body)
@@ -119,44 +131,47 @@ def stats(session: Session, admin: Admin, topic: TopicName) -> None:
 
 
 def _show_stats(session: Session, body: dict[str, Any]) -> None:
-    apart = {"layout", "subscriptions", "producers", "segments"}
-    session.output.document({key: value for key, value in body.items() if key not in apart})
+    nested = {"layout", "subscriptions", "producers", "segments"}
+    session.output.document({key: value for key, value in body.items() if key not in nested})
     rows = [
         {"subscription": name, **each, "consumers": len(each.get("consumers", []))}
         for name, each in body["subscriptions"].items()
     ]
     columns = ("subscription", "type", "msgBacklog", "consumers", "msgRateOut")
-    session.output.rows(rows, columns, empty="no subscriptions")
+    session.output.rows(rows, columns, empty="No subscriptions.")
 
 
-@click.command()
+@topics.command()
 @topic_argument
 @click.option("-f", "--force", is_flag=True, help="Do not wait for unfinished splits and merges.")
 @epoch_option
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @with_admin
 def delete(
     session: Session, admin: Admin, topic: TopicName, force: bool, expected_epoch: int | None, yes: bool
 ) -> None:
-    """Delete a topic with all its messages."""
+    """Delete a topic and all its messages."""
     if not yes:
         click.confirm(f"Delete {topic} with all its messages?", abort=True, err=True)
     admin.delete_topic(topic, force=force, expected_epoch=expected_epoch)
-    session.output.done(f"deleted {topic}", topic=str(topic))
+    session.output.done(f"Deleted {topic}", topic=str(topic))
 
 
-COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
-
-
-@click.command()
+@topics.command()
 @click.argument("namespace", type=NAMESPACE)
-@click.option("--search", default="", help="Part of the name.")
-@property_option
-@click.option("--state", type=click.Choice(get_args(TopicState), case_sensitive=False))
-@click.option("--sort", type=click.Choice(get_args(Sort)), default="name", show_default=True)
-@click.option("--descending", is_flag=True)
-@click.option("--limit", type=click.IntRange(1, 1_000), default=50, show_default=True)
-@click.option("--offset", type=click.IntRange(0), default=0)
+@click.option("--search", default="", help="Filter by part of the name.")
+@filter_option
+@click.option(
+    "--state", type=click.Choice(get_args(TopicState), case_sensitive=False), help="Filter by state."
+)
+@click.option(
+    "--sort", type=click.Choice(get_args(Sort)), default="name", show_default=True, help="Sort field."
+)
+@click.option("--descending", is_flag=True, help="Reverse the sort order.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Maximum number of results."
+)
+@click.option("--offset", type=click.IntRange(0), default=0, help="Number of results to skip.")
 @with_admin
 def find(
     session: Session,
@@ -170,11 +185,11 @@ def find(
     limit: int,
     offset: int,
 ) -> None:
-    """Show a page of the topics of a namespace with segments, state and rate."""
+    """Search topics and show their segment counts and rates."""
     page: dict[str, Any] = admin.list_topic_summaries(
         namespace,
         search=search,
-        properties=properties_of(properties),
+        properties=pairs_to_dict(properties),
         state=state,
         sort=sort,
         descending=descending,
@@ -184,13 +199,13 @@ def find(
     if session.output.as_json:
         session.output.document(page)
         return
-    session.output.rows(page["topics"], COLUMNS, empty="no topics")
+    session.output.rows(page["topics"], SUMMARY_COLUMNS, empty="No topics.")
     session.output.note(f"{len(page['topics'])} of {page['total']}")
 
 
-@click.group()
+@topics.group()
 def properties() -> None:
-    """Properties of a topic: get, set."""
+    """Manage a topic's properties."""
 
 
 @properties.command()
@@ -204,7 +219,7 @@ def get(session: Session, admin: Admin, topic: TopicName) -> None:
 @properties.command("set")
 @topic_argument
 @click.argument("pairs", type=PAIR, nargs=-1, metavar="[KEY=VALUE]...")
-@click.option("--clear", is_flag=True, help="Take all away.")
+@click.option("--clear", is_flag=True, help="Remove all properties.")
 @epoch_option
 @with_admin
 def set_properties(
@@ -217,10 +232,115 @@ def set_properties(
 ) -> None:
     """Replace all properties of a topic."""
     if bool(pairs) == clear:
-        raise click.UsageError("give either KEY=VALUE or --clear")
-    wanted = properties_of(pairs)
-    admin.set_properties(topic, wanted, expected_epoch=expected_epoch)
-    session.output.done(f"set the properties of {topic}", topic=str(topic), properties=wanted)
+        raise click.UsageError("Pass either KEY=VALUE pairs or --clear.")
+    values = pairs_to_dict(pairs)
+    admin.set_properties(topic, values, expected_epoch=expected_epoch)
+    session.output.done(f"Set the properties of {topic}", topic=str(topic), properties=values)
 
 
-COMMANDS = (list_topics, create, get_metadata, stats, delete, find, properties)
+@topics.command()
+@topic_argument
+@click.argument("key")
+@click.option("--at", "at_ms", type=TIMESTAMP, help="Look up a past time: ISO 8601 or an age such as 1h.")
+@with_admin
+def locate(session: Session, admin: Admin, topic: TopicName, key: str, at_ms: int | None) -> None:
+    """Find the segment that holds a key.
+
+    Also shows the segments that held the key earlier and each subscription's position.
+    """
+    body = admin.locate(topic, key, at_ms=at_ms)
+    if session.output.as_json:
+        session.output.document(body)
+        return
+    segment = body["segment"]
+    session.output.document(
+        {
+            "segment": None if segment is None else segment["segmentId"],
+            "range": None if segment is None else format_range(segment),
+            "entry bucket": body["entryBucket"],
+            "hash": f"{body['segmentHash']:04x}",
+            "lineage": [each["segmentId"] for each in body["lineage"]],
+        }
+    )
+    rows = [{"subscription": name, **each} for name, found in body["subscriptions"].items() for each in found]
+    session.output.rows(rows, POSITION_COLUMNS, empty="No subscriptions.")
+
+
+@topics.command()
+@topic_argument
+@click.option(
+    "--pruned",
+    type=click.IntRange(0, 10_000),
+    default=1_000,
+    show_default=True,
+    help="Maximum number of pruned segments to include.",
+)
+@with_admin
+def lineage(session: Session, admin: Admin, topic: TopicName, pruned: int) -> None:
+    """List segments with their parents."""
+    body = admin.get_lineage(topic, pruned=pruned)
+    if session.output.as_json:
+        session.output.document(body)
+        return
+    parents: dict[int, list[int]] = {}
+    for edge in body["edges"]:
+        parents.setdefault(edge["childId"], []).append(edge["parentId"])
+    rows = [lineage_row(node, parents.get(node["segmentId"], [])) for node in body["nodes"]]
+    session.output.rows(rows, LINEAGE_COLUMNS, empty="No segments.")
+
+
+@topics.command()
+@topic_argument
+@with_admin
+def positions(session: Session, admin: Admin, topic: TopicName) -> None:
+    """Show the start and end offset of each segment."""
+    session.output.document(admin.get_positions(topic))
+
+
+@topics.command()
+@topic_argument
+@with_admin
+def loads(session: Session, admin: Admin, topic: TopicName) -> None:
+    """Show the latest reported rates of each segment."""
+    body = admin.get_loads(topic)
+    if session.output.as_json:
+        session.output.document(body)
+        return
+    session.output.document({"known": body["known"], "as of": format_timestamp(body["watermarkMs"])})
+    rows = [{"segment": number, **rates} for number, rates in body["segments"].items()]
+    session.output.rows(rows, LOAD_COLUMNS, empty="No load reported.")
+
+
+@topics.command()
+@topic_argument
+@click.option("--last", type=DURATION, default="1h", show_default=True, help="Period to show, ending now.")
+@with_admin
+def load_history(session: Session, admin: Admin, topic: TopicName, last: float) -> None:
+    """Show each segment's message rate over time.
+
+    Recent data has one-minute resolution. Older data is rolled up to ten minutes and then to one hour.
+    """
+    now_ms = int(datetime.now(UTC).timestamp() * 1000)
+    rows = [
+        {
+            **each,
+            "from": format_timestamp(each["minuteMs"]),
+            "minutes": each["spanMs"] // 60_000,
+            "mean/s": sum(each["mean"]),
+        }
+        for each in admin.get_load_history(topic, from_ms=now_ms - int(last * 1000), to_ms=now_ms)
+    ]
+    session.output.rows(rows, ("from", "minutes", "segmentId", "mean/s"), empty="No load reported.")
+
+
+@topics.command()
+@click.argument("topic", type=RegularTopicType())
+@click.option("-f", "--force", is_flag=True, help="Migrate even if clients are connected.")
+@with_admin
+def migrate(session: Session, admin: Admin, topic: TopicName, force: bool) -> None:
+    """Migrate a regular Pulsar topic (not supported yet)."""
+    admin.migrate(topic, force=force)
+    session.output.done(f"Migrated {topic}", topic=str(topic))
+
+
+topics.add_command(watch)

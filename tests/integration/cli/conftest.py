@@ -1,4 +1,4 @@
-"""The command in this process, with what it prints and how it ends."""
+"""Fixtures that run the CLI in the test process and capture its output."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Command = Callable[..., Result]
 def offline_command(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> Command:
-    """Run `scalable-topics` where no node is, and nobody has a token."""
+    """Run the CLI without a reachable server or a token."""
     monkeypatch.setenv("SCALABLE_URL", "http://127.0.0.1:1")
     for name in ("SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "SCALABLE_CONFIG"):
         monkeypatch.delenv(name, raising=False)

@@ -1,4 +1,4 @@
-"""Blocks of `docs/how-to/cli.md` that a shell runs: those that take an id from an answer."""
+"""Run the Bash examples in docs/how-to/cli.md."""
 
 import os
 import re
@@ -16,11 +16,11 @@ PAGE = ROOT / "docs" / "how-to/cli.md"
 BLOCK = re.compile(r"^```bash\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
-OF_THE_DEVELOPER = frozenset({"SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "SCALABLE_CONFIG"})
+USER_SETTINGS = frozenset({"SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "SCALABLE_CONFIG"})
 
 
-def block_of(group: str) -> str:
-    """Give the block that takes ids from a group of commands."""
+def find_example(group: str) -> str:
+    """Return the example that captures an id from the given command group."""
     (found,) = [
         block
         for block in BLOCK.findall(PAGE.read_text())
@@ -32,12 +32,12 @@ def block_of(group: str) -> str:
 def run_block(
     block: str, node: LiveNode, *, folder: Path, token_file: Path, timeout_seconds: float = 480.0
 ) -> str:
-    """Run a block as a user would who pastes it, and give what it prints; no command of it may fail.
+    """Run an example without the developer's own CLI settings and return its output.
 
-    The time is to be less than the test's own. What whoever runs the tests has set is left out.
+    Every command must succeed. Keep `timeout_seconds` below the test's timeout.
     """
     if shutil.which("jq") is None:
-        pytest.skip("no jq")
+        pytest.skip("jq is not installed")
     token_file.write_text(node.admin_token + "\n")
     token_file.chmod(0o600)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -45,7 +45,7 @@ def run_block(
         ["bash", "-euo", "pipefail", "-c", block],
         cwd=folder,
         env={
-            **{name: value for name, value in os.environ.items() if name not in OF_THE_DEVELOPER},
+            **{name: value for name, value in os.environ.items() if name not in USER_SETTINGS},
             "PATH": path,
             "XDG_CONFIG_HOME": str(token_file.parent / "none"),
             "SCALABLE_URL": node.url,

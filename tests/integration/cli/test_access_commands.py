@@ -1,4 +1,4 @@
-"""The command line about who may do what, and about what was done."""
+"""The tokens, permissions, tenants and audit commands."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ def _audited(command: Command, *filters: str) -> list[tuple[str, str]]:
     return [(each["action"], each["target"]) for each in listed.body]
 
 
-def test_a_token_is_issued_lets_in_and_is_revoked(command: Command) -> None:
+def test_issue_use_and_revoke_token(command: Command) -> None:
     issued = command("-o", "json", "tokens", "issue", "worker", "--ttl", "1h").body
     assert command("permissions", "grant", "public/default", "worker", "lookup").status == 0
-    assert command("--token", issued["token"], "list", "public/default").status == 0
+    assert command("--token", issued["token"], "topics", "list", "public/default").status == 0
     listed = command("-o", "json", "tokens", "list")
     row = next(each for each in listed.body if each["id"] == issued["id"])
     assert (row["role"], row["expiresAtMs"], row["revokedAtMs"]) == ("worker", issued["expiresAtMs"], None)
     assert issued["token"] not in listed.out
     assert command("tokens", "revoke", issued["id"]).status == 0
-    refused = command("--token", issued["token"], "-o", "json", "list", "public/default")
-    assert (refused.status, refused.error["code"]) == (4, "unauthenticated")
+    rejected = command("--token", issued["token"], "-o", "json", "topics", "list", "public/default")
+    assert (rejected.status, rejected.error["code"]) == (4, "unauthenticated")
     absent = command("-o", "json", "tokens", "revoke", "no-such-token")
     assert (absent.status, absent.error["code"]) == (1, "token_not_found")
     assert _audited(command, "--target", f"tokens/{issued['id']}") == [
@@ -39,16 +39,16 @@ def test_a_token_is_issued_lets_in_and_is_revoked(command: Command) -> None:
     ]
 
 
-def test_a_token_of_others_is_revoked_by_its_id_and_role(command: Command) -> None:
+def test_revoke_external_token(command: Command) -> None:
     signed = authorization.sign({"sub": "admin", "jti": "of-others"})
     assert command("--token", signed, "tokens", "list").status == 0
     assert command("tokens", "revoke", "of-others").status == 1
     assert command("tokens", "revoke", "of-others", "--role", "admin").status == 0
-    refused = command("--token", signed, "-o", "json", "tokens", "list")
-    assert (refused.status, refused.error["code"]) == (4, "unauthenticated")
+    rejected = command("--token", signed, "-o", "json", "tokens", "list")
+    assert (rejected.status, rejected.error["code"]) == (4, "unauthenticated")
 
 
-def test_a_token_is_printed_alone_or_into_a_file_of_its_own(command: Command, tmp_path: Path) -> None:
+def test_token_goes_to_stdout_or_private_file(command: Command, tmp_path: Path) -> None:
     printed = command("tokens", "issue", "worker")
     assert printed.out.count(".") == 2
     assert printed.out.strip() not in printed.err
@@ -58,11 +58,11 @@ def test_a_token_is_printed_alone_or_into_a_file_of_its_own(command: Command, tm
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert command("tokens", "issue", "worker", "--file", str(path)).status == 2
     assert command("permissions", "grant", "public", "worker", "lookup").status == 0
-    assert command("--token", path.read_text().strip(), "list", "public/default").status == 0
+    assert command("--token", path.read_text().strip(), "topics", "list", "public/default").status == 0
 
 
-def test_a_file_is_given_another_token(command: Command, tmp_path: Path) -> None:
-    """Also the file of whoever asks."""
+def test_rotate_token_file(command: Command, tmp_path: Path) -> None:
+    """A caller can rotate the token that it is using."""
     path = tmp_path / "admin-token"
     assert command("tokens", "issue", "admin", "--file", str(path)).status == 0
     former = path.read_text().strip()
@@ -74,7 +74,7 @@ def test_a_file_is_given_another_token(command: Command, tmp_path: Path) -> None
     assert [file.name for file in tmp_path.iterdir()] == [path.name]
 
 
-def test_a_file_without_a_token_is_left_alone(command: Command, tmp_path: Path) -> None:
+def test_rotate_leaves_invalid_file_unchanged(command: Command, tmp_path: Path) -> None:
     for content in ("", "no token", "a.b.c", "a.bnVsbA.c"):
         path = tmp_path / "notes"
         path.write_text(content)
@@ -82,13 +82,13 @@ def test_a_file_without_a_token_is_left_alone(command: Command, tmp_path: Path) 
         assert path.read_text() == content
 
 
-def test_no_file_stays_of_a_token_that_was_refused(command: Command, tmp_path: Path) -> None:
+def test_failed_issue_leaves_no_file(command: Command, tmp_path: Path) -> None:
     path = tmp_path / "token"
     assert command("tokens", "issue", "no/role", "--file", str(path)).status == 1
     assert not path.exists()
 
 
-def test_permissions_are_granted_and_taken_away_in_each_scope(command: Command) -> None:
+def test_grant_and_revoke_in_each_scope(command: Command) -> None:
     for scope in ("public", "public/default", "public/default/orders"):
         assert command("permissions", "grant", scope, "worker", "consume", "lookup").status == 0
         listed = command("-o", "json", "permissions", "list", scope)
@@ -100,7 +100,7 @@ def test_permissions_are_granted_and_taken_away_in_each_scope(command: Command) 
     assert (absent.status, absent.error["code"]) == (1, "tenant_not_found")
 
 
-def test_tenants_come_and_go(command: Command) -> None:
+def test_tenant_lifecycle(command: Command) -> None:
     assert command("tenants", "create", "acme", "-r", "boss").status == 0
     assert command("tenants", "list").out.splitlines() == ["acme", "public", "system"]
     assert command("-o", "json", "tenants", "get", "acme").body["adminRoles"] == ["boss"]
@@ -116,18 +116,18 @@ def test_tenants_come_and_go(command: Command) -> None:
     assert "acme" not in command("tenants", "list").out
 
 
-def test_the_audit_is_listed_by_what_is_wanted(command: Command) -> None:
-    command("create", "public/default/audited")
-    command("create", "public/default/audited")
+def test_audit_filters(command: Command) -> None:
+    command("topics", "create", "public/default/audited")
+    command("topics", "create", "public/default/audited")
     topic = "topic://public/default/audited"
     assert ("topic.create", topic) in _audited(command, "--from", "1h", "--outcome", "done")
     assert ("topic.create", topic) not in _audited(command, "--to", "1h")
     assert _audited(command, "--outcome", "topic_exists")
-    assert _audited(command, "--actor", "nobody at all") == []
+    assert _audited(command, "--actor", "unknown") == []
     assert topic in command("audit", "list", "--action", "topic.create").out
 
 
-def test_the_whole_audit_is_exported_page_by_page(command: Command, tmp_path: Path) -> None:
+def test_audit_export_reads_all_pages(command: Command, tmp_path: Path) -> None:
     events = 1_005
     grants = [("permissions", "grant", "public", f"role-{n % 3}", "consume") for n in range(3)]
     for arguments in grants:
@@ -148,8 +148,8 @@ def test_the_whole_audit_is_exported_page_by_page(command: Command, tmp_path: Pa
     assert command("audit", "export", "--file", str(path)).status == 2
 
 
-def test_who_is_no_superuser_reads_neither_audit_nor_tokens(command: Command) -> None:
+def test_audit_tokens_and_nodes_require_superuser(command: Command) -> None:
     token = command("-o", "json", "tokens", "issue", "worker").body["token"]
     for arguments in (("audit", "list"), ("audit", "export"), ("tokens", "list"), ("nodes", "list")):
-        refused = command("--token", token, "-o", "json", *arguments)
-        assert (refused.status, refused.error["code"], refused.out) == (4, "forbidden", "")
+        rejected = command("--token", token, "-o", "json", *arguments)
+        assert (rejected.status, rejected.error["code"], rejected.out) == (4, "forbidden", "")

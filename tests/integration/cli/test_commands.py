@@ -1,4 +1,4 @@
-"""The command line against a real node: what it prints, and how it ends."""
+"""CLI configuration, errors, produce and consume."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ from tests.support.processes import LiveNode, token
 _numbers = count(1)
 SCRIPT = Path(sys.executable).with_name("scalable-topics")
 NO_FILE = "/dev/null/file"
-"""A path that not even root can make a file at."""
+"""Not even root can create this path."""
 
 
 @pytest.fixture
 def topic(command: Command) -> str:
     name = f"public/default/cli-{next(_numbers)}"
-    assert command("create", name).status == 0
-    assert command("policies", "set", name, "enabled=false").status == 0
+    assert command("topics", "create", name).status == 0
+    assert command("autoscale", "set-policy", name, "enabled=false").status == 0
     return name
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_the_console_script_completes_in_each_shell(shell: str) -> None:
-    environment = {**os.environ, "COMP_WORDS": "scalable-topics pol", "COMP_CWORD": "1"}
-    if shell == "fish":  # it names the word that is begun
-        environment["COMP_CWORD"] = "pol"
+def test_shell_completion(shell: str) -> None:
+    environment = {**os.environ, "COMP_WORDS": "scalable-topics top", "COMP_CWORD": "1"}
+    if shell == "fish":  # Fish passes the partial word instead of its index.
+        environment["COMP_CWORD"] = "top"
     printed = [
         subprocess.run(
             [SCRIPT],
@@ -52,16 +52,16 @@ def test_the_console_script_completes_in_each_shell(shell: str) -> None:
         for what in ("source", "complete")
     ]
     assert "_SCALABLE_TOPICS_COMPLETE" in printed[0]
-    assert "policies" in printed[1]
+    assert "topics" in printed[1]
 
 
-def test_the_console_script_is_installed() -> None:
+def test_console_script_is_installed() -> None:
     version = subprocess.run([SCRIPT, "--version"], capture_output=True, text=True, timeout=60, check=True)
     assert version.stdout.startswith("scalable-topics")
 
 
 @pytest.mark.parametrize("name", sorted(root.commands))
-def test_each_command_explains_itself(offline_command: Command, name: str) -> None:
+def test_every_command_has_help(offline_command: Command, name: str) -> None:
     result = offline_command(name, "--help")
     assert result.status == 0
     assert "Usage: scalable-topics" in result.out
@@ -70,34 +70,34 @@ def test_each_command_explains_itself(offline_command: Command, name: str) -> No
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("list", "public"),
-        ("list", "public/default", "-p", "novalue"),
-        ("list", "public/default", "--limit", "0"),
-        ("create", "public/default"),
-        ("create", "public/default/../x"),
-        ("create", "public/default/x", "-p", "a=1", "-p", "a=2"),
-        ("seek", "public/default/x", "-s", "sub"),
-        ("seek", "public/default/x", "-s", "sub", "-t", "yesterday"),
-        ("seek", "public/default/x", "-s", "sub", "-t", "2026-01-01T00:00:00"),
-        ("seek", "public/default/x", "-s", "sub", "--checkpoint", "earliest"),
-        ("merge-segments", "public/default/x", "--segment-id-1", "0"),
+        ("topics", "list", "public"),
+        ("topics", "list", "public/default", "-p", "novalue"),
+        ("topics", "list", "public/default", "--limit", "0"),
+        ("topics", "create", "public/default"),
+        ("topics", "create", "public/default/../x"),
+        ("topics", "create", "public/default/x", "-p", "a=1", "-p", "a=2"),
+        ("subscriptions", "seek", "public/default/x", "-s", "sub"),
+        ("subscriptions", "seek", "public/default/x", "-s", "sub", "-t", "yesterday"),
+        ("subscriptions", "seek", "public/default/x", "-s", "sub", "-t", "2026-01-01T00:00:00"),
+        ("subscriptions", "seek", "public/default/x", "-s", "sub", "--checkpoint", "earliest"),
+        ("segments", "merge", "public/default/x", "--segment-id-1", "0"),
         ("produce", "public/default/x"),
-        ("policies", "set", "public/default/x"),
-        ("policies", "set", "public/default/x", "--json", "[1]"),
-        ("policies", "set", "public/default/x", "--json", "{"),
-        ("policies", "set", "public/default/x", "--json", '{"maxSegments": NaN}'),
-        ("policies", "set", "public/default/x", "maxSegments=8", "maxSegments=9"),
+        ("autoscale", "set-policy", "public/default/x"),
+        ("autoscale", "set-policy", "public/default/x", "--json", "[1]"),
+        ("autoscale", "set-policy", "public/default/x", "--json", "{"),
+        ("autoscale", "set-policy", "public/default/x", "--json", '{"maxSegments": NaN}'),
+        ("autoscale", "set-policy", "public/default/x", "maxSegments=8", "maxSegments=9"),
         ("consume", "public/default/x", "-s", "s", "--type", "checkpoint", "--no-ack"),
         ("consume", "-s", "s"),
         ("consume", "public/default/x", "-s", "s", "--namespace", "public/default"),
         ("consume", "public/default/x", "-s", "s", "-p", "a=b"),
         ("consume", "-s", "s", "--namespace", "public/default", "--type", "key-shared"),
-        ("watch-topics", "public"),
-        ("lifetimes", "set", "public/default", "--retention", "1d", "--forever"),
-        ("lifetimes", "set", "public/default/x"),
-        ("lifetimes", "get", "public"),
-        ("properties", "set", "public/default/x"),
-        ("properties", "set", "public/default/x", "a=b", "--clear"),
+        ("namespaces", "watch", "public"),
+        ("retention", "set", "public/default", "--time", "1d", "--forever"),
+        ("retention", "set", "public/default/x"),
+        ("retention", "get", "public"),
+        ("topics", "properties", "set", "public/default/x"),
+        ("topics", "properties", "set", "public/default/x", "a=b", "--clear"),
         ("tenants", "update", "acme"),
         ("tenants", "update", "acme", "-r", "boss", "--no-admin-roles"),
         ("permissions", "grant", "public/default/x/y", "role", "consume"),
@@ -107,11 +107,11 @@ def test_each_command_explains_itself(offline_command: Command, name: str) -> No
         ("tokens", "issue", "worker", "--file", NO_FILE),
         ("audit", "list", "--from", "yesterday"),
         ("audit", "export", "--file", NO_FILE),
-        ("locate", "public/default/x", "key", "--at", "2026-01-01T00:00:00"),
-        ("--config", NO_FILE, "list", "public/default"),
-        ("--token-file", NO_FILE, "list", "public/default"),
+        ("topics", "locate", "public/default/x", "key", "--at", "2026-01-01T00:00:00"),
+        ("--config", NO_FILE, "topics", "list", "public/default"),
+        ("--token-file", NO_FILE, "topics", "list", "public/default"),
         *(
-            ("--url", url, "list", "public/default")
+            ("--url", url, "topics", "list", "public/default")
             for url in (
                 "nonsense",
                 "ftp://a",
@@ -125,44 +125,47 @@ def test_each_command_explains_itself(offline_command: Command, name: str) -> No
                 "http://a#b",
             )
         ),
-        *(("--token", token, "list", "public/default") for token in ("a\nb", "a b", "\u00e9", "a\x00")),
         *(
-            ("--timeout", seconds, "list", "public/default")
+            ("--token", token, "topics", "list", "public/default")
+            for token in ("a\nb", "a b", "\u00e9", "a\x00")
+        ),
+        *(
+            ("--timeout", seconds, "topics", "list", "public/default")
             for seconds in ("-1", "0", "nan", "inf", "1e12", "soon")
         ),
         ("no-such-command",),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_anything_is_sent(
-    offline_command: Command, arguments: tuple[str, ...]
-) -> None:
+def test_invalid_arguments_are_usage_errors(offline_command: Command, arguments: tuple[str, ...]) -> None:
     result = offline_command(*arguments)
     assert result.status == 2, result
     assert not result.out
-    for_scripts = offline_command("-o", "json", *arguments)
-    assert (for_scripts.status, for_scripts.out, for_scripts.error["code"]) == (2, "", "usage")
-    assert set(for_scripts.error) == {"code", "reason", "fields", "hint"}
-    assert for_scripts.error["reason"]
-    assert "pa55word" not in result.err + for_scripts.err
+    json_result = offline_command("-o", "json", *arguments)
+    assert (json_result.status, json_result.out, json_result.error["code"]) == (2, "", "usage")
+    assert set(json_result.error) == {"code", "reason", "fields", "hint"}
+    assert json_result.error["reason"]
+    assert "pa55word" not in result.err + json_result.err
 
 
-@pytest.mark.parametrize("words", [("-ojson",), ("-o", "json"), ("--output", "json"), ("--output=json",)])
-def test_scripts_may_ask_for_json_in_each_spelling(offline_command: Command, words: tuple[str, ...]) -> None:
-    assert offline_command(*words, "no-such-command").error["code"] == "usage"
-    assert offline_command(*words, "list", "public/default").error["code"] == "unreachable"
+@pytest.mark.parametrize("argv", [("-ojson",), ("-o", "json"), ("--output", "json"), ("--output=json",)])
+def test_every_spelling_of_json_option_applies_to_errors(
+    offline_command: Command, argv: tuple[str, ...]
+) -> None:
+    assert offline_command(*argv, "no-such-command").error["code"] == "usage"
+    assert offline_command(*argv, "topics", "list", "public/default").error["code"] == "unreachable"
 
 
-def test_errors_are_those_of_rest_with_a_status_of_their_own(command: Command, topic: str) -> None:
-    refused = command("-o", "json", "create", topic)
-    assert (refused.status, refused.error["code"]) == (1, "topic_exists")
-    assert set(refused.error) == {"code", "reason", "fields", "hint"}
-    absent = command("get-metadata", "public/default/absent")
+def test_server_errors_map_to_exit_statuses(command: Command, topic: str) -> None:
+    rejected = command("-o", "json", "topics", "create", topic)
+    assert (rejected.status, rejected.error["code"]) == (1, "topic_exists")
+    assert set(rejected.error) == {"code", "reason", "fields", "hint"}
+    absent = command("topics", "get-metadata", "public/default/absent")
     assert absent.status == 1
     assert "[topic_not_found]" in absent.err
-    no_token = command("--token", "x", "-o", "json", "list", "public/default")
+    no_token = command("--token", "x", "-o", "json", "topics", "list", "public/default")
     assert (no_token.status, no_token.error["code"]) == (4, "unauthenticated")
-    nobody = command("--url", "http://127.0.0.1:1", "-o", "json", "list", "public/default")
-    assert (nobody.status, nobody.error["code"]) == (3, "unreachable")
+    unreachable = command("--url", "http://127.0.0.1:1", "-o", "json", "topics", "list", "public/default")
+    assert (unreachable.status, unreachable.error["code"]) == (3, "unreachable")
 
 
 @pytest.mark.parametrize(
@@ -173,9 +176,9 @@ def test_errors_are_those_of_rest_with_a_status_of_their_own(command: Command, t
     ],
     ids=lambda arguments: arguments[0],
 )
-def test_an_error_for_scripts_stands_alone(command: Command, arguments: tuple[str, ...]) -> None:
-    """What the client logs about it does not stand beside it; only another process shows that."""
-    command("create", "public/default/quiet")
+def test_json_error_is_not_mixed_with_logs(command: Command, arguments: tuple[str, ...]) -> None:
+    """Uses a subprocess because pytest captures logging."""
+    command("topics", "create", "public/default/quiet")
     command("permissions", "grant", "public/default", "onlooker", "lookup")
     environment = {**os.environ, "SCALABLE_TOKEN": token("onlooker")}
     run = [sys.executable, "-m", "scalable.cli", "-o", "json", *arguments]
@@ -185,17 +188,15 @@ def test_an_error_for_scripts_stands_alone(command: Command, arguments: tuple[st
     assert (done.returncode, json.loads(done.stderr)["code"]) == (4, "forbidden")
 
 
-def test_nothing_is_deleted_without_a_yes(
-    command: Command, topic: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_delete_requires_confirmation(command: Command, topic: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
-    assert command("delete", topic).status == 130
-    assert command("get-metadata", topic).status == 0
-    assert command("delete", topic, "--yes").status == 0
-    assert command("get-metadata", topic).status == 1
+    assert command("topics", "delete", topic).status == 130
+    assert command("topics", "get-metadata", topic).status == 0
+    assert command("topics", "delete", topic, "--yes").status == 0
+    assert command("topics", "get-metadata", topic).status == 1
 
 
-def test_a_config_file_says_where_and_who(
+def test_config_file_sets_url_and_token(
     command: Command, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("SCALABLE_TOKEN")
@@ -203,16 +204,16 @@ def test_a_config_file_says_where_and_who(
     config = tmp_path / "config.toml"
     config.write_text(f'url = "{live_node.url}"\ntoken = "{live_node.admin_token}"\n')
     config.chmod(0o644)
-    open_to_all = command("--config", str(config), "list", "public/default")
+    open_to_all = command("--config", str(config), "topics", "list", "public/default")
     assert (open_to_all.status, "chmod 600" in open_to_all.err) == (2, True)
     config.chmod(0o600)
-    assert command("--config", str(config), "list", "public/default").status == 0
+    assert command("--config", str(config), "topics", "list", "public/default").status == 0
     config.write_text('unknown = "1"\n')
-    assert command("--config", str(config), "list", "public/default").status == 2
+    assert command("--config", str(config), "topics", "list", "public/default").status == 2
 
 
-class Where:
-    """The places that a token may come from, each with one of its own, which no node is asked about."""
+class TokenSources:
+    """Puts a distinct token in each possible source."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._folder, self._environment = folder, monkeypatch
@@ -225,60 +226,60 @@ class Where:
         path.chmod(mode)
         return str(path)
 
-    def given(self, place: str) -> tuple[str | None, str | None, dict[str, str]]:
-        """Put a token there, and give what `find_token` is told of it."""
-        if place == "SCALABLE_TOKEN":
-            self._environment.setenv(place, place)
-        if place == "SCALABLE_TOKEN_FILE":
-            self._environment.setenv(place, self.file(place))
+    def configure(self, origin: str) -> tuple[str | None, str | None, dict[str, str]]:
+        """Configure one source and return the arguments for `find_token`."""
+        if origin == "SCALABLE_TOKEN":
+            self._environment.setenv(origin, origin)
+        if origin == "SCALABLE_TOKEN_FILE":
+            self._environment.setenv(origin, self.file(origin))
         return (
-            place if place == "--token" else None,
-            self.file(place) if place == "--token-file" else None,
-            {"token": place} if place == "token" else {},
+            origin if origin == "--token" else None,
+            self.file(origin) if origin == "--token-file" else None,
+            {"token": origin} if origin == "token" else {},
         )
 
 
-PLACES = ("--token", "--token-file", "SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "token")
+ORIGINS = ("--token", "--token-file", "SCALABLE_TOKEN", "SCALABLE_TOKEN_FILE", "token")
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [pair for pair in combinations(PLACES, 2) if pair != ("--token", "--token-file")]
+    ("first", "second"), [pair for pair in combinations(ORIGINS, 2) if pair != ("--token", "--token-file")]
 )
-def test_an_option_comes_before_the_environment_and_that_before_a_file_of_settings(
+def test_token_source_precedence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, second: str
 ) -> None:
-    where = Where(tmp_path, monkeypatch)
+    sources = TokenSources(tmp_path, monkeypatch)
     token, token_file, config = (
-        one or other for one, other in zip(where.given(first), where.given(second), strict=True)
+        one or other for one, other in zip(sources.configure(first), sources.configure(second), strict=True)
     )
     assert find_token(token, token_file, config) == first  # type: ignore[arg-type]
 
 
-def test_two_options_that_name_a_token_are_refused(offline_command: Command) -> None:
-    refused = offline_command("--token", "a", "--token-file", "b", "list", "public/default")
-    assert (refused.status, "either --token or --token-file" in refused.err) == (2, True)
+def test_token_and_token_file_conflict(offline_command: Command) -> None:
+    rejected = offline_command("--token", "a", "--token-file", "b", "topics", "list", "public/default")
+    assert (rejected.status, "either --token or --token-file" in rejected.err) == (2, True)
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644])
-@pytest.mark.parametrize("place", ["--token-file", "SCALABLE_TOKEN_FILE", "token_file", "token"])
-def test_a_file_that_holds_a_token_is_refused_while_others_may_read_it(
-    offline_command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, mode: int
+@pytest.mark.parametrize("origin", ["--token-file", "SCALABLE_TOKEN_FILE", "token_file", "token"])
+def test_token_file_must_be_private(
+    offline_command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, origin: str, mode: int
 ) -> None:
-    where = Where(tmp_path, monkeypatch)
-    is_config = place == "token"
-    file = where.file("held", 'token = "t"\n' if is_config else "t\n", mode=mode)
-    settings = file if is_config else where.file("settings", f'token_file = "{file}"\n')
+    sources = TokenSources(tmp_path, monkeypatch)
+    is_config = origin == "token"
+    file = sources.file("held", 'token = "t"\n' if is_config else "t\n", mode=mode)
+    settings = file if is_config else sources.file("settings", f'token_file = "{file}"\n')
     options = {"--token-file": ("--token-file", file), "SCALABLE_TOKEN_FILE": ()}
-    if place == "SCALABLE_TOKEN_FILE":
-        monkeypatch.setenv(place, file)
-    arguments = (*options.get(place, ("--config", settings)), "list", "public/default")
-    refused = offline_command(*arguments)
-    assert (refused.status, f"chmod 600 {file}" in refused.err) == (2, True)
+    if origin == "SCALABLE_TOKEN_FILE":
+        monkeypatch.setenv(origin, file)
+    arguments = (*options.get(origin, ("--config", settings)), "topics", "list", "public/default")
+    rejected = offline_command(*arguments)
+    assert (rejected.status, f"chmod 600 {file}" in rejected.err) == (2, True)
     Path(file).chmod(0o600)
-    assert offline_command(*arguments).status == 3  # no node is there
+    assert offline_command(*arguments).status == 3  # The token is accepted; there is no server.
 
 
-def test_a_token_comes_through_a_pipe(offline_command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_file_can_be_a_pipe(offline_command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     reading, writing = os.pipe()
     os.write(writing, b"token\n")
     os.close(writing)
@@ -286,7 +287,7 @@ def test_a_token_comes_through_a_pipe(offline_command: Command, monkeypatch: pyt
     os.close(reading)
 
 
-def test_lines_are_sent_and_read_back(
+def test_produce_file_and_consume(
     command: Command, topic: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     source = tmp_path / "lines"
@@ -302,7 +303,7 @@ def test_lines_are_sent_and_read_back(
     assert left.body["msgBacklog"] == 0
 
 
-def test_a_terminal_shows_how_much_of_a_file_is_sent(command: Command, topic: str, tmp_path: Path) -> None:
+def test_produce_shows_progress_on_terminal(command: Command, topic: str, tmp_path: Path) -> None:
     source = tmp_path / "lines"
     source.write_text("one\ntwo\n")
     leader, terminal = os.openpty()
@@ -318,7 +319,7 @@ def test_a_terminal_shows_how_much_of_a_file_is_sent(command: Command, topic: st
 
 
 def _read_to_the_end(leader: int) -> str:
-    """What a terminal showed until its last user closed it."""
+    """Read from a pseudo-terminal until it is closed."""
     shown = b""
     with suppress(OSError):
         while chunk := os.read(leader, 4096):
@@ -336,12 +337,12 @@ def test_json_lines_carry_keys_and_properties(command: Command, topic: str, tmp_
     assert (first["key"], json.loads(first["value"]), first["properties"]) == ("k", {"a": 1}, {"p": "q"})
     assert (second["key"], second["value"]) == ("other", "w")
     source.write_text('{"value": "sent"}\nnothing\n')
-    refused = command("produce", topic, "-f", str(source), "--json-lines")
-    assert (refused.status, "line 2" in refused.err) == (2, True)
+    rejected = command("produce", topic, "-f", str(source), "--json-lines")
+    assert (rejected.status, "line 2" in rejected.err) == (2, True)
 
 
 @pytest.mark.parametrize("kind", ["stream", "key-shared", "queue", "checkpoint"])
-def test_each_type_of_consumer_reads_once(command: Command, topic: str, kind: str) -> None:
+def test_each_consumer_type_reads_messages_once(command: Command, topic: str, kind: str) -> None:
     command("produce", topic, "-m", "a", "-m", "b", "-k", "k")
     read = command("consume", topic, "-s", "group", "--type", kind, "-n", "2")
     assert [line.split("\t")[2] for line in read.out.splitlines()] == ["a", "b"]
@@ -349,47 +350,51 @@ def test_each_type_of_consumer_reads_once(command: Command, topic: str, kind: st
     assert (again.status, again.out) == (0, "")
 
 
-def test_what_is_not_acknowledged_comes_again(command: Command, topic: str) -> None:
+def test_unacknowledged_message_is_redelivered(command: Command, topic: str) -> None:
     command("produce", topic, "-m", "a")
     for _ in range(2):
         read = command("consume", topic, "-s", "s", "-n", "1", "--no-ack", "--name", "one")
         assert read.out.endswith("a\n")
 
 
-def test_a_watch_follows_a_split(
+def test_watch_shows_split(
     command: Command, topic: str, live_node: LiveNode, celery_worker_process: ManagedProcess
 ) -> None:
     environment = {**os.environ, "SCALABLE_URL": live_node.url, "SCALABLE_TOKEN": live_node.admin_token}
-    command_line = [sys.executable, "-m", "scalable.cli", "-o", "json", "watch", topic]
+    command_line = [sys.executable, "-m", "scalable.cli", "-o", "json", "topics", "watch", topic]
     with subprocess.Popen(
         command_line, env=environment, cwd=ROOT, stdout=subprocess.PIPE, text=True
     ) as watch:
         assert watch.stdout is not None
         try:
             assert json.loads(watch.stdout.readline())["epoch"] == 0
-            assert command("split-segment", topic, "-s", "0").status == 0
+            assert command("segments", "split", topic, "-s", "0").status == 0
             layout = next(body for body in map(json.loads, watch.stdout) if body["epoch"] >= 1)
             assert {each["segmentId"] for each in layout["segments"]} >= {1, 2}
         finally:
             watch.terminate()
 
 
-def test_reshaping_by_hand(command: Command, topic: str, celery_worker_process: ManagedProcess) -> None:
-    assert command("split-segment", topic, "-s", "0", "--boundary", "100", "--boundary", "200").status == 0
-    stale = command("-o", "json", "split-segment", topic, "-s", "1", "--expected-epoch", "0")
+def test_split_merge_and_rebucket(
+    command: Command, topic: str, celery_worker_process: ManagedProcess
+) -> None:
+    assert (
+        command("segments", "split", topic, "-s", "0", "--boundary", "100", "--boundary", "200").status == 0
+    )
+    stale = command("-o", "json", "segments", "split", topic, "-s", "1", "--expected-epoch", "0")
     assert (stale.status, stale.error["code"]) == (1, "epoch_mismatch")
-    assert command("merge-segments", topic, "--segment-id-1", "1", "--segment-id-2", "2").status == 0
-    started = command("-o", "json", "rebucket-segment", topic, "-s", "4", "--buckets", "8", "--no-wait")
+    assert command("segments", "merge", topic, "--segment-id-1", "1", "--segment-id-2", "2").status == 0
+    started = command("-o", "json", "segments", "rebucket", topic, "-s", "4", "--buckets", "8", "--no-wait")
     operation = command("-o", "json", "operations", "get", topic, started.body["operationId"])
     assert operation.body["kind"] == "REBUCKET"
     listed = command("-o", "json", "operations", "list", topic)
     assert [each["kind"] for each in listed.body][-2:] == ["MERGE", "SPLIT"]
 
 
-def test_namespaces_come_and_go(command: Command) -> None:
+def test_namespace_lifecycle(command: Command) -> None:
     assert command("namespaces", "create", "public/cli").status == 0
-    assert command("lifetimes", "set", "public/cli", "--retention", "7d").status == 0
-    assert command("create", "public/cli/t").status == 0
-    refused = command("-o", "json", "namespaces", "delete", "public/cli", "--yes")
-    assert refused.error["code"] == "namespace_not_empty"
+    assert command("retention", "set", "public/cli", "--time", "7d").status == 0
+    assert command("topics", "create", "public/cli/t").status == 0
+    rejected = command("-o", "json", "namespaces", "delete", "public/cli", "--yes")
+    assert rejected.error["code"] == "namespace_not_empty"
     assert command("namespaces", "delete", "public/cli", "--yes", "--force").status == 0

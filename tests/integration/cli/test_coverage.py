@@ -1,9 +1,10 @@
-"""Whatever `Admin` can do a command does, or it is said here why none does."""
+"""Checks across all commands: SDK coverage, defaults and help texts."""
 
 from __future__ import annotations
 
 import ast
 import inspect
+import sys
 from collections.abc import Iterator
 from types import ModuleType
 
@@ -14,24 +15,25 @@ from scalable.cli import root
 from scalable.client import Admin
 
 WITHOUT_COMMAND = {
-    "close": "ends the client",
-    "merge_pair": "merge-segments does it, for two segments and for more",
-    "read_batches": "gives encoded batches; consume and peek read messages",
-    "report_loads": "the load pipeline writes them, as the system role",
-    "report_load_history": "the load pipeline writes them, as the system role",
-    "ensure_segment": "nodes ask it of one another, as the system role",
-    "terminate_segment": "nodes ask it of one another, as the system role",
-    "delete_segment": "nodes ask it of one another, as the system role",
-    "ensure_segment_cursor": "nodes ask it of one another, as the system role",
-    "delete_segment_cursor": "nodes ask it of one another, as the system role",
-    "segment_backlog": "nodes ask it of one another, as the system role",
-    "seek_segment": "nodes ask it of one another, as the system role",
-    "clear_segment_backlog": "nodes ask it of one another, as the system role",
+    "close",
+    "merge_pair",  # Covered by `segments merge`.
+    "read_batches",  # Returns encoded batches; `consume` prints messages.
+    # Internal APIs for the system role.
+    "report_loads",
+    "report_load_history",
+    "ensure_segment",
+    "terminate_segment",
+    "delete_segment",
+    "ensure_segment_cursor",
+    "delete_segment_cursor",
+    "get_segment_backlog",
+    "seek_segment",
+    "clear_segment_backlog",
 }
 
 
-def _asked_by(module: ModuleType) -> set[str]:
-    """Name the attributes of `admin` that a module of commands reads."""
+def _admin_calls(module: ModuleType) -> set[str]:
+    """Return the `Admin` methods that a module uses."""
     return {
         node.attr
         for node in ast.walk(ast.parse(inspect.getsource(module)))
@@ -39,10 +41,11 @@ def _asked_by(module: ModuleType) -> set[str]:
     }
 
 
-def test_each_operation_has_a_command_or_a_reason() -> None:
+def test_every_admin_method_has_a_command() -> None:
     operations = {name for name, _ in inspect.getmembers(Admin, inspect.isfunction) if name[0] != "_"}
-    bound = set().union(*(_asked_by(module) for module in root.MODULES))
-    assert operations - bound == WITHOUT_COMMAND.keys()
+    modules = {sys.modules[command.callback.__module__] for command in LEAVES.values()}
+    bound = set().union(*map(_admin_calls, modules))
+    assert operations - bound == WITHOUT_COMMAND
     assert bound <= operations
 
 
@@ -58,8 +61,7 @@ LEAVES = dict(_leaves(root.command))
 
 
 @pytest.mark.parametrize("name", LEAVES)
-def test_each_option_takes_its_own_default(name: str) -> None:
-    """A choice whose default is none of its values refuses the command to whoever leaves the option out."""
+def test_option_defaults_are_valid(name: str) -> None:
     context = click.Context(LEAVES[name])
     for each in LEAVES[name].params:
         default = each.get_default(context)
@@ -67,8 +69,20 @@ def test_each_option_takes_its_own_default(name: str) -> None:
             each.type_cast_value(context, default)
 
 
-def test_each_module_of_commands_is_bound() -> None:
-    for module in root.MODULES:
-        assert module.COMMANDS
-        for each in module.COMMANDS:
-            assert root.command.commands[each.name or ""] is each
+def test_only_produce_and_consume_are_outside_groups() -> None:
+    assert {name for name in LEAVES if " " not in name} == {"produce", "consume"}
+
+
+def test_every_command_and_option_has_help() -> None:
+    for name, command in LEAVES.items():
+        assert command.help, name
+        assert all(option.help for option in command.params if isinstance(option, click.Option)), name
+
+
+def test_pulsar_command_names_are_available() -> None:
+    names = {
+        "topics": ("list", "create", "get-metadata", "stats", "delete", "migrate"),
+        "segments": ("split-segment", "merge-segments", "segment-stats"),
+        "subscriptions": ("seek", "clear-backlog"),
+    }
+    assert {f"{group} {name}" for group in names for name in names[group]} <= LEAVES.keys()

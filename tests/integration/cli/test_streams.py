@@ -1,4 +1,4 @@
-"""Standard streams that are closed or full end a command in order, with a status and without a traceback."""
+"""Exit statuses with closed or full standard streams, and Ctrl-C during startup."""
 
 import json
 import os
@@ -15,39 +15,41 @@ from tests.support.processes import LiveNode
 OFFLINE = {**os.environ, "SCALABLE_URL": "http://127.0.0.1:1"}
 
 
-def _run(words: str, redirection: str, setting: str = "") -> subprocess.CompletedProcess[str]:
-    shell = f"{setting} {sys.executable} -m scalable.cli {words} {redirection}"
+def _run(argv: str, redirection: str, setting: str = "") -> subprocess.CompletedProcess[str]:
+    shell = f"{setting} {sys.executable} -m scalable.cli {argv} {redirection}"
     return subprocess.run(
         shell, shell=True, env=OFFLINE, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
     )
 
 
 @pytest.mark.parametrize("redirection", [">&-", ">/dev/full"])
-def test_output_that_cannot_be_written_is_told(redirection: str) -> None:
+def test_unwritable_stdout_is_reported(redirection: str) -> None:
     done = _run("-o json --help", redirection)
     assert (done.returncode, json.loads(done.stderr)["code"]) == (1, "failed")
-    people = _run("--help", redirection)
-    assert (people.returncode, "cannot be written" in people.stderr) == (1, True)
-    assert "Traceback" not in people.stderr
+    plain = _run("--help", redirection)
+    assert (plain.returncode, "cannot be written" in plain.stderr) == (1, True)
+    assert "Traceback" not in plain.stderr
 
 
-@pytest.mark.parametrize("what", ["delete a/b/c", "subscriptions delete a/b/c -s s", "namespaces delete a/b"])
-def test_without_an_input_nothing_is_confirmed(what: str) -> None:
+@pytest.mark.parametrize(
+    "what", ["topics delete a/b/c", "subscriptions delete a/b/c -s s", "namespaces delete a/b"]
+)
+def test_closed_stdin_aborts_confirmation(what: str) -> None:
     done = _run(what, "<&-")
     assert (done.returncode, "Traceback" in done.stderr) == (130, False)
 
 
 @pytest.mark.parametrize("redirection", ["2>&-", "2>/dev/full"])
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
-def test_an_error_stream_that_takes_nothing_leaves_the_status(redirection: str, encoding: str) -> None:
+def test_unwritable_stderr_keeps_exit_status(redirection: str, encoding: str) -> None:
     named = f"PYTHONIOENCODING={encoding}"
-    for words, status in (("list public/default", 3), ("no-such-command", 2), ("--version", 0)):
-        assert _run(words, redirection, named).returncode == status
+    for argv, status in (("topics list public/default", 3), ("no-such-command", 2), ("--version", 0)):
+        assert _run(argv, redirection, named).returncode == status
     assert _run("-o json --help", f">/dev/full {redirection}", named).returncode == 1
 
 
-def test_closed_streams_leave_the_status() -> None:
-    assert _run("list public/default", "<&- >&- 2>&-").returncode == 3
+def test_closed_streams_keep_exit_status() -> None:
+    assert _run("topics list public/default", "<&- >&- 2>&-").returncode == 3
 
 
 def test_help_is_as_wide_as_the_terminal() -> None:
@@ -56,20 +58,20 @@ def test_help_is_as_wide_as_the_terminal() -> None:
     environment = {name: value for name, value in OFFLINE.items() if name not in ("COLUMNS", "LINES")}
     with subprocess.Popen(
         [sys.executable, "-m", "scalable.cli", "--help"], stdout=side, env=environment, cwd=ROOT
-    ) as helping:
+    ) as process:
         os.close(side)
-        lines = _all_of(terminal).splitlines()
-    assert helping.returncode == 0
-    assert 78 < max(map(len, lines)) <= 100, "80 columns is what is taken where no terminal can be asked"
+        lines = _read_all(terminal).splitlines()
+    assert process.returncode == 0
+    assert 78 < max(map(len, lines)) <= 100, "Click falls back to 80 columns without a terminal."
 
 
-def _all_of(terminal: int) -> str:
+def _read_all(terminal: int) -> str:
     with open(terminal, "rb", buffering=0) as output:
         read = b""
         try:
             while piece := output.read(4096):
                 read += piece
-        except OSError:  # the other side is closed: it ended
+        except OSError:  # The process closed the terminal.
             pass
     return read.decode()
 
@@ -78,8 +80,8 @@ def _as_superuser(node: LiveNode) -> dict[str, str]:
     return {**OFFLINE, "SCALABLE_URL": node.url, "SCALABLE_TOKEN": node.admin_token}
 
 
-@pytest.mark.parametrize("what", ["watch-topics public/default", "watch public/default/full"])
-def test_what_goes_on_ends_when_its_output_is_full(live_node: LiveNode, what: str) -> None:
+@pytest.mark.parametrize("what", ["namespaces watch public/default", "topics watch public/default/full"])
+def test_watch_exits_when_stdout_is_full(live_node: LiveNode, what: str) -> None:
     with Admin(live_node.url, live_node.admin_token) as admin:
         admin.create_topic("topic://public/default/full")
         done = subprocess.run(
@@ -96,29 +98,29 @@ def test_what_goes_on_ends_when_its_output_is_full(live_node: LiveNode, what: st
     assert (done.returncode, json.loads(done.stderr)["code"]) == (1, "failed")
 
 
-def test_the_topics_of_a_namespace_end_with_their_reader(live_node: LiveNode) -> None:
-    """As `watch-topics ... | head -1`, with the next change."""
-    words = [sys.executable, "-m", "scalable.cli", "-o", "json", "watch-topics", "public/default"]
+def test_namespace_watch_exits_on_broken_pipe(live_node: LiveNode) -> None:
+    """Like `namespaces watch ... | head -1`, which exits on the next change."""
+    argv = [sys.executable, "-m", "scalable.cli", "-o", "json", "namespaces", "watch", "public/default"]
     with (
         Admin(live_node.url, live_node.admin_token) as admin,
         subprocess.Popen(
-            words, env=_as_superuser(live_node), cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-        ) as watching,
+            argv, env=_as_superuser(live_node), cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        ) as process,
     ):
-        assert watching.stdout is not None
-        assert watching.stderr is not None
-        assert "added" in json.loads(watching.stdout.readline())
-        watching.stdout.close()
-        admin.create_topic("topic://public/default/nobody-reads-of-it")
+        assert process.stdout is not None
+        assert process.stderr is not None
+        assert "added" in json.loads(process.stdout.readline())
+        process.stdout.close()
+        admin.create_topic("topic://public/default/unread")
         try:
-            assert watching.wait(timeout=30) == 1
+            assert process.wait(timeout=30) == 1
         finally:
-            watching.kill()
-            admin.delete_topic("topic://public/default/nobody-reads-of-it")
-        assert watching.stderr.read() == b"", "whoever has read enough knows it"
+            process.kill()
+            admin.delete_topic("topic://public/default/unread")
+        assert process.stderr.read() == b"", "A broken pipe must be silent."
 
 
-def test_an_error_of_a_file_is_none_of_the_output() -> None:
+def test_read_error_is_not_reported_as_output_error() -> None:
     done = _run("-o json produce public/default/t --file /proc/self/mem", "")
     error = json.loads(done.stderr)
     assert (done.returncode, error["code"], "written" in error["reason"]) == (1, "failed", False)
@@ -128,7 +130,7 @@ INTERRUPTED_AT_AN_IMPORT = """
 import os, signal, sys
 from importlib.abc import MetaPathFinder
 
-signal.signal(signal.SIGINT, signal.{handler})  # whatever these tests inherited
+signal.signal(signal.SIGINT, signal.{handler})  # Override the inherited handler.
 
 class Interrupting(MetaPathFinder):
     def find_spec(self, name, path=None, target=None):
@@ -144,7 +146,7 @@ main()
 @pytest.mark.parametrize(
     "name", ["click", "scalable.client", "websockets", "rich.live", "scalable.cli.commands.watch"]
 )
-def test_ctrl_c_while_it_is_being_imported_ends_it_without_a_word(name: str) -> None:
+def test_ctrl_c_during_import_exits_silently(name: str) -> None:
     program = INTERRUPTED_AT_AN_IMPORT.format(name=name, handler="default_int_handler")
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
@@ -152,7 +154,7 @@ def test_ctrl_c_while_it_is_being_imported_ends_it_without_a_word(name: str) -> 
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
 
 
-def test_whoever_has_ctrl_c_ignored_is_left_alone() -> None:
+def test_ignored_sigint_stays_ignored() -> None:
     program = INTERRUPTED_AT_AN_IMPORT.format(name="scalable.client", handler="SIG_IGN")
     done = subprocess.run(
         [sys.executable, "-c", program, "--version"],
@@ -165,8 +167,8 @@ def test_whoever_has_ctrl_c_ignored_is_left_alone() -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_who_finds_nobody_is_told_what_it_may_lack() -> None:
-    done = _run("-o json list public/default", "")
+def test_connection_error_hints_at_url_and_tls() -> None:
+    done = _run("-o json topics list public/default", "")
     hint = json.loads(done.stderr)["hint"]
     tls = ("SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY")
     assert all(name in hint for name in ("SCALABLE_URL", *tls))

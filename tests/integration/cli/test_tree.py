@@ -1,4 +1,4 @@
-"""The picture of a DAG in text: every layout, each segment once."""
+"""Text rendering of the segment DAG."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from rich.console import Console
 from scalable.cli.tree import MAX_LINES, draw
 from scalable.client import Topology
 from scalable.domain.topics.layout import Layout
-from scalable.wire.frames.control import SegmentFrame
+from scalable.wire.frames import SegmentFrame
 
 
-def topology_of(layout: Layout) -> Topology:
+def to_topology(layout: Layout) -> Topology:
     frames = {
         each.segment_id: SegmentFrame(
             segmentId=each.segment_id,
@@ -41,10 +41,10 @@ def topology_of(layout: Layout) -> Topology:
     )
 
 
-def drawn(layout: Layout, *, active_only: bool = False) -> list[str]:
+def render(layout: Layout, *, active_only: bool = False) -> list[str]:
     console = Console(width=200, record=True, file=None, quiet=False)
     with console.capture() as capture:
-        console.print(draw(topology_of(layout), loads={}, active_only=active_only))
+        console.print(draw(to_topology(layout), loads={}, active_only=active_only))
     return capture.get().splitlines()[1:]
 
 
@@ -52,12 +52,12 @@ def random_layout(seed: int, steps: int) -> Layout:
     random, layout = Random(seed), Layout.initial(2, 0)
     for step in range(steps):
         active = sorted(layout.active, key=lambda each: each.hash_range.start)
-        place = random.randrange(len(active))
+        index = random.randrange(len(active))
         if random.random() < 0.7 or len(active) < 2:
-            plan = layout.plan_split(active[place].segment_id)
+            plan = layout.plan_split(active[index].segment_id)
         else:
-            place = min(place, len(active) - 2)
-            plan = layout.plan_merge([active[place].segment_id, active[place + 1].segment_id])
+            index = min(index, len(active) - 2)
+            plan = layout.plan_merge([active[index].segment_id, active[index + 1].segment_id])
         layout = layout.apply(plan, step)
     return layout
 
@@ -65,14 +65,14 @@ def random_layout(seed: int, steps: int) -> Layout:
 @pytest.mark.parametrize("seed", range(20))
 def test_each_segment_is_drawn_once(seed: int) -> None:
     layout = random_layout(seed, 30)
-    numbers = [int(line.lstrip("│├└─ ").split()[0]) for line in drawn(layout)]
+    numbers = [int(line.lstrip("│├└─ ").split()[0]) for line in render(layout)]
     assert sorted(numbers) == sorted(layout.segments)
-    active = [int(line.lstrip("│├└─ ").split()[0]) for line in drawn(layout, active_only=True)]
+    active = [int(line.lstrip("│├└─ ").split()[0]) for line in render(layout, active_only=True)]
     assert active == [each.segment_id for each in sorted(layout.active, key=lambda each: each.hash_range)]
 
 
 @pytest.mark.parametrize("active_only", [False, True])
-def test_a_large_layout_is_cut_and_says_so(active_only: bool) -> None:
-    lines = drawn(Layout.initial(1_000, 0), active_only=active_only)
+def test_large_layout_is_truncated(active_only: bool) -> None:
+    lines = render(Layout.initial(1_000, 0), active_only=active_only)
     assert len(lines) == MAX_LINES + 1
     assert f"and {1_000 - MAX_LINES} more" in lines[-1]

@@ -1,4 +1,4 @@
-"""What is no text is sent as it is where bytes are wanted, and refused with a line elsewhere."""
+"""Binary, invalid UTF-8 and oversized input."""
 
 import base64
 import json
@@ -13,27 +13,31 @@ from tests.integration.cli.conftest import Command
 from tests.support.paths import ROOT
 
 TOPIC = "public/default/bytes"
-HALF = "\udcff"  # how Python shows a byte of the command line that is no UTF-8
+SURROGATE = "\udcff"  # Python's representation of an invalid byte in argv.
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [
-        ("produce", TOPIC, "-m", HALF),
-        ("produce", TOPIC, "-m", "a", "-k", HALF),
-        ("create", TOPIC, "-p", f"a={HALF}"),
-        ("list", HALF),
-        (HALF,),
+        ("produce", TOPIC, "-m", SURROGATE),
+        ("produce", TOPIC, "-m", "a", "-k", SURROGATE),
+        ("topics", "create", TOPIC, "-p", f"a={SURROGATE}"),
+        ("topics", "list", SURROGATE),
+        (SURROGATE,),
     ],
 )
-def test_words_that_are_no_text_are_refused(offline_command: Command, words: tuple[str, ...]) -> None:
-    refused = offline_command("-o", "json", *words)
-    assert (refused.status, refused.error["code"], "UTF-8" in refused.error["reason"]) == (2, "usage", True)
-    assert offline_command(*words).err.startswith("Error: word")
+def test_non_utf8_argument_is_rejected(offline_command: Command, argv: tuple[str, ...]) -> None:
+    rejected = offline_command("-o", "json", *argv)
+    assert (rejected.status, rejected.error["code"], "UTF-8" in rejected.error["reason"]) == (
+        2,
+        "usage",
+        True,
+    )
+    assert offline_command(*argv).err.startswith("Error: Argument")
 
 
-def test_lines_that_are_no_text_are_values_as_they_are(command: Command, tmp_path: Path) -> None:
-    command("create", TOPIC)
+def test_binary_values_are_sent_unchanged(command: Command, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC)
     source = tmp_path / "lines"
     source.write_bytes(b"k:a\r\nk:\xff\xfe\nk:\xc3\xa9:b\n")
     assert command("produce", TOPIC, "-f", str(source), "--key-separator", ":").status == 0
@@ -46,9 +50,9 @@ def test_lines_that_are_no_text_are_values_as_they_are(command: Command, tmp_pat
     assert values == [b"a", b"\xff\xfe", b"\xc3\xa9:b"]
 
 
-def test_one_end_of_line_is_taken_off_and_no_more(command: Command, tmp_path: Path) -> None:
+def test_only_one_line_ending_is_stripped(command: Command, tmp_path: Path) -> None:
     topic = "public/default/ends"
-    command("create", topic)
+    command("topics", "create", topic)
     source = tmp_path / "lines"
     lines = {b"a\n": "a", b"b\r\n": "b", b"c\r\r\n": "c\r", b"d\r\r\r\n": "d\r\r", b"\r\n": "", b"e": "e"}
     source.write_bytes(b"".join(lines))
@@ -68,28 +72,32 @@ def test_one_end_of_line_is_taken_off_and_no_more(command: Command, tmp_path: Pa
         (b'{"value": "a", "properties": {"a": "\\udfff"}}', ("--json-lines",)),
     ],
 )
-def test_a_line_that_must_be_text_and_is_none_is_named(
+def test_encoding_error_reports_line_number(
     command: Command, tmp_path: Path, line: bytes, options: tuple[str, ...]
 ) -> None:
-    command("create", TOPIC)
+    command("topics", "create", TOPIC)
     source = tmp_path / "lines"
     source.write_bytes(b'{"value": "k:a"}\n' + line + b"\n")
-    refused = command("-o", "json", "produce", TOPIC, "-f", str(source), *options)
-    assert (refused.status, refused.error["code"], "line 2" in refused.error["reason"]) == (2, "usage", True)
+    rejected = command("-o", "json", "produce", TOPIC, "-f", str(source), *options)
+    assert (rejected.status, rejected.error["code"], "line 2" in rejected.error["reason"]) == (
+        2,
+        "usage",
+        True,
+    )
 
 
-def test_an_endless_line_is_refused_and_not_read(command: Command) -> None:
-    """A limit on the process's memory tells; what comes before it is not sent twice."""
-    command("create", TOPIC)
+def test_endless_line_is_rejected(command: Command) -> None:
+    """The memory limit would kill a process that tried to read the entire line."""
+    command("topics", "create", TOPIC)
     limited = 'ulimit -v 1500000; exec "$0" -m scalable.cli -o json produce "$1" -f /dev/zero'
     run = ["sh", "-c", limited, sys.executable, TOPIC]
-    refused = subprocess.run(run, cwd=ROOT, capture_output=True, timeout=120, check=False)
-    told = json.loads(refused.stderr.splitlines()[-1])
-    assert (refused.returncode, told["code"]) == (2, "usage"), refused.stderr[-500:]
-    assert "line 1 is longer than 67,108,864 bytes" in told["reason"]
+    rejected = subprocess.run(run, cwd=ROOT, capture_output=True, timeout=120, check=False)
+    error = json.loads(rejected.stderr.splitlines()[-1])
+    assert (rejected.returncode, error["code"]) == (2, "usage"), rejected.stderr[-500:]
+    assert "line 1 is longer than 67,108,864 bytes" in error["reason"]
 
 
-def test_few_large_lines_are_in_work_at_once() -> None:
+def test_window_is_bounded_by_count_and_bytes() -> None:
     half = WINDOW_BYTES // 2
     small = Outgoing(None, b"")
     for large in (

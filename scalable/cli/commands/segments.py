@@ -1,0 +1,238 @@
+"""The `segments` commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from typing import Any
+
+import click
+from rich.console import Console
+
+from scalable.cli.output import format_range, lineage_row
+from scalable.cli.pagination import fetch_all
+from scalable.cli.params import (
+    TOPIC_OR_SEGMENT,
+    epoch_option,
+    limit_option,
+    preview_option,
+    topic_argument,
+    wait_option,
+)
+from scalable.cli.session import Session, with_admin
+from scalable.client import Admin
+from scalable.domain.errors import SegmentNotFound
+from scalable.domain.names import SegmentName, TopicName
+
+Submit = Callable[[bool], dict[str, Any] | None]
+CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
+MOVE_COLUMNS = ("subscription", "segmentId", "bucket", "from", "to")
+PRUNED_COLUMNS = ("segment", "range", "created epoch", "sealed", "pruned", "end offset")
+
+
+@click.group()
+def segments() -> None:
+    """Split, merge and inspect segments."""
+
+
+@segments.command("split")
+@topic_argument
+@click.option("-s", "--segment-id", type=int, required=True, help="Id of an active segment.")
+@click.option(
+    "--boundary",
+    "boundaries",
+    type=click.IntRange(0, 65_535),
+    multiple=True,
+    help="Hash at which a new child starts. Repeatable. Defaults to the midpoint.",
+)
+@epoch_option
+@wait_option
+@preview_option
+@with_admin
+def split_segment(
+    session: Session,
+    admin: Admin,
+    topic: TopicName,
+    segment_id: int,
+    boundaries: tuple[int, ...],
+    expected_epoch: int | None,
+    wait: bool,
+    preview: bool,
+) -> None:
+    """Split a segment into two or more.
+
+    Also available under Pulsar's name, split-segment.
+    """
+    split_points = sorted(boundaries) or None
+    if preview:
+        _show_preview(
+            session,
+            admin.preview_split(topic, segment_id, boundaries=split_points, expected_epoch=expected_epoch),
+        )
+        return
+
+    def submit(wait: bool) -> dict[str, Any] | None:
+        return admin.split(
+            topic, segment_id, boundaries=split_points, expected_epoch=expected_epoch, wait=wait
+        )
+
+    _change_layout(session, f"split of segment {segment_id}", topic, wait, submit)
+
+
+@segments.command("merge")
+@topic_argument
+@click.option("--segment-id-1", type=int, help="First segment, as in pulsar-admin.")
+@click.option("--segment-id-2", type=int, help="Second segment, as in pulsar-admin.")
+@click.option(
+    "-s", "--segment-id", "other_ids", type=int, multiple=True, help="Segment to merge. Repeatable."
+)
+@epoch_option
+@wait_option
+@preview_option
+@with_admin
+def merge_segments(
+    session: Session,
+    admin: Admin,
+    topic: TopicName,
+    segment_id_1: int | None,
+    segment_id_2: int | None,
+    other_ids: tuple[int, ...],
+    expected_epoch: int | None,
+    wait: bool,
+    preview: bool,
+) -> None:
+    """Merge two or more adjacent segments.
+
+    Also available under Pulsar's name, merge-segments.
+    """
+    pair = [each for each in (segment_id_1, segment_id_2) if each is not None]
+    segment_ids = [*pair, *other_ids]
+    if len(segment_ids) < 2:
+        raise click.UsageError("Specify at least two segments, for example -s 0 -s 1.")
+    if preview:
+        _show_preview(session, admin.preview_merge(topic, segment_ids, expected_epoch=expected_epoch))
+        return
+
+    def submit(wait: bool) -> dict[str, Any] | None:
+        return admin.merge(topic, segment_ids, expected_epoch=expected_epoch, wait=wait)
+
+    _change_layout(session, f"merge of segments {', '.join(map(str, segment_ids))}", topic, wait, submit)
+
+
+@segments.command("rebucket")
+@topic_argument
+@click.option("-s", "--segment-id", type=int, required=True, help="Id of an active segment.")
+@click.option("--buckets", type=click.IntRange(1), required=True, help="New number of entry buckets.")
+@epoch_option
+@wait_option
+@preview_option
+@with_admin
+def rebucket_segment(
+    session: Session,
+    admin: Admin,
+    topic: TopicName,
+    segment_id: int,
+    buckets: int,
+    expected_epoch: int | None,
+    wait: bool,
+    preview: bool,
+) -> None:
+    """Change a segment's number of entry buckets.
+
+    The segment is replaced by a new one with the same hash range. Key-shared consumers divide its buckets
+    among themselves.
+    """
+    if preview:
+        _show_preview(
+            session, admin.preview_rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch)
+        )
+        return
+
+    def submit(wait: bool) -> dict[str, Any] | None:
+        return admin.rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch, wait=wait)
+
+    _change_layout(session, f"rebucket of segment {segment_id}", topic, wait, submit)
+
+
+@segments.command("stats")
+@click.argument("target", metavar="TOPIC|SEGMENT", type=TOPIC_OR_SEGMENT)
+@click.option("-s", "--segment-id", type=int, help="Segment id. Required with TOPIC.")
+@with_admin
+def segment_stats(
+    session: Session, admin: Admin, target: TopicName | SegmentName, segment_id: int | None
+) -> None:
+    """Show a segment's offsets, size, rates and subscriptions.
+
+    Pass TOPIC with --segment-id, or a full name such as segment://public/default/orders/0000-7fff-1.
+    Also available under Pulsar's name, segment-stats.
+    """
+    if isinstance(target, SegmentName) == (segment_id is not None):
+        raise click.UsageError("Pass either TOPIC with --segment-id, or a full segment name.")
+    if isinstance(target, TopicName):
+        session.output.document(admin.get_segment_stats(target, segment_id or 0))
+        return
+    body = admin.get_segment_stats(target.topic, target.segment_id)
+    if body["name"] != str(target):
+        raise SegmentNotFound(segment_id=target.segment_id)
+    session.output.document(body)
+
+
+@segments.command("list-pruned")
+@topic_argument
+@limit_option
+@with_admin
+def pruned_segments(session: Session, admin: Admin, topic: TopicName, limit: int | None) -> None:
+    """List pruned segments, most recent first."""
+    found = fetch_all(
+        lambda size, offset: admin.list_pruned_segments(topic, limit=size, offset=offset), limit
+    )
+    rows = found if session.output.as_json else [lineage_row(each, []) for each in found]
+    session.output.rows(rows, PRUNED_COLUMNS, empty="No pruned segments.")
+
+
+def _change_layout(session: Session, description: str, topic: TopicName, wait: bool, submit: Submit) -> None:
+    """Submit a layout change. Show a spinner until it finishes, or print the pending operation."""
+    if not wait:
+        session.output.document(submit(False))
+        return
+    with Console(stderr=True, quiet=session.output.as_json).status(f"{description} of {topic}"):
+        submit(True)
+    session.output.done(f"Finished {description} of {topic}", topic=str(topic))
+
+
+def _show_preview(session: Session, preview: dict[str, Any]) -> None:
+    """Print the segments that would be created and the assignments that would change."""
+    if session.output.as_json:
+        session.output.document(preview)
+        return
+    session.output.rows(
+        [_child_row(each) for each in preview["children"]], CHILD_COLUMNS, empty="No segments."
+    )
+    moves = [
+        {"subscription": name, **each, "from": each["fromConsumer"], "to": each["toConsumer"]}
+        for name, changes in preview["moves"].items()
+        for each in changes
+    ]
+    session.output.rows(moves, MOVE_COLUMNS, empty="No consumer assignments would change.")
+
+
+def _child_row(child: dict[str, Any]) -> dict[str, Any]:
+    rates = child["estimatedRates"] or {}
+    return {
+        "segment": child["segmentId"],
+        "range": format_range(child),
+        "msg/s in": rates.get("msgRateIn"),
+        "msg/s out": rates.get("msgRateOut"),
+    }
+
+
+def _add_pulsar_name(command: click.Command, name: str) -> None:
+    """Accept the name that `pulsar-admin scalable-topics` uses, without listing the command twice."""
+    alias = copy(command)
+    alias.name, alias.hidden = name, True
+    segments.add_command(alias)
+
+
+_add_pulsar_name(split_segment, "split-segment")
+_add_pulsar_name(merge_segments, "merge-segments")
+_add_pulsar_name(segment_stats, "segment-stats")
