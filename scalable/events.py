@@ -1,4 +1,8 @@
-"""Notices that leave after commit: hints with ids only, for listeners that joined; rows are the truth."""
+"""Events that services publish after a transaction commits.
+
+Delivery is best effort. Events carry only identifiers, so listeners read the current state from the
+database.
+"""
 
 import logging
 from collections.abc import Callable
@@ -12,12 +16,12 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something was committed; whoever hears of it reads the rows again."""
+    """Base class for notifications of a committed change."""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicChanged(Event):
-    """A topic shows something new to its watchers; `revision` is the lowest at which it can be seen."""
+    """A topic changed in a way that watchers can see. `revision` is the first to include the change."""
 
     incarnation: int
     name: str
@@ -26,8 +30,6 @@ class TopicChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class TopicDeleted(Event):
-    """A topic is gone."""
-
     incarnation: int
     name: str
 
@@ -42,7 +44,7 @@ class NamespaceChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class NamespacePolicyChanged(Event):
-    """A namespace's auto-scale policy was set or removed, by which its topics are sampled."""
+    """A namespace's autoscale policy changed. This also affects how its topics are sampled."""
 
     tenant: str
     namespace: str
@@ -50,7 +52,7 @@ class NamespacePolicyChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class OperationRequested(Event):
-    """An operation waits for a runner."""
+    """An operation is ready for a worker."""
 
     operation_id: str
 
@@ -65,15 +67,13 @@ class OperationChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class SegmentAppended(Event):
-    """A segment has more messages."""
-
     incarnation: int
     segment_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentTerminated(Event):
-    """A segment takes no more messages."""
+    """A segment stopped accepting messages."""
 
     incarnation: int
     segment_id: int
@@ -89,7 +89,7 @@ class AssignmentChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class QueueChanged(Event):
-    """A segment has messages again for the consumers of a QUEUE subscription, or is drained there."""
+    """A segment of a QUEUE subscription has messages to redeliver, or has been drained."""
 
     subscription_id: int
     segment_id: int
@@ -97,19 +97,19 @@ class QueueChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class ConsumersChanged(Event):
-    """A consumer of a STREAM subscription was registered or removed: the consumer rule may fire."""
+    """A consumer joined or left, so the autoscaler should evaluate the topic."""
 
     incarnation: int
 
 
 @dataclass(frozen=True, slots=True)
 class AccessChanged(Event):
-    """Grants, admin roles of tenants, or the validity of tokens changed."""
+    """A grant, a tenant's admin roles or a token revocation changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobRequested(Event):
-    """A batch job waits for a runner."""
+    """A batch job is ready for a worker."""
 
     job_id: str
 
@@ -118,27 +118,26 @@ Listener = Callable[[Event], None]
 _listeners: list[Listener] = []
 
 
-def listen(listener: Listener) -> None:
-    """Join a listener for the life of the process; it must be quick: the committing thread calls it."""
+def add_listener(listener: Listener) -> None:
+    """Register a listener for all events. It runs on the committing thread and must not block."""
     if listener not in _listeners:
         _listeners.append(listener)
 
 
-def silence(listener: Listener) -> None:
-    """Remove a listener."""
+def remove_listener(listener: Listener) -> None:
     if listener in _listeners:
         _listeners.remove(listener)
 
 
-def publish(notice: Event) -> None:
-    """Hand the notice to every listener once the current transaction has committed, if it does."""
-    transaction.on_commit(partial(_deliver, notice), robust=True)
+def publish(event: Event) -> None:
+    """Deliver an event when the current transaction commits. A rollback discards the event."""
+    transaction.on_commit(partial(_deliver, event), robust=True)
 
 
-def _deliver(notice: Event) -> None:
+def _deliver(event: Event) -> None:
     for listener in tuple(_listeners):
         try:
-            listener(notice)
+            listener(event)
         except Exception:
-            # The commit stands whatever a listener does, and the others must still hear of it.
-            logger.exception("A listener failed on %s", notice)
+            # A failing listener must not affect the caller or the other listeners.
+            logger.exception("Event listener failed for %s", event)

@@ -1,0 +1,1 @@
+"""Application services: the transactions behind the API and the Celery tasks."""

@@ -1,7 +1,7 @@
-"""Batch jobs on Spark: rows that a worker takes, one at a time; the row is the truth, a task only a nudge.
+"""Queue and track Spark batch jobs. Only one job runs at a time.
 
-A runner that shows no life for a minute has lost its job, which is then done again from its beginning: every
-job may be repeated.
+The database holds the queue, and Celery tasks only wake a worker. If a worker does not report for a
+minute, its job restarts from the beginning. Every job must therefore be safe to repeat.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from scalable.services.audit import log as audit_log
 LEASE_SECONDS = 60.0
 MAX_ATTEMPTS = 3
 KEPT_JOBS = 100
-"""So many jobs that are over are kept, with what they wrote."""
+"""The number of finished jobs to retain, including their output."""
 MAX_ERROR_CHARACTERS = 2_000
 
 
-class Go(StrEnum):
-    """What the runner of a job shall do."""
+class JobAction(StrEnum):
+    """The instruction returned to a worker that reports progress."""
 
-    ON = "on"
+    CONTINUE = "continue"
     CANCEL = "cancel"
-    AWAY = "away"
-    """The job is not its own any more."""
+    ABANDON = "abandon"
+    """The worker no longer owns the job."""
 
 
 @transaction.atomic
 def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobRecord:
-    """Ask for a job; the default of an option that is left out is that of the job itself.
+    """Validate the options and queue a job.
 
-    Raises JobBusy while one of its kind is not over, and what `check_options` does.
+    Raises JobBusy if a job of this kind is unfinished, and the errors of `check_options`.
     """
     checked = check_options(kind, options, today=database_now().astimezone(UTC).date())
     job = metadata.insert(kind, checked, actor=actor)
@@ -58,23 +58,23 @@ def start_job(*, kind: JobKind, options: Mapping[str, Any], actor: str) -> JobRe
 
 
 def list_jobs(*, kind: JobKind | None, state: JobState | None, limit: int, offset: int) -> list[JobRecord]:
-    """Give jobs, the newest first."""
+    """Return a page of jobs, newest first."""
     return metadata.page(kind=kind, state=state, limit=limit, offset=offset)
 
 
 def get_job(*, job_id: str) -> JobRecord:
-    """Give a job; raises JobNotFound."""
+    """Return a job. Raises JobNotFound."""
     return metadata.read(job_id)
 
 
 @transaction.atomic
 def cancel_job(*, job_id: str, actor: str) -> JobRecord:
-    """End a job that waits, or ask for the end of one that runs; raises JobNotFound, JobEnded."""
+    """Cancel a queued job, or ask the worker to cancel a running job. Raises JobNotFound or JobEnded."""
     job = metadata.read(job_id, lock=True)
-    if job.state.is_over:
+    if job.state.is_finished:
         raise JobEnded(job_id=job.job_id, state=job.state.value)
     if job.state is JobState.QUEUED:
-        metadata.end(job_id, JobState.CANCELLED)
+        metadata.finish(job_id, JobState.CANCELLED)
     metadata.request_cancel(job_id)
     audit_log.record("job.cancel", f"job://{job.kind}/{job.job_id}", actor=actor)
     return metadata.read(job_id)
@@ -82,72 +82,71 @@ def cancel_job(*, job_id: str, actor: str) -> JobRecord:
 
 @transaction.atomic
 def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
-    """Let a runner have a job; None when it is not to be had, or another job runs. Raises JobNotFound."""
+    """Assign a job to a worker. Return None if it is not next in the queue or a job is running.
+
+    Raises JobNotFound.
+    """
     return metadata.read(job_id) if metadata.claim(job_id, runner=runner) else None
 
 
 @transaction.atomic
-def report_job(*, job_id: str, runner: str, counts: Counts) -> Go:
-    """Tell how far a job is, and hear whether to go on; raises JobNotFound."""
-    if not metadata.mark(job_id, runner=runner, counts=counts):
-        return Go.AWAY
-    return Go.CANCEL if metadata.read(job_id).cancel_requested else Go.ON
+def report_job(*, job_id: str, runner: str, counts: Counts) -> JobAction:
+    """Record a job's progress, renew its lease and return the worker's next action. Raises JobNotFound."""
+    if not metadata.heartbeat(job_id, runner=runner, counts=counts):
+        return JobAction.ABANDON
+    return JobAction.CANCEL if metadata.read(job_id).cancel_requested else JobAction.CONTINUE
 
 
 @transaction.atomic
 def end_job(
     *, job_id: str, runner: str, state: JobState, result: Mapping[str, Any] | None = None, error: str = ""
 ) -> bool:
-    """End a job that the runner has, and let the next one begin; False when it is not its own any more.
-
-    What no JSON can say of a result, as a mean of nothing, becomes null.
-    """
-    said = error[:MAX_ERROR_CHARACTERS].replace("\0", "")
-    ended = metadata.end(job_id, state, runner=runner, result=_sayable(result), error=said)
-    metadata.forget(kept=KEPT_JOBS)
-    _nudge()
+    """Finish a job and enqueue the next. Return False if the worker no longer owns the job."""
+    message = error[:MAX_ERROR_CHARACTERS].replace("\0", "")
+    ended = metadata.finish(job_id, state, runner=runner, result=_sanitize_json(result), error=message)
+    metadata.delete_finished(keep=KEPT_JOBS)
+    _enqueue_next()
     return ended
 
 
 @transaction.atomic
 def release_job(*, job_id: str, runner: str) -> None:
-    """Give a job back, to be done from its beginning by somebody else."""
-    metadata.put_back(job_id, runner=runner)
-    _nudge()
+    """Return a job to the queue without counting the attempt."""
+    metadata.release(job_id, runner=runner)
+    _enqueue_next()
 
 
 @transaction.atomic
 def sweep_jobs() -> None:
-    """Take jobs from runners that are lost, and ask again for the one that waits."""
-    for job in metadata.lost(lease_seconds=LEASE_SECONDS):
+    """Requeue or end jobs with expired leases, then enqueue the next job."""
+    for job in metadata.lock_expired(lease_seconds=LEASE_SECONDS):
         if job.cancel_requested:
-            metadata.end(job.job_id, JobState.CANCELLED)
+            metadata.finish(job.job_id, JobState.CANCELLED)
         elif job.attempts >= MAX_ATTEMPTS:
-            error = f"{job.attempts} workers were lost while they did it"
-            metadata.end(job.job_id, JobState.FAILED, error=error)
+            error = f"The worker stopped responding in all {job.attempts} attempts. Check the worker logs."
+            metadata.finish(job.job_id, JobState.FAILED, error=error)
         else:
             metadata.requeue(job.job_id)
-    _nudge()
+    _enqueue_next()
 
 
 def result_directory(job_id: str) -> Path:
-    """Where a job that was asked for writes."""
     return results_root() / job_id
 
 
 def results_root() -> Path:
-    """Where the jobs that were asked for write, each below its id."""
+    """Return the directory that contains each job's output directory."""
     root: Path = settings.SCALABLE_DATA_DIR / "spark" / "results"
     return root.resolve()
 
 
 def known_jobs() -> set[str]:
-    """Give the ids of the jobs that are kept."""
+    """Return the ids of all retained jobs."""
     return metadata.ids()
 
 
 def read_file(*, job_id: str, file: str) -> bytes:
-    """Read a file of a job's result, a table of several parts as one; raises JobNotFound, JobFileNotFound."""
+    """Read a result file, concatenating Spark's part files. Raises JobNotFound or JobFileNotFound."""
     job = metadata.read(job_id)
     if file not in (job.result or {}).get("files", ()):
         raise JobFileNotFound(job_id=job.job_id, file=file[:100])
@@ -159,22 +158,22 @@ def read_file(*, job_id: str, file: str) -> bytes:
         raise JobFileNotFound(job_id=job.job_id, file=file) from None
 
 
-def _sayable(value: Any) -> Any:
-    """Give a value as PostgreSQL takes JSON: numbers are finite, and texts have no NUL."""
+def _sanitize_json(value: Any) -> Any:
+    """Replace non-finite numbers with None and strip NUL characters. PostgreSQL rejects both in JSON."""
     match value:
         case float():
             return value if isfinite(value) else None
         case str():
             return value.replace("\0", "")
         case Mapping():
-            return {_sayable(name): _sayable(each) for name, each in value.items()}
+            return {_sanitize_json(name): _sanitize_json(item) for name, item in value.items()}
         case list() | tuple():
-            return [_sayable(each) for each in value]
+            return [_sanitize_json(item) for item in value]
         case _:
             return value
 
 
-def _nudge() -> None:
-    waiting = metadata.next_in_line()
+def _enqueue_next() -> None:
+    waiting = metadata.next_queued()
     if waiting is not None:
         events.publish(JobRequested(waiting))

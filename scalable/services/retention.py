@@ -39,7 +39,7 @@ from scalable.storage.registry import get_storage
 
 logger = logging.getLogger(__name__)
 
-TOPICS_AT_ONCE = 50
+TOPICS_PER_BATCH = 50
 PRUNED_PER_SWEEP = 100
 ROUNDS_PER_SWEEP = 100
 SEGMENTS_PER_ROUND = 10
@@ -47,7 +47,7 @@ BATCHES_PER_ROUND = 200
 
 
 def _no_probe() -> None:
-    """Look at nothing."""
+    pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     """
     swept: list[int] = []
     deadline = time.monotonic() + seconds
-    while due := metadata.take_due(limit=TOPICS_AT_ONCE, interval_seconds=_interval_seconds()):
+    while due := metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
         for incarnation, idle_sweeps in due.items():
             _try_to_sweep(incarnation, idle_sweeps)
         swept += due
@@ -297,8 +297,14 @@ def _read_constraints(incarnation: int) -> Constraints:
     return Constraints(
         retention_seconds=retention_seconds,
         now_ms=now_ms,
-        holders=[each for each in subscriptions.list_for_topic(incarnation) if each.holds_pruning],
-        cursors={(each.segment_id, each.cursor): each for each in storage.backlogs(incarnation=incarnation)},
+        holders=[
+            subscription
+            for subscription in subscriptions.list_for_topic(incarnation)
+            if subscription.holds_pruning
+        ],
+        cursors={
+            (cursor.segment_id, cursor.cursor): cursor for cursor in storage.backlogs(incarnation=incarnation)
+        },
         expired_offsets=storage.offsets_at(incarnation=incarnation, time_ms=oldest_ms)
         if retention_seconds > 0
         else {},

@@ -27,7 +27,7 @@ from scalable.metadata.topics.topics import TopicRecord
 from scalable.services import retention
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.backlog import backlog_of
+from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.positions import AtTime, Start
 from scalable.services.topics.provisioning import create_stores
@@ -141,7 +141,7 @@ def segment_backlog(*, name: SegmentName, subscription: str) -> int:
     """
     topic = topics.read(name.topic)
     segment = _find(topic, name)
-    found = backlog_of(_subscription(topic, subscription), topic.layout).segments.get(segment.segment_id)
+    found = read_backlog(_subscription(topic, subscription), topic.layout).segments.get(segment.segment_id)
     if found is None:
         raise SegmentStoreMissing(segment_id=segment.segment_id)
     return found.messages

@@ -1,16 +1,16 @@
-"""Waiting for others to wait: what interleavings of two connections are made of."""
+"""Synchronize tests on database lock waits."""
 
 from django.db import connections
 
 
-def until_somebody_waits_for_a_lock(database: str = "default", *, count: int = 1) -> None:
-    """Return once so many statements of the database are held up by another transaction."""
+def wait_for_lock_waiters(database: str = "default", *, count: int = 1) -> None:
+    """Block until at least `count` statements are waiting for a lock."""
     query = """SELECT count(*) FROM pg_stat_activity
                WHERE datname = current_database() AND wait_event_type = 'Lock'"""
     for _ in range(10_000):
         with connections[database].cursor() as cursor:
-            cursor.execute("SELECT pg_stat_clear_snapshot()")  # else a transaction sees what it saw first
+            cursor.execute("SELECT pg_stat_clear_snapshot()")  # Stats are cached per transaction.
             cursor.execute(query)
             if cursor.fetchone()[0] >= count:
                 return
-    raise AssertionError("nobody waits")
+    raise AssertionError(f"Fewer than {count} statements waited for a lock.")

@@ -1,4 +1,4 @@
-"""Topics, messages and operations for tests of what happens to them."""
+"""Helpers that create topics, append messages and run operations."""
 
 from collections.abc import Iterable
 
@@ -19,19 +19,18 @@ ACTOR = "test"
 
 
 def topic_name(name: str) -> TopicName:
-    """Name a topic in the namespace that always exists."""
+    """Return the name of a topic in public/default."""
     return TopicName("public", "default", name)
 
 
 def make_topic(name: str = "reshaped", *, segments: int = 2, **properties: str) -> TopicRecord:
-    """Create a topic."""
     return topics.create_topic(
         name=topic_name(name), initial_segments=segments, properties=properties, actor=ACTOR
     )
 
 
 def request(kind: OperationKind, topic: TopicRecord, *, reason: str = "manual") -> OperationRecord:
-    """Ask for a split or rebucket of segment 0, or for a merge of segments 0 and 1."""
+    """Request a split or rebucket of segment 0, or a merge of segments 0 and 1."""
     if kind is OperationKind.SPLIT:
         return operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR, reason=reason)
     if kind is OperationKind.REBUCKET:
@@ -42,44 +41,44 @@ def request(kind: OperationKind, topic: TopicRecord, *, reason: str = "manual") 
 
 
 def drive(operation: OperationRecord, *, runner: str = "runner") -> OperationRecord:
-    """Drive an operation in this thread and read what became of it."""
+    """Run an operation in this thread and return its new state."""
     executor.drive_operation(operation_id=operation.operation_id, runner=runner)
     return read(operation.operation_id)
 
 
-def layout_of(topic: TopicRecord) -> Layout:
-    """Read the topic's layout, which must be sound."""
+def read_layout(topic: TopicRecord) -> Layout:
+    """Read and validate the topic's layout."""
     layout = topics.get_topic(name=topic.name).layout
     layout.check()
     return layout
 
 
-def store_ids(topic: TopicRecord, storage: SegmentStorage | None = None) -> set[int]:
-    """Name the segments of the topic that have a store."""
-    return {key.segment_id for key in (storage or get_storage()).keys(incarnation=topic.incarnation)}
+def store_ids(topic: TopicRecord) -> set[int]:
+    """Return the ids of the topic's segments that have a store."""
+    return {key.segment_id for key in get_storage().keys(incarnation=topic.incarnation)}
 
 
-def append(topic: TopicRecord, segment_id: int, value: str, storage: SegmentStorage | None = None) -> None:
+def append(topic: TopicRecord, segment_id: int, value: str) -> None:
     """Append one keyless message to a segment."""
     batch = encode_batch([Record(None, value.encode(), 0, 0)], published_at_ms=0)
-    (storage or get_storage()).append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+    get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
-def append_everywhere(topic: TopicRecord, text: str, storage: SegmentStorage | None = None) -> set[str]:
-    """Append one message to each active segment and give their values."""
+def append_everywhere(topic: TopicRecord, text: str) -> set[str]:
+    """Append one message to each active segment and return the values."""
     values = {}
-    for segment in layout_of(topic).active:
+    for segment in read_layout(topic).active:
         values[segment.segment_id] = f"{text} in {segment.segment_id}"
-        append(topic, segment.segment_id, values[segment.segment_id], storage)
+        append(topic, segment.segment_id, values[segment.segment_id])
     return set(values.values())
 
 
-def read_all(topic: TopicRecord, storage: SegmentStorage | None = None) -> list[str]:
-    """Read every message of every segment of the layout, sealed ones too."""
+def read_all(topic: TopicRecord) -> list[str]:
+    """Read the messages of all active and sealed segments."""
     return [
         value
-        for segment_id in sorted(layout_of(topic).segments)
-        for value in _read_segment(storage or get_storage(), SegmentKey(topic.incarnation, segment_id))
+        for segment_id in sorted(read_layout(topic).segments)
+        for value in _read_segment(get_storage(), SegmentKey(topic.incarnation, segment_id))
     ]
 
 

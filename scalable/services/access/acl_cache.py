@@ -1,7 +1,7 @@
-"""What a process knows of who may do what, so that a check costs no statement.
+"""Cache the access rules in each process, so that authorization needs no query.
 
-Rows are the truth. A notice, or a change made in this process, lets the rules be read again; without any they
-are compared with the stamp of the last change every few seconds, so that a lost notice costs no more.
+An AccessChanged event invalidates the cache. Events can be lost, so the cache also checks the database's
+change stamp every few seconds.
 """
 
 import threading
@@ -13,19 +13,18 @@ from django.db import Error
 
 from scalable import events
 from scalable.metadata.access import grants as metadata
-from scalable.metadata.access.grants import Rules
+from scalable.metadata.access.grants import AccessRules
 
 
 class RuleCache:
-    """The rules as last read; threads share one reading."""
+    """A thread-safe cache of grants and token revocations."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self.forget()
+        self.clear()
 
-    def forget(self) -> None:
-        """Know nothing, as at the start."""
-        self._rules = Rules()
+    def clear(self) -> None:
+        self._rules = AccessRules()
         self._read_at: float | None = None
         self._changes = 0
         self._changes_read = -1
@@ -33,38 +32,39 @@ class RuleCache:
         self._failure = Error()
 
     @property
-    def fresh(self) -> Rules | None:
-        """The rules, unless they have to be read or compared first; never waits."""
+    def fresh(self) -> AccessRules | None:
+        """The cached rules, or None if they need a refresh. Never blocks."""
         age_limit = settings.SCALABLE_ACCESS_RESYNC_SECONDS
         if self._read_at is None or self._changes_read != self._changes:
             return None
         return self._rules if time.monotonic() - self._read_at <= age_limit else None
 
     @property
-    def latest(self) -> Rules:
-        """The rules as last read, however long ago; nothing is granted before the first reading."""
+    def latest(self) -> AccessRules:
+        """The cached rules, even if stale. They grant nothing before the first load."""
         return self._rules
 
-    def current(self) -> Rules:
-        """The rules, read or compared first where that is due; raises what the database raises."""
-        return self.fresh or self._in_turn(fresh_will_do=True)
+    def current(self) -> AccessRules:
+        """Return the rules, refreshing them if they are stale."""
+        return self.fresh or self._load(accept_cached=True)
 
-    def refresh(self) -> Rules:
-        """Compare with the stamp now, and read again if it moved; raises what the database raises."""
-        return self._in_turn(fresh_will_do=False)
+    def refresh(self) -> AccessRules:
+        """Reload the rules if the database's change stamp differs."""
+        return self._load(accept_cached=False)
 
-    def outdate(self) -> None:
-        """Compare with the stamp before the next check, because something may have changed."""
+    def invalidate(self) -> None:
+        """Mark the cached rules as stale."""
         self._changes += 1
 
-    def _in_turn(self, *, fresh_will_do: bool) -> Rules:
-        """Read when it is this thread's turn; what fails meanwhile has failed for all that wait.
+    def _load(self, *, accept_cached: bool) -> AccessRules:
+        """Refresh under the lock and share a failure with all waiting threads.
 
-        Else each would wait for a database that is away as long as all those before it together.
+        Otherwise each thread would wait for its own timeout, one after another, while the database is
+        down.
         """
         failures = self._failures
         with self._lock:
-            if fresh_will_do and (fresh := self.fresh):
+            if accept_cached and (fresh := self.fresh):
                 return fresh
             if self._failures != failures:
                 raise copy(self._failure)
@@ -74,25 +74,25 @@ class RuleCache:
                 self._failures, self._failure = self._failures + 1, copy(error)
                 raise
 
-    def _refresh(self) -> Rules:
-        changes, begun_at = self._changes, time.monotonic()
+    def _refresh(self) -> AccessRules:
+        changes, started_at = self._changes, time.monotonic()
         stamp = metadata.read_stamp()
         if stamp is None or stamp != self._rules.stamp:
             self._rules = metadata.read_rules()
-        self._read_at, self._changes_read = begun_at, changes
+        self._read_at, self._changes_read = started_at, changes
         return self._rules
 
 
 rules = RuleCache()
 
 
-def changed() -> None:
-    """Tell this process now, and all of them after commit, that access changes in this transaction."""
-    rules.outdate()
+def publish_change() -> None:
+    """Invalidate this process's cache now, and the cache of every process after the commit."""
+    rules.invalidate()
     events.publish(events.AccessChanged())
 
 
-def hear(notice: events.Event) -> None:
-    """Outdate the rules of this process when a change of access was committed; joined at start-up."""
-    if isinstance(notice, events.AccessChanged):
-        rules.outdate()
+def handle_event(event: events.Event) -> None:
+    """Invalidate the cache on AccessChanged. Registered as a listener at startup."""
+    if isinstance(event, events.AccessChanged):
+        rules.invalidate()

@@ -1,4 +1,4 @@
-"""What roles are granted in tenants, namespaces and topics."""
+"""Grant and revoke permissions on tenants, namespaces and topics."""
 
 from collections.abc import Collection
 
@@ -18,58 +18,66 @@ ROLES_PER_SCOPE = 1_000
 
 
 def list_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
-    """What each role was granted in exactly this scope; raises TenantNotFound, NamespaceNotFound."""
+    """Return the permissions granted directly on a scope, by role.
+
+    Raises TenantNotFound or NamespaceNotFound.
+    """
     _check_exists(scope)
     return metadata.grants_at(scope)
 
 
 def effective_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
-    """What each role was granted in this scope or around it; raises TenantNotFound, NamespaceNotFound."""
+    """Return the direct and inherited permissions on a scope, by role.
+
+    Raises TenantNotFound or NamespaceNotFound.
+    """
     _check_exists(scope)
-    united: dict[str, frozenset[Permission]] = {}
-    for each in scope.around:
-        for role, actions in metadata.grants_at(each).items():
-            united[role] = united.get(role, frozenset()) | actions
-    return dict(sorted(united.items()))
+    merged: dict[str, frozenset[Permission]] = {}
+    for enclosing in scope.enclosing:
+        for role, actions in metadata.grants_at(enclosing).items():
+            merged[role] = merged.get(role, frozenset()) | actions
+    return dict(sorted(merged.items()))
 
 
 def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> None:
-    """Let a role do this, and no more, in a scope and all below it; a topic need not exist yet.
+    """Replace a role's permissions on a scope.
 
-    Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting, TenantProtected,
-    AccessQuotaExceeded.
+    Nested scopes inherit the grant. A topic does not have to exist yet.
+
+    Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, NamespaceDeleting,
+    TenantProtected or AccessQuotaExceeded.
     """
-    rights = _rights_of(actions)
+    permissions = _parse_actions(actions)
     _check_names(scope, role)
     if scope.is_system:
         raise TenantProtected(tenant=scope.tenant)
     with transaction.atomic():
-        _hold(scope)
+        _lock_scopes(scope)
         if not metadata.has_grant(scope, role):
-            _check_room(scope)
+            _check_quota(scope)
         before = metadata.grants_at(scope).get(role)
-        _put(scope, role, rights, before, actor)
-        acl_cache.changed()
+        _put(scope, role, permissions, before, actor)
+        acl_cache.publish_change()
 
 
 def revoke(*, scope: Scope, role: str, actor: str) -> None:
-    """Take away what a role was granted in exactly this scope, if anything.
+    """Remove a role's direct grant on a scope, if it has one.
 
-    Raises TenantNotFound, NamespaceNotFound.
+    Raises TenantNotFound or NamespaceNotFound.
     """
     _check_exists(scope)
     with transaction.atomic():
         before = metadata.grants_at(scope).get(role)
         if metadata.delete_grant(scope, role):
-            audit_log.record("grant.remove", _named(scope, role), actor=actor, before=_actions(before))
-            acl_cache.changed()
+            audit_log.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before))
+            acl_cache.publish_change()
 
 
 def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
-    """Take away what these roles were granted in exactly these scopes, as far as it is still there."""
+    """Remove the grants for these (scope, role) pairs. Missing grants are ignored."""
     with transaction.atomic():
-        # Locked in everybody's order before one changes: else the stamp of the first waits for the next.
-        for scope, role in metadata.lock_grants_of({role for _, role in chosen}):
+        # Lock all rows first. A write locks the change stamp, and locking a row after that can deadlock.
+        for scope, role in metadata.lock_role_grants({role for _, role in chosen}):
             if (scope, role) in chosen:
                 revoke(scope=scope, role=role, actor=actor)
 
@@ -77,51 +85,63 @@ def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
 def move(
     *, scope: Scope, role: str, to_scope: Scope, to_role: str, actions: Collection[str], actor: str
 ) -> None:
-    """Take away what a role was granted in exactly this scope, and grant this instead; raises as `grant`."""
+    """Atomically replace one grant with another. Raises the same errors as `grant`."""
     with transaction.atomic():
-        # Locked in everybody's order before one changes: else the stamp of the first waits for the next.
-        _hold(scope, to_scope)
-        metadata.lock_grants_of({role, to_role})
+        # Lock all rows first. A write locks the change stamp, and locking a row after that can deadlock.
+        _lock_scopes(scope, to_scope)
+        metadata.lock_role_grants({role, to_role})
         revoke(scope=scope, role=role, actor=actor)
         grant(scope=to_scope, role=to_role, actions=actions, actor=actor)
 
 
-def hand_on(*, scope: Scope, role: str, heir: str | None, actor: str) -> None:
-    """Take away what a role was granted in exactly this scope; its heir, if any, has it from now on, too."""
+def transfer(*, scope: Scope, role: str, to_role: str | None, actor: str) -> None:
+    """Remove a role's grant and add its permissions to `to_role`, unless that is None."""
     with transaction.atomic():
         before = metadata.grants_at(scope)
-        if heir is None or heir in before:
+        if to_role is None or to_role in before:
             metadata.delete_grant(scope, role)
         else:
-            metadata.rename_grant(scope, role, heir)
-        audit_log.record("grant.remove", _named(scope, role), actor=actor, before=_actions(before[role]))
-        if heir is not None:
-            _put(scope, heir, before[role] | before.get(heir, frozenset()), before.get(heir), actor)
-        acl_cache.changed()
+            metadata.rename_grant(scope, role, to_role)
+        audit_log.record(
+            "grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role])
+        )
+        if to_role is not None:
+            _put(scope, to_role, before[role] | before.get(to_role, frozenset()), before.get(to_role), actor)
+        acl_cache.publish_change()
 
 
-def forget(*, scope: Scope) -> None:
-    """Take away all grants in a scope that is deleted: who makes the name anew grants anew."""
+def delete_within(*, scope: Scope) -> None:
+    """Delete all grants within a deleted scope, so that they do not apply if it is recreated."""
     if metadata.delete_grants_within(scope):
-        acl_cache.changed()
+        acl_cache.publish_change()
 
 
 def _put(
-    scope: Scope, role: str, rights: frozenset[Permission], before: frozenset[Permission] | None, actor: str
+    scope: Scope,
+    role: str,
+    permissions: frozenset[Permission],
+    before: frozenset[Permission] | None,
+    actor: str,
 ) -> None:
-    metadata.put_grant(scope, role, rights)
+    metadata.put_grant(scope, role, permissions)
     audit_log.record(
-        "grant.set", _named(scope, role), actor=actor, before=_actions(before), after=_actions(rights)
+        "grant.set",
+        _audit_target(scope, role),
+        actor=actor,
+        before=_actions(before),
+        after=_actions(permissions),
     )
 
 
-def _named(scope: Scope, role: str) -> str:
+def _audit_target(scope: Scope, role: str) -> str:
     parts = (scope.tenant, scope.namespace, scope.topic)
     return f"{'/'.join(part for part in parts if part)}/permissions/{role}"
 
 
-def _actions(rights: Collection[Permission] | None) -> dict[str, list[str]] | None:
-    return None if rights is None else {"actions": sorted(permission.value for permission in rights)}
+def _actions(permissions: Collection[Permission] | None) -> dict[str, list[str]] | None:
+    return (
+        None if permissions is None else {"actions": sorted(permission.value for permission in permissions)}
+    )
 
 
 def _check_names(scope: Scope, role: str) -> None:
@@ -137,26 +157,26 @@ def _check_exists(scope: Scope) -> None:
         namespaces.read(scope.tenant, scope.namespace)
 
 
-def _hold(*scopes: Scope) -> None:
-    """Keep tenants and namespaces until the transaction ends: who deletes them takes the grants away."""
-    tenants.hold(*(scope.tenant for scope in scopes))
+def _lock_scopes(*scopes: Scope) -> None:
+    """Lock the tenants and namespaces, so that a concurrent deletion cannot miss a new grant."""
+    tenants.prevent_deletion(*(scope.tenant for scope in scopes))
     for tenant, name in sorted({(scope.tenant, scope.namespace) for scope in scopes if scope.namespace}):
         namespace = namespaces.lock(tenant, name)
         if namespace.deleting:
             raise NamespaceDeleting(namespace=str(namespace))
 
 
-def _check_room(scope: Scope) -> None:
+def _check_quota(scope: Scope) -> None:
     if metadata.count_grants_at(scope) >= ROLES_PER_SCOPE:
-        raise AccessQuotaExceeded(kind="grants here", limit=ROLES_PER_SCOPE)
+        raise AccessQuotaExceeded(kind="grants per scope", limit=ROLES_PER_SCOPE)
     if metadata.count_grants() >= settings.SCALABLE_MAX_GRANTS:
         raise AccessQuotaExceeded(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
 
 
-def _rights_of(actions: Collection[str]) -> frozenset[Permission]:
+def _parse_actions(actions: Collection[str]) -> frozenset[Permission]:
     known = {permission.value for permission in GRANTABLE}
     unknown = sorted(set(actions) - known)
     if unknown or not actions:
-        problem = f"the actions are {', '.join(sorted(known))}" if unknown else "there must be one"
+        problem = f"choose from {', '.join(sorted(known))}" if unknown else "specify at least one action"
         raise InvalidParameter(parameter="actions", value=unknown, problem=problem)
     return frozenset(map(Permission, actions))

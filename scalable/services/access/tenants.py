@@ -1,4 +1,4 @@
-"""Tenants: made, listed, handed to their admin roles, deleted."""
+"""Create, update, list and delete tenants."""
 
 from collections.abc import Sequence
 
@@ -14,35 +14,35 @@ from scalable.services.audit import log as audit_log
 
 
 def create_tenant(*, tenant: str, admin_roles: Sequence[str] = (), actor: str) -> None:
-    """Make a tenant; raises InvalidName, TenantExists."""
+    """Create a tenant. Raises InvalidName or TenantExists."""
     roles = _roles(admin_roles)
     with transaction.atomic():
         if not metadata.insert(validate_part(tenant, "tenant"), roles):
             raise TenantExists(tenant=tenant)
         audit_log.record("tenant.create", tenant, actor=actor, after={"adminRoles": list(roles)})
-        acl_cache.changed()
+        acl_cache.publish_change()
 
 
 def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> None:
-    """Replace the roles that administer a tenant; raises InvalidName, TenantNotFound, TenantProtected."""
+    """Replace a tenant's admin roles. Raises InvalidName, TenantNotFound or TenantProtected."""
     with transaction.atomic():
         before = metadata.lock(tenant).admin_roles
         roles = _roles(admin_roles, known=before)
         if tenant == SYSTEM_TENANT:
             raise TenantProtected(tenant=tenant)
         metadata.set_admin_roles(tenant, roles)
-        audit_log.record(  # last: it takes the row of a key, for which a rename waits that has the stamp
+        audit_log.record(  # Last, because this locks the idempotency key, which follows the change stamp.
             "tenant.update",
             tenant,
             actor=actor,
             before={"adminRoles": list(before)},
             after={"adminRoles": list(roles)},
         )
-        acl_cache.changed()
+        acl_cache.publish_change()
 
 
 def delete_tenant(*, tenant: str, actor: str) -> None:
-    """Delete a tenant without namespaces; raises TenantNotFound, TenantProtected, TenantNotEmpty."""
+    """Delete a tenant that has no namespaces. Raises TenantNotFound, TenantProtected or TenantNotEmpty."""
     with transaction.atomic():
         before = metadata.lock(tenant).admin_roles
         if tenant == SYSTEM_TENANT:
@@ -50,28 +50,29 @@ def delete_tenant(*, tenant: str, actor: str) -> None:
         namespaces = metadata.count_namespaces(tenant)
         if namespaces:
             raise TenantNotEmpty(tenant=tenant, namespaces=namespaces)
-        grants.forget(scope=Scope(tenant))
+        grants.delete_within(scope=Scope(tenant))
         metadata.delete(tenant)
         audit_log.record("tenant.delete", tenant, actor=actor, before={"adminRoles": list(before)})
-        acl_cache.changed()
+        acl_cache.publish_change()
 
 
 def get_tenant(*, tenant: str) -> TenantRecord:
-    """Read a tenant; raises TenantNotFound."""
+    """Return a tenant. Raises TenantNotFound."""
     return metadata.read(tenant)
 
 
 def list_tenants(*, subject: Subject, limit: int, offset: int = 0) -> tuple[list[TenantRecord], int]:
-    """A page of the tenants in which the subject may see anything, by name, and how many those are."""
+    """Return a page of the tenants visible to the subject, ordered by name, and their total."""
     scopes = authorization.visible_scopes(subject=subject)
     only = None if scopes is None else {scope.tenant for scope in scopes}
     return metadata.page(only=only, limit=limit, offset=offset)
 
 
 def list_namespaces(*, tenant: str, subject: Subject, limit: int, offset: int = 0) -> tuple[list[str], int]:
-    """A page of the names of a tenant's namespaces in which the subject may see anything, and how many.
+    """Return a page of the namespace names visible to the subject, and their total.
 
-    Raises TenantNotFound only to whom sees the tenant; to others the list is empty.
+    A subject without access gets an empty list instead of TenantNotFound, which would reveal whether the
+    tenant exists.
     """
     scopes = authorization.visible_scopes(subject=subject)
     inside = None if scopes is None else {scope for scope in scopes if scope.tenant == tenant}
@@ -84,5 +85,5 @@ def list_namespaces(*, tenant: str, subject: Subject, limit: int, offset: int = 
 
 
 def _roles(roles: Sequence[str], *, known: Sequence[str] = ()) -> list[str]:
-    """Give roles in order; those that were there already may stay as they are."""
+    """Sort and deduplicate roles. Only roles that are not in `known` are validated."""
     return sorted({role if role in known else validate_role(role) for role in roles})

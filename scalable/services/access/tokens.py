@@ -1,4 +1,4 @@
-"""Service tokens: given out, listed, revoked."""
+"""Issue, list and revoke service tokens."""
 
 import time
 import uuid
@@ -13,7 +13,7 @@ from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthent
 from scalable.domain.names import validate_part
 from scalable.metadata.access import tokens as metadata
 from scalable.metadata.access.tokens import TokenRecord
-from scalable.metadata.clock import database_now, moment
+from scalable.metadata.clock import database_now, to_datetime
 from scalable.services.access import acl_cache, authorization
 from scalable.services.audit import log as audit_log
 
@@ -23,7 +23,7 @@ KEPT_AFTER_EXPIRY = timedelta(days=30)
 
 @dataclass(frozen=True, slots=True)
 class IssuedToken:
-    """A new token; this is the only time that it is shown."""
+    """A new token. Its value is not stored and cannot be retrieved later."""
 
     token_id: str
     role: str
@@ -32,23 +32,25 @@ class IssuedToken:
 
 
 def issue_token(
-    *, role: str, ttl_seconds: float | None = None, actor: str, is_limited: bool = True
+    *, role: str, ttl_seconds: float | None = None, actor: str, enforce_quota: bool = True
 ) -> IssuedToken:
-    """Give out a token for a role, for ever or for `ttl_seconds`; raises InvalidName, AccessQuotaExceeded.
+    """Issue a revocable token. Without `ttl_seconds` it never expires.
 
-    Without the limit for those few without which nothing starts.
+    `enforce_quota=False` is for the tokens that the server needs to start.
+
+    Raises InvalidName or AccessQuotaExceeded.
     """
     validate_role(role)
     token_id = str(uuid.uuid4())
     expires_at = None if ttl_seconds is None else int(time.time() + ttl_seconds)
     with transaction.atomic():
-        if is_limited:
-            _make_room()
+        if enforce_quota:
+            _enforce_quota()
         metadata.insert(
             token_id,
             role=role,
             created_by=actor,
-            expires_at=None if expires_at is None else moment(expires_at * 1000),
+            expires_at=None if expires_at is None else to_datetime(expires_at * 1000),
         )
         audit_log.record(
             "token.issue", f"tokens/{token_id}", actor=actor, after={"role": role, "expiresAt": expires_at}
@@ -59,41 +61,42 @@ def issue_token(
     )
 
 
-def listed(*, token: str) -> Subject | None:
-    """The subject of a token that holds and was given out here, so that it is listed and can be revoked."""
+def find_issued(*, token: str) -> Subject | None:
+    """Return the token's subject if the token is valid and recorded in the database, otherwise None."""
     try:
         subject = authorization.authenticate(token=token)
     except Unauthenticated:
         return None
-    return subject if subject.token_id and metadata.knows(subject.token_id) else None
+    return subject if subject.token_id and metadata.exists(subject.token_id) else None
 
 
 def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenRecord], int]:
-    """A page of the tokens that were given out, the newest first, and how many there are."""
+    """Return a page of tokens, newest first, and their total."""
     return metadata.page(limit=limit, offset=offset), metadata.count()
 
 
 def revoke_token(*, token_id: str, role: str = "", actor: str) -> TokenRecord:
-    """Let a token open no door any more, and close what it opened.
+    """Revoke a token. The nodes then close the connections that use it.
 
-    With a role also one that somebody else signed, which is listed from then on, for ever. Raises
-    TokenNotFound, InvalidName.
+    Pass `role` to revoke a token from an external issuer. That revocation is kept indefinitely.
+
+    Raises TokenNotFound or InvalidName.
     """
     if len(token_id) > MAX_TOKEN_ID_LENGTH or not token_id.isprintable():
         raise TokenNotFound(token_id=token_id[:MAX_TOKEN_ID_LENGTH])
     with transaction.atomic():
-        if role and not metadata.knows(token_id):
+        if role and not metadata.exists(token_id):
             validate_part(role, "role")
-            metadata.note_foreign(token_id, role=role, noted_by=actor)
+            metadata.insert_external(token_id, role=role, created_by=actor)
         revoked, is_new = metadata.revoke(token_id)
         if is_new:
             audit_log.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
-            acl_cache.changed()
+            acl_cache.publish_change()
     return revoked
 
 
-def _make_room() -> None:
+def _enforce_quota() -> None:
     if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
-        metadata.forget_expired(before=database_now() - KEPT_AFTER_EXPIRY)
+        metadata.delete_expired(before=database_now() - KEPT_AFTER_EXPIRY)
         if metadata.count() >= settings.SCALABLE_MAX_TOKENS:
             raise AccessQuotaExceeded(kind="tokens", limit=settings.SCALABLE_MAX_TOKENS)

@@ -1,9 +1,11 @@
-"""Requests that may be sent twice and are done once: by the key that the caller gives them.
+"""Execute a request at most once per role and Idempotency-Key.
 
-A key belongs to a role. The answer is kept for a day and given again to the same request; another request
-under the key is refused. What a request does is marked at its key in the same transaction (`auditing.record`
-does that), so that it is not done again when the answer is lost, be it by a fault of the server or by the
-death of the process. A request that has done nothing frees its key with such a fault, or a few minutes later.
+The response is stored for a day and replayed for an identical request. A different request with the same
+key is rejected.
+
+`audit.log.record` marks the key in the transaction that makes the change, so a lost response never causes
+a second execution. A request that changed nothing releases its key on a server error, or a few minutes
+after a crash.
 """
 
 import json
@@ -19,111 +21,123 @@ from scalable.domain.errors import (
     InvalidParameter,
 )
 from scalable.metadata.audit import idempotency as metadata
-from scalable.metadata.audit.idempotency import KeptRequest
+from scalable.metadata.audit.idempotency import RequestRecord
 
 MAX_KEY_CHARACTERS = 255
 MAX_KEYS = 10_000
-"""So many keys of one role are kept."""
+"""The maximum number of keys per role."""
 MAX_BODY_CHARACTERS = 256 * 1024
-WORKING_SECONDS = 180
-KEPT_SECONDS = 24 * 3600
-LEAST_KEPT_SECONDS = 3600
-"""An answer is kept for so long even when there are too many."""
-TRIMMED_AT_ONCE = 10_000
-DROPPED_AT_ONCE = 1_000
-SERVER_FAULT = 500
+RESERVATION_SECONDS = 180
+RETENTION_SECONDS = 24 * 3600
+MIN_RETENTION_SECONDS = 3600
+"""The minimum retention of a response, even if its role has reached the key limit."""
+DELETE_BATCH_SIZE = 10_000
+EVICT_BATCH_SIZE = 1_000
+SERVER_ERROR = 500
 
 
 @dataclass(slots=True)
-class _InWork:
-    """The request that is worked on; shared with whatever runs on another thread or goes on after it."""
+class _ActiveRequest:
+    """The current request. It is mutable so that copies of the context see when it finishes."""
 
     row_id: int
     key: str
-    is_answered: bool = False
+    finished: bool = False
 
 
-_in_work: ContextVar[_InWork | None] = ContextVar("scalable_idempotency", default=None)
+_active_request: ContextVar[_ActiveRequest | None] = ContextVar("scalable_idempotency", default=None)
 
 
-def begin(*, role: str, key: str, fingerprint: str) -> int | KeptRequest:
-    """Take a key for a request, or give the answer that the same request got.
+def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
+    """Reserve a key and return its row id, or return the stored response to the same request.
 
-    Raises InvalidParameter, IdempotencyKeyReused, IdempotencyKeyBusy, IdempotencyResponseLost,
+    Raises InvalidParameter, IdempotencyKeyReused, IdempotencyKeyBusy, IdempotencyResponseLost or
     IdempotencyKeysFull.
     """
     if not (1 <= len(key) <= MAX_KEY_CHARACTERS and key.isascii() and key.isprintable()):
-        problem = f"it has 1 to {MAX_KEY_CHARACTERS} printable ASCII characters"
+        problem = f"it must contain 1 to {MAX_KEY_CHARACTERS} printable ASCII characters"
         raise InvalidParameter(parameter="Idempotency-Key", value=key[:MAX_KEY_CHARACTERS], problem=problem)
-    known = metadata.read(role, key, kept_seconds=KEPT_SECONDS)
-    if known is None or known.is_free:
-        if known is None:
-            _make_room(role)
+    stored = metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
+    if stored is None or stored.is_reusable:
+        if stored is None:
+            _enforce_quota(role)
         row_id = metadata.begin(
-            role=role, key=key, fingerprint=fingerprint, seconds=WORKING_SECONDS, kept_seconds=KEPT_SECONDS
+            role=role,
+            key=key,
+            fingerprint=fingerprint,
+            seconds=RESERVATION_SECONDS,
+            retention_seconds=RETENTION_SECONDS,
         )
         if row_id is not None:
             return row_id
-        known = metadata.read(role, key, kept_seconds=KEPT_SECONDS)
-    return _answer_of(known, key=key, fingerprint=fingerprint)
+        stored = metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
+    return _stored_response(stored, key=key, fingerprint=fingerprint)
 
 
-def work_on(row_id: int, *, key: str) -> None:
-    """Let what is done from here on be marked at this key, until its request is finished."""
-    _in_work.set(_InWork(row_id, key))
+def activate(row_id: int, *, key: str) -> None:
+    """Associate changes made in the current context with this key, until `finish` is called."""
+    _active_request.set(_ActiveRequest(row_id, key))
 
 
 def mark_done() -> None:
-    """Mark the request that is worked on, if it has a key; call it in the transaction of its effect.
+    """Mark the current request's key, if any, as used. Call this in the transaction of the change.
 
-    Raises IdempotencyKeyBusy when that took so long that another request has the key now.
+    Raises IdempotencyKeyBusy if the reservation expired and another request took the key.
     """
-    request = _in_work.get()
-    if request is None or request.is_answered:
+    request = _active_request.get()
+    if request is None or request.finished:
         return
     if not metadata.mark_done(request.row_id):
         raise IdempotencyKeyBusy(key=request.key)
 
 
 def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -> None:
-    """Keep an answer; without one that can be kept (a fault of the server, or too large) end the work.
+    """Store the response to a request.
 
-    Then the key is free, unless something was done under it.
+    Server errors and oversized responses are not stored. The key is then released, unless the request
+    already made a change.
     """
-    request = _in_work.get()
+    request = _active_request.get()
     if request is not None and request.row_id == row_id:
-        request.is_answered = True
-        _in_work.set(None)
-    if status >= SERVER_FAULT or len(body) > MAX_BODY_CHARACTERS:
+        request.finished = True
+        _active_request.set(None)
+    if status >= SERVER_ERROR or len(body) > MAX_BODY_CHARACTERS:
         metadata.release(row_id)
         return
-    metadata.finish(row_id, status=status, body=body, headers=json.dumps(dict(headers)), seconds=KEPT_SECONDS)
+    metadata.finish(
+        row_id, status=status, body=body, headers=json.dumps(dict(headers)), seconds=RETENTION_SECONDS
+    )
 
 
-def forget_old_keys() -> int:
-    """Forget keys whose time is over, a bounded number, and count them."""
-    return metadata.trim(limit=TRIMMED_AT_ONCE, kept_seconds=KEPT_SECONDS)
+def delete_expired_keys() -> int:
+    """Delete one batch of expired keys and return the number deleted."""
+    return metadata.trim(limit=DELETE_BATCH_SIZE, retention_seconds=RETENTION_SECONDS)
 
 
-def _make_room(role: str) -> None:
-    """Drop what is over, and the oldest answers of a role that has too many; raises IdempotencyKeysFull."""
+def _enforce_quota(role: str) -> None:
+    """At the key limit, delete expired keys and then the role's oldest responses.
+
+    Raises IdempotencyKeysFull.
+    """
     if metadata.count(role) < MAX_KEYS:
         return
-    forget_old_keys()
+    delete_expired_keys()
     if metadata.count(role) < MAX_KEYS:
         return
-    left_seconds = KEPT_SECONDS - LEAST_KEPT_SECONDS
-    if not metadata.drop_answered(role, left_seconds=left_seconds, limit=DROPPED_AT_ONCE):
+    expiring_within_seconds = RETENTION_SECONDS - MIN_RETENTION_SECONDS
+    if not metadata.evict_completed(
+        role, expiring_within_seconds=expiring_within_seconds, limit=EVICT_BATCH_SIZE
+    ):
         raise IdempotencyKeysFull(limit=MAX_KEYS)
 
 
-def _answer_of(known: KeptRequest | None, *, key: str, fingerprint: str) -> KeptRequest:
-    if known is None:  # it was freed just now
+def _stored_response(stored: RequestRecord | None, *, key: str, fingerprint: str) -> RequestRecord:
+    if stored is None:  # Another request has just released the key.
         raise IdempotencyKeyBusy(key=key)
-    if known.fingerprint != fingerprint:
+    if stored.fingerprint != fingerprint:
         raise IdempotencyKeyReused(key=key)
-    if known.status is not None:
-        return known
-    if known.is_done and known.is_over:
+    if stored.status is not None:
+        return stored
+    if stored.is_done and stored.is_expired:
         raise IdempotencyResponseLost(key=key)
     raise IdempotencyKeyBusy(key=key)

@@ -1,4 +1,4 @@
-"""The audit: what was done is written in the transaction that does it, what was refused by itself."""
+"""Record changes and denied requests in the audit log."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from scalable.utils import log_context
 logger = logging.getLogger(__name__)
 
 DONE = "done"
-NOBODY = "nobody"
-FORGET_AT_ONCE = 10_000
-LEAST_RETENTION = timedelta(days=30)
-"""What the database lets nobody delete earlier."""
+ANONYMOUS_ACTOR = "nobody"
+DELETE_BATCH_SIZE = 10_000
+MIN_RETENTION = timedelta(days=30)
+"""The database rejects the deletion of newer events."""
 
 Json = Mapping[str, Any]
 
@@ -35,52 +35,51 @@ def record(
     before: Json | None = None,
     after: Json | None = None,
 ) -> None:
-    """Note that something is done; call it in the transaction that does it.
+    """Record a change. Call this in the transaction that makes it.
 
-    Whoever asked (`trace`) counts before the `actor` that the service was told. The idempotency key of the
-    request, if there is one, is marked as done; raises IdempotencyKeyBusy when another one has it now.
+    The caller in the log context takes precedence over `actor`. This also marks the request's idempotency
+    key as used, and raises IdempotencyKeyBusy if another request has taken the key.
     """
     idempotency.mark_done()
-    about = log_context.current()
+    context = log_context.current()
     metadata.insert(
-        actor=about.actor or actor or NOBODY,
+        actor=context.actor or actor or ANONYMOUS_ACTOR,
         action=action,
         target=str(target),
         before=before,
         after=after,
-        request_id=about.request_id,
+        request_id=context.request_id,
         outcome=DONE,
     )
 
 
 def record_denied(*, action: str, target: str, outcome: str, actor: str = "") -> None:
-    """Note that something was tried and refused; trouble with that is logged and changes nothing.
-
-    Whoever asked counts as for `record`.
-    """
-    about = log_context.current()
+    """Record a denied request. A database error is logged instead of raised."""
+    context = log_context.current()
     try:
         with transaction.atomic():
             metadata.insert(
-                actor=about.actor or actor or NOBODY,
+                actor=context.actor or actor or ANONYMOUS_ACTOR,
                 action=action,
                 target=target,
                 before=None,
                 after=None,
-                request_id=about.request_id,
+                request_id=context.request_id,
                 outcome=outcome,
             )
     except Error:
-        logger.warning("A refusal is missing in the audit: %s of %s", action, target, exc_info=True)
+        logger.warning(
+            "Could not write the denied action %s on %s to the audit log", action, target, exc_info=True
+        )
 
 
-def list_events(*, wanted: AuditFilter, limit: int) -> list[AuditRecord]:
-    """Give events, the newest first; read on with `before_id`."""
-    return metadata.page(wanted, limit=limit)
+def list_events(*, wanted: AuditFilter, limit: int, offset: int = 0) -> list[AuditRecord]:
+    """Return matching events, newest first."""
+    return metadata.page(wanted, limit=limit, offset=offset)
 
 
-def forget_old() -> int:
-    """Drop what is older than the setting allows, never what is younger than thirty days; give how many."""
-    kept = max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), LEAST_RETENTION)
+def delete_expired() -> int:
+    """Delete one batch of events past their retention (at least 30 days) and return the count."""
+    retention = max(timedelta(days=settings.SCALABLE_AUDIT_RETENTION_DAYS), MIN_RETENTION)
     with transaction.atomic():
-        return metadata.delete_expired(before=database_now() - kept, limit=FORGET_AT_ONCE)
+        return metadata.delete_expired(before=database_now() - retention, limit=DELETE_BATCH_SIZE)

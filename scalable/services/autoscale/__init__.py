@@ -1,0 +1,1 @@
+"""Autoscaler evaluation and its inputs."""

@@ -33,7 +33,7 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.topics import pruned_segments, topics
 from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.autoscale.snapshot import Inputs, inputs_under, read_inputs
+from scalable.services.autoscale.snapshot import Inputs, read_inputs, read_inputs_with_policy
 from scalable.services.operations.requests import (
     OperationRecord,
     request_merge,
@@ -47,9 +47,9 @@ logger = logging.getLogger(__name__)
 ACTOR = metadata.AUTOSCALER
 TOPICS_PER_BATCH = 50
 BATCHES_PER_TICK = 20
-TURNED_PER_TICK = 1_000
+MAX_MARKED_PER_TICK = 1_000
 MIN_INTERVAL_SECONDS = 0.1
-SLEEP_MS = 3_600_000
+MAX_IDLE_MS = 3_600_000
 """Unchanged topics are still evaluated at this interval, in case a change was missed."""
 
 
@@ -61,7 +61,7 @@ class _Evaluation:
     begun: EvaluationStart
     decision: Decision
     operations: list[OperationRecord] = field(default_factory=list)
-    refused: list[ScalableError] = field(default_factory=list)
+    rejected: list[ScalableError] = field(default_factory=list)
     flaps: int = 0
 
     @property
@@ -77,11 +77,11 @@ class _Evaluation:
 def evaluate_due_topics() -> list[int]:
     """Evaluate due topics and return their incarnations. A failing topic does not affect the others."""
     _mark_load_freshness_changes()
-    evaluations.schedule_for_settings(settings_key(), limit=TURNED_PER_TICK)
+    evaluations.schedule_for_settings(settings_key(), limit=MAX_MARKED_PER_TICK)
     evaluated: list[int] = []
     tried: set[int] = set()
     for _ in range(BATCHES_PER_TICK):
-        due = evaluations.due(limit=TOPICS_PER_BATCH, besides=tried)
+        due = evaluations.due(limit=TOPICS_PER_BATCH, exclude=tried)
         evaluated += _evaluate_batch(due)
         tried.update(due)  # Locked and failing topics must not fill the next batch.
         if len(due) < TOPICS_PER_BATCH:
@@ -134,7 +134,7 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     if parsed is not None:
         validate(effective.policy)
     now_ms = milliseconds(database_now())
-    return decide(inputs_under(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
+    return decide(read_inputs_with_policy(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
 
 
 def list_decisions(
@@ -152,7 +152,7 @@ def _mark_load_freshness_changes() -> None:
     age_seconds = (
         float("inf") if watermark_ms is None else (milliseconds(database_now()) - watermark_ms) / 1000
     )
-    evaluations.schedule_for_staleness(age_seconds, limit=TURNED_PER_TICK)
+    evaluations.schedule_for_staleness(age_seconds, limit=MAX_MARKED_PER_TICK)
 
 
 def _evaluate_batch(due: Collection[int]) -> list[int]:
@@ -187,12 +187,14 @@ def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[_Eval
     now_ms = milliseconds(now)
     scaled = [record for record in records if record.incarnation in begun]
     inputs = read_inputs(scaled, now_ms=now_ms, on_error=_postpone)
-    result = [_decide(each, begun[each.topic.incarnation], now_ms) for each in inputs]
-    for each in result:
-        _act(each)
-    _record_decisions([each for each in result if each.is_new])
-    evaluations.finish(_final_state(each, now) for each in result)
-    return result
+    results = [
+        _decide(topic_inputs, begun[topic_inputs.topic.incarnation], now_ms) for topic_inputs in inputs
+    ]
+    for result in results:
+        _act(result)
+    _record_decisions([result for result in results if result.is_new])
+    evaluations.finish(_final_state(result, now) for result in results)
+    return results
 
 
 def _postpone(topic: TopicRecord, error: Exception) -> None:
@@ -212,7 +214,7 @@ def _act(result: _Evaluation) -> None:
                 operations = _request(result.topic, action, fired.rule)
         except ScalableError as error:
             logger.warning("Autoscaling of topic %s: %s was rejected: %s", result.topic.name, action, error)
-            result.refused.append(error)
+            result.rejected.append(error)
         else:
             result.operations += operations
             result.flaps += _is_flap(result, action)
@@ -251,15 +253,15 @@ def _request(topic: TopicRecord, action: Action, reason: str) -> list[OperationR
             ]
 
 
-def _record_decisions(result: Collection[_Evaluation]) -> None:
+def _record_decisions(results: Collection[_Evaluation]) -> None:
     """Store the decisions and notify the topics' watchers."""
-    if not result:
+    if not results:
         return
-    metadata.insert_many([_entry(each) for each in result])
-    revisions = topics.increment_revisions([each.topic.incarnation for each in result])
-    for each in result:
-        key = each.topic.incarnation
-        events.publish(events.TopicChanged(key, str(each.topic.name), revisions[key]))
+    metadata.insert_many([_entry(result) for result in results])
+    revisions = topics.increment_revisions([result.topic.incarnation for result in results])
+    for result in results:
+        key = result.topic.incarnation
+        events.publish(events.TopicChanged(key, str(result.topic.name), revisions[key]))
 
 
 def _entry(result: _Evaluation) -> metadata.NewDecision:
@@ -267,7 +269,7 @@ def _entry(result: _Evaluation) -> metadata.NewDecision:
         incarnation=result.topic.incarnation,
         decision=result.decision,
         operation_ids=tuple(operation.operation_id for operation in result.operations),
-        refused=tuple(error.to_json() for error in result.refused),
+        rejected=tuple(error.to_json() for error in result.rejected),
         flaps=result.flaps,
     )
 
@@ -296,7 +298,7 @@ def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
         flaps=result.flaps,
         **_count_by_kind(result.operations),
     )
-    return replace(state, due_at=min(state.due_at, now + interval)) if result.refused else state
+    return replace(state, due_at=min(state.due_at, now + interval)) if result.rejected else state
 
 
 def _count_by_kind(operations: Collection[OperationRecord]) -> dict[str, int]:
@@ -312,4 +314,4 @@ def _next_due_at(decision: Decision) -> datetime:
     """Return when the next time-based guard expires. Other changes mark the topic as due themselves."""
     instants = (guard.next_eligible_at_ms for guard in decision.held_by)
     later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
-    return to_datetime(min([*later, decision.at_ms + SLEEP_MS]))
+    return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))

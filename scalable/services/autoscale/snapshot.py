@@ -19,52 +19,9 @@ from scalable.metadata.clock import to_datetime
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.topics import operations, pruned_segments
 from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.load.history import recent_loads, wants_recent
+from scalable.services.load.history import recent_loads, uses_history
 from scalable.services.load.reports import load_known
-from scalable.services.policies.autoscale import UNREADABLE, resolve
-
-
-def _reverted_merges(
-    topics: Sequence[TopicRecord], policies: Mapping[int, AutoScalePolicy], *, now_ms: int
-) -> dict[int, dict[int, int]]:
-    """Find recent splits that reverted a merge within the policy's `mergeRepeatSeconds`.
-
-    Returns how long the merged segment existed, in milliseconds, by topic and by child of the split. No
-    query is made if the topics have no new segments.
-    """
-    spans_ms = {
-        key: round(bounded_seconds(policy.merge_repeat_seconds) * 1000) for key, policy in policies.items()
-    }
-    new_segments = {
-        each.incarnation: _created_since(each, now_ms - spans_ms[each.incarnation]) for each in topics
-    }
-    selected = {each.incarnation: each for each in topics if new_segments[each.incarnation]}
-    if not selected:
-        return {}
-    # The split is at most one window old, and the merge at most one window older.
-    since_ms = max(0, now_ms - 2 * max(spans_ms[key] for key in selected))
-    pruned = pruned_segments.sealed_since(selected, to_datetime(since_ms))
-    return {
-        key: _short_merges(topic, new_segments[key], pruned.get(key, ()), spans_ms[key])
-        for key, topic in selected.items()
-    }
-
-
-def _created_since(topic: TopicRecord, since_ms: int) -> list[Segment]:
-    """Return the active segments that an operation created after `since_ms`."""
-    return [each for each in topic.layout.active if each.created_epoch and each.created_at_ms > since_ms]
-
-
-def _short_merges(
-    topic: TopicRecord,
-    new_segments: Sequence[Segment],
-    pruned: Sequence[pruned_segments.PrunedSegmentRecord],
-    span_ms: int,
-) -> dict[int, int]:
-    sealed = [each for each in topic.layout.segments.values() if not each.is_active]
-    durations_ms = merged_for_ms(new_segments, [*sealed, *pruned])
-    return {key: duration_ms for key, duration_ms in durations_ms.items() if duration_ms < span_ms}
-
+from scalable.services.policies.autoscale import MALFORMED_POLICY_ERRORS, resolve
 
 ErrorHandler = Callable[[TopicRecord, Exception], None]
 
@@ -87,7 +44,7 @@ def read_inputs(topics: Sequence[TopicRecord], *, now_ms: int, on_error: ErrorHa
     return [_inputs(topic, policies[topic.incarnation], data, now_ms) for topic in valid]
 
 
-def inputs_under(topic: TopicRecord, policy: AutoScalePolicy, *, now_ms: int) -> Inputs:
+def read_inputs_with_policy(topic: TopicRecord, policy: AutoScalePolicy, *, now_ms: int) -> Inputs:
     """Read the inputs of one topic as if it had this policy."""
     return _inputs(topic, policy, _read_batch([topic], {topic.incarnation: policy}, now_ms), now_ms)
 
@@ -109,7 +66,7 @@ def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[i
         try:
             resolved = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
             policies[topic.incarnation] = resolved.policy
-        except UNREADABLE as error:
+        except MALFORMED_POLICY_ERRORS as error:
             on_error(topic, error)
     return policies
 
@@ -159,10 +116,56 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         backoffs=data.backoffs.get(key, {}),
         merged_for_ms=data.merged_for_ms.get(key, {}),
     )
-    return Inputs(topic, snapshot, stale_after, wants_recent(policy))
+    return Inputs(topic, snapshot, stale_after, uses_history(policy))
 
 
 def _unknown_since(watermark_ms: int | None, stale_after_seconds: float, known: bool) -> int | None:
     if known or watermark_ms is None:
         return None
     return watermark_ms + round(stale_after_seconds * 1000)
+
+
+def _reverted_merges(
+    topics: Sequence[TopicRecord], policies: Mapping[int, AutoScalePolicy], *, now_ms: int
+) -> dict[int, dict[int, int]]:
+    """Find recent splits that reverted a merge within the policy's `mergeRepeatSeconds`.
+
+    Returns how long the merged segment existed, in milliseconds, by topic and by child of the split. No
+    query is made if the topics have no new segments.
+    """
+    spans_ms = {
+        key: round(bounded_seconds(policy.merge_repeat_seconds) * 1000) for key, policy in policies.items()
+    }
+    new_segments = {
+        topic.incarnation: _created_since(topic, now_ms - spans_ms[topic.incarnation]) for topic in topics
+    }
+    selected = {topic.incarnation: topic for topic in topics if new_segments[topic.incarnation]}
+    if not selected:
+        return {}
+    # The split is at most one window old, and the merge at most one window older.
+    since_ms = max(0, now_ms - 2 * max(spans_ms[key] for key in selected))
+    pruned = pruned_segments.sealed_since(selected, to_datetime(since_ms))
+    return {
+        key: _short_merges(topic, new_segments[key], pruned.get(key, ()), spans_ms[key])
+        for key, topic in selected.items()
+    }
+
+
+def _created_since(topic: TopicRecord, since_ms: int) -> list[Segment]:
+    """Return the active segments that an operation created after `since_ms`."""
+    return [
+        segment
+        for segment in topic.layout.active
+        if segment.created_epoch and segment.created_at_ms > since_ms
+    ]
+
+
+def _short_merges(
+    topic: TopicRecord,
+    new_segments: Sequence[Segment],
+    pruned: Sequence[pruned_segments.PrunedSegmentRecord],
+    span_ms: int,
+) -> dict[int, int]:
+    sealed = [segment for segment in topic.layout.segments.values() if not segment.is_active]
+    durations_ms = merged_for_ms(new_segments, [*sealed, *pruned])
+    return {key: duration_ms for key, duration_ms in durations_ms.items() if duration_ms < span_ms}

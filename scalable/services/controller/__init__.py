@@ -1,0 +1,1 @@
+"""Topic leadership, consumer sessions and segment assignment."""

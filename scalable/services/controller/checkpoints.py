@@ -1,12 +1,11 @@
-"""CHECKPOINT groups: ends that members report, commits that let go, restores in either direction.
+"""Commit and restore the positions of CHECKPOINT groups (PIP-468, Consumer Registration).
 
-Such a group acknowledges nothing. Its cursors are what its last commit needs kept; what it has read to the
-end is what its members reported (PIP-468, Consumer Registration).
+These groups do not acknowledge messages. Their cursors only protect messages from retention. A segment
+counts as drained when its owner reports reaching the end.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 
 from django.db import transaction
 
@@ -27,19 +26,20 @@ from scalable.metadata.subscriptions import checkpoints as metadata
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.services.controller.sessions import Leader, find_or_create, register_consumer, require
-from scalable.services.subscriptions.cursors import Cursor, Move, moving_cursors
-from scalable.services.subscriptions.positions import require_reached
+from scalable.services.controller.sessions import Leader, find_or_create, register_consumer, require_leader
+from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors
+from scalable.services.subscriptions.positions import validate_position
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
-    """The positions that a group holds now, and what its checkpoint pointed at and is gone.
+class CheckpointResult:
+    """A group's positions after a commit or restore.
 
-    An assignment of this `generation` or a later one knows of it.
+    `skipped` lists requested data that retention has deleted. Assignments from `generation` onward reflect
+    the result.
     """
 
     checkpoint: Checkpoint
@@ -56,32 +56,36 @@ def report_end(
     generation: int,
     position: int,
 ) -> None:
-    """Note that the owner has read a segment to its end, which opens its successors; again is fine.
+    """Mark a sealed segment as fully read, which unblocks its children. Idempotent.
 
     Raises TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch, SegmentNotOwned,
-    GenerationSuperseded, PositionInvalid, SegmentStoreMissing.
+    GenerationSuperseded, PositionInvalid or SegmentStoreMissing.
     """
     with transaction.atomic():
-        require(leader)
-        locked = _checked(subscriptions.lock(subscription_id))
+        require_leader(leader)
+        locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
         known = subscriptions.ownerships(subscription_id)
         owned = known.owned.get(BucketKey(segment_id), Ownership())
         if segment_id in known.drained and owned.generation == generation:
             return
         _require_owner(owned, consumer=consumer, segment_id=segment_id, generation=generation)
-        stats = require_reached(SegmentKey(locked.incarnation, segment_id), position)
+        stats = validate_position(SegmentKey(locked.incarnation, segment_id), position)
         if not stats.terminated or position < stats.end_offset:
-            problem = f"the segment is not read to its end, {stats.end_offset}, or not sealed"
+            problem = f"the segment must be sealed and read up to its end offset {stats.end_offset}"
             raise PositionInvalid(segment_id=segment_id, position=position, problem=problem)
         metadata.write_position(subscription_id, segment_id, stats.end_offset)
         reconcile_locked(locked, ended={segment_id})
 
 
-def commit(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint, preview: bool = False) -> Held:
-    """Let go of what lies before a checkpoint; floors never move back, and unnamed segments keep theirs.
+def commit(
+    *, leader: Leader, subscription_id: int, checkpoint: Checkpoint, preview: bool = False
+) -> CheckpointResult:
+    """Advance the cursors to a checkpoint, so that retention can delete earlier messages.
 
-    A preview only tells what is skipped. Raises TopicNotFound, TermSuperseded, SubscriptionNotFound,
-    SubscriptionTypeMismatch, InvalidParameter, CheckpointSuperseded.
+    Cursors never move backward. A preview reports the skipped segments and changes nothing.
+
+    Raises TopicNotFound, TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch, InvalidParameter
+    or CheckpointSuperseded.
     """
     with transaction.atomic():
         locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint)
@@ -95,29 +99,30 @@ def commit(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint, prev
             for key, position in resumption.positions.items()
             if not preview and key in floors and position > floors[key]
         }
-        with moving_cursors(_moves(locked, moves), check=partial(require, leader)):
-            pass
-        held = Checkpoint(locked.incarnation, floors | moves, locked.restored_generation)
-        # Segments without an entry are another member's here, and not unread.
-        skipped = tuple(one for one in resumption.skipped if one.segment_id in checkpoint.positions)
-        return Held(held, skipped, locked.generation)
+        move_cursors(_moves(locked, moves))
+        result = Checkpoint(locked.incarnation, floors | moves, locked.restored_generation)
+        # A segment missing from this checkpoint belongs to another member, so it was not skipped.
+        skipped = tuple(
+            segment for segment in resumption.skipped if segment.segment_id in checkpoint.positions
+        )
+        return CheckpointResult(result, skipped, locked.generation)
 
 
-def restore(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint) -> Held:
-    """Let the whole group go on from a checkpoint, also backwards as far as messages are kept.
+def restore(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint) -> CheckpointResult:
+    """Move the whole group forward or backward to a checkpoint. Every owner gets a new generation.
 
-    Every owner goes on under a new generation. Raises TopicNotFound, TermSuperseded, SubscriptionNotFound,
-    SubscriptionTypeMismatch, InvalidParameter.
+    Raises TopicNotFound, TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch or
+    InvalidParameter.
     """
     with transaction.atomic():
         locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint)
-        with moving_cursors(_moves(locked, resumption.positions), check=partial(require, leader)):
-            metadata.clear_positions(subscription_id)
-            reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
-            generation = metadata.note_restore(subscription_id)
+        move_cursors(_moves(locked, resumption.positions))
+        metadata.clear_positions(subscription_id)
+        reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
+        generation = metadata.record_restore(subscription_id)
         events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
-        held = Checkpoint(locked.incarnation, resumption.positions, generation)
-        return Held(held, resumption.skipped, generation)
+        result = Checkpoint(locked.incarnation, resumption.positions, generation)
+        return CheckpointResult(result, resumption.skipped, generation)
 
 
 def join(
@@ -127,16 +132,17 @@ def join(
     consumer: str,
     checkpoint: Checkpoint,
     subscription_id: int | None = None,
-) -> tuple[SubscriptionRecord, Held | None]:
-    """Register with a group, made if need be, and restore it to the checkpoint if it has no other members.
+) -> tuple[SubscriptionRecord, CheckpointResult | None]:
+    """Register a consumer. If it is the only member, restore its checkpoint in the same transaction.
 
-    Its own registration, of before a crash, does not count. All or nothing. With a `subscription_id` it is
-    that group and is never made. Raises TopicNotFound, TermSuperseded, InvalidName, SubscriptionNotFound,
-    SubscriptionTypeMismatch, InvalidParameter.
+    The group is created if necessary, unless `subscription_id` is set.
+
+    Raises TopicNotFound, TermSuperseded, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or
+    InvalidParameter.
     """
     with transaction.atomic():
         topics.lock(leader.topic)
-        require(leader)
+        require_leader(leader)
         group = find_or_create(
             name=leader.topic,
             subscription=subscription,
@@ -145,33 +151,33 @@ def join(
         )
         locked = subscriptions.lock(group.subscription_id)
         alone = not set(subscriptions.consumers(locked.subscription_id)) - {consumer}
-        held = None
+        result = None
         if alone:
-            held = restore(leader=leader, subscription_id=locked.subscription_id, checkpoint=checkpoint)
+            result = restore(leader=leader, subscription_id=locked.subscription_id, checkpoint=checkpoint)
         register_consumer(leader=leader, subscription_id=locked.subscription_id, consumer=consumer)
-        return group, held
+        return group, result
 
 
 def _lock_and_resume(
     leader: Leader, subscription_id: int, checkpoint: Checkpoint
 ) -> tuple[SubscriptionRecord, Resumption]:
-    """Lock the topic, so that nothing is pruned meanwhile, then the leadership and the group."""
-    _require_life(checkpoint, leader.incarnation)
+    """Lock the topic (to block pruning), the lease and the group, then resolve the checkpoint."""
+    _check_incarnation(checkpoint, leader.incarnation)
     topic = topics.lock_incarnation(leader.incarnation)
-    require(leader)
-    locked = _checked(subscriptions.lock(subscription_id))
+    require_leader(leader)
+    locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
     extents = _extents(locked.incarnation, topic.layout)
     pruned = metadata.pruned_extents(locked.incarnation)
     return locked, resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)
 
 
-def _require_life(checkpoint: Checkpoint, incarnation: int) -> None:
+def _check_incarnation(checkpoint: Checkpoint, incarnation: int) -> None:
     if checkpoint.incarnation != incarnation:
-        problem = f"it is of another topic or life of its name than {incarnation}"
+        problem = f"it belongs to a different or deleted topic (expected incarnation {incarnation})"
         raise InvalidParameter(parameter="checkpoint", value=checkpoint.incarnation, problem=problem)
 
 
-def _checked(subscription: SubscriptionRecord) -> SubscriptionRecord:
+def _require_checkpoint_type(subscription: SubscriptionRecord) -> SubscriptionRecord:
     if subscription.type is not SubscriptionType.CHECKPOINT:
         raise SubscriptionTypeMismatch(
             subscription=subscription.name,
@@ -191,13 +197,13 @@ def _require_owner(owned: Ownership, *, consumer: str, segment_id: int, generati
 
 
 def _extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
-    found = {}
+    extents = {}
     for segment_id, segment in layout.segments.items():
         stats = get_storage().stats(SegmentKey(incarnation, segment_id))
-        found[segment_id] = SegmentExtent(
+        extents[segment_id] = SegmentExtent(
             stats.start_offset, stats.end_offset, stats.terminated, segment.parent_ids
         )
-    return found
+    return extents
 
 
 def _floors(group: SubscriptionRecord) -> dict[int, int]:

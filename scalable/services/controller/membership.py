@@ -1,4 +1,4 @@
-"""Who is in a subscription and who owns what, for statistics; who is connected the leader knows."""
+"""Read a subscription's members and assignments for stats. Only the leader knows connection state."""
 
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -19,7 +19,7 @@ from scalable.metadata.subscriptions.subscriptions import ConsumerRecord, Subscr
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """A segment or entry bucket that somebody owns; with a `next_owner` it is being handed over."""
+    """An assigned segment or entry bucket. `next_owner` is set during a handover."""
 
     key: BucketKey
     bucket_range: HashRange
@@ -31,10 +31,10 @@ class Unit:
 
 @dataclass(frozen=True)
 class Membership:
-    """A subscription's consumers and what they own, as of `generation` and `epoch`.
+    """A subscription's consumers and assignments at (`generation`, `epoch`).
 
-    `leader_url` is None while nobody leads the topic. `waits` names for each segment that is shut the
-    ancestors that are not drained; to a queue every segment is open.
+    `leader_url` is None if the topic has no leader. `waits` maps each blocked segment to its undrained
+    ancestors, and is empty for a QUEUE subscription.
     """
 
     term: int
@@ -46,19 +46,18 @@ class Membership:
     waits: Mapping[int, tuple[int, ...]]
 
     def owned_by(self, consumer: str) -> Sequence[Unit]:
-        """Give what a consumer owns."""
         return self._by_owner.get(consumer, ())
 
     def is_standby(self, consumer: str) -> bool:
-        """Tell whether a consumer owns nothing and nothing is on its way to it."""
+        """Return whether the consumer owns nothing and has no incoming handover."""
         return consumer not in self._by_owner and consumer not in self._next_owners
 
     @cached_property
     def _by_owner(self) -> Mapping[str, list[Unit]]:
-        found: dict[str, list[Unit]] = {}
+        by_owner: dict[str, list[Unit]] = {}
         for unit in self.units:
-            found.setdefault(unit.owner, []).append(unit)
-        return found
+            by_owner.setdefault(unit.owner, []).append(unit)
+        return by_owner
 
     @cached_property
     def _next_owners(self) -> frozenset[str | None]:
@@ -66,29 +65,31 @@ class Membership:
 
 
 def membership(*, subscription_id: int) -> Membership:
-    """Who is in a subscription and owns what, as of one moment; raises SubscriptionNotFound."""
+    """Return a consistent snapshot of a subscription's membership. Raises SubscriptionNotFound."""
     with transaction.atomic():
         subscription = metadata.lock(subscription_id)
         layout = metadata.read_layout(subscription.incarnation)
         lease = leases.read(subscription.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
-        known = metadata.ownerships(subscription_id)
+        ownerships = metadata.ownerships(subscription_id)
         return Membership(
             term=lease.term,
             leader_url=lease.url if lease.alive else None,
             generation=subscription.generation,
             epoch=layout.epoch,
             consumers=tuple(metadata.consumer_records(subscription_id)),
-            units=_units(subscription, layout, known),
-            waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, known.drained),
+            units=_units(subscription, layout, ownerships),
+            waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, ownerships.drained),
         )
 
 
 def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ...]]:
-    shut = layout.segments.keys() - drained - set(assignable(layout, drained))
-    return {key: waits_for(layout, drained, key) for key in sorted(shut)}
+    blocked = layout.segments.keys() - drained - set(assignable(layout, drained))
+    return {key: waits_for(layout, drained, key) for key in sorted(blocked)}
 
 
-def _units(subscription: SubscriptionRecord, layout: Layout, known: metadata.Ownerships) -> tuple[Unit, ...]:
+def _units(
+    subscription: SubscriptionRecord, layout: Layout, ownerships: metadata.Ownerships
+) -> tuple[Unit, ...]:
     ranges = _ranges_by_segment(layout) if subscription.key_shared else {}
     return tuple(
         Unit(
@@ -99,7 +100,7 @@ def _units(subscription: SubscriptionRecord, layout: Layout, known: metadata.Own
             generation=owned.generation,
             release_deadline_ms=owned.release_deadline_ms,
         )
-        for key, owned in sorted(known.owned.items())
+        for key, owned in sorted(ownerships.owned.items())
         if owned.owner is not None and key.segment_id in layout.segments
     )
 

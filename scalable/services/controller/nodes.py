@@ -1,4 +1,4 @@
-"""Web nodes as anybody may see them: who is alive, and who leads which topics since when."""
+"""List the server nodes and the topics that they lead."""
 
 import uuid
 from collections.abc import Mapping
@@ -14,25 +14,24 @@ from scalable.metadata.controller.nodes import NodeRecord
 
 @dataclass(frozen=True, slots=True)
 class NodePage:
-    """A page of the nodes, the oldest first; those whose heartbeat is younger than the time-out are alive."""
+    """A page of nodes, oldest first. A node is alive if its last heartbeat is within the timeout."""
 
     nodes: tuple[NodeRecord, ...]
     total: int
     timeout_seconds: float
 
     def is_alive(self, node: NodeRecord) -> bool:
-        """Tell whether a node of the page is alive."""
         return node.heartbeat_age_seconds <= self.timeout_seconds
 
 
 def list_nodes(*, limit: int, offset: int) -> NodePage:
-    """Give a page of the nodes; one that died stays in sight for ten time-outs."""
+    """Return a page of nodes. A dead node stays listed for ten timeout periods."""
     found, total = nodes.page(limit=limit, offset=offset)
     return NodePage(tuple(found), total, settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
 def list_led_topics(*, node_id: str, limit: int, offset: int) -> list[LedTopic]:
-    """Give a page of the topics that a node leads, the longest led first; raises NodeNotFound."""
+    """Return a page of the topics that a node leads, oldest lease first. Raises NodeNotFound."""
     try:
         key = uuid.UUID(node_id)
     except ValueError:
@@ -43,13 +42,13 @@ def list_led_topics(*, node_id: str, limit: int, offset: int) -> list[LedTopic]:
 
 
 def lost_leaderships(*, node_id: uuid.UUID, terms: Mapping[int, int]) -> dict[int, int]:
-    """Of the topics that a node believes to lead, by term, give those that it lost, with their term now.
+    """Return the current term of each topic in `terms` that the node no longer leads at that term.
 
-    A deleted topic is nobody's and left out.
+    Deleted topics are omitted.
     """
-    held = leases.holders(terms.keys())
+    holders = leases.holders(terms.keys())
     return {
         incarnation: term
-        for incarnation, (holder, term) in held.items()
+        for incarnation, (holder, term) in holders.items()
         if (holder, term) != (node_id, terms[incarnation])
     }

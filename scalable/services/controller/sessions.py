@@ -1,7 +1,7 @@
-"""A topic's controller: leadership and consumer sessions (PIP-468); `assignment` tells who reads what.
+"""Topic leadership and consumer registration (PIP-468).
 
-Registration and assignment are rows. Who is connected, and since when not, is the leader's memory and no
-concern of this module; the term fences what the leader does on the ground of that memory.
+Registrations and assignments are stored in the database. The leader tracks connections in memory, and its
+term fences the writes that it bases on them.
 """
 
 import uuid
@@ -27,24 +27,24 @@ from scalable.services.subscriptions.positions import Start
 from scalable.services.subscriptions.reconcile import reconcile_locked
 
 DEAD_NODE_HEARTBEATS = 10
-"""How many time-outs a dead node's row stays, so that its URL can still be shown."""
+"""The number of timeout periods for which a dead node stays listed."""
 DEAD_NODES_LIMIT = 100
 ORPHANED_LIMIT = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Who leads a topic, under which term; `mine` when the asking node does."""
+    """A topic's leader and term. `is_local` is True if the calling node is the leader."""
 
     incarnation: int
     term: int
     url: str
-    mine: bool
+    is_local: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The fence of what a leader does: its node, the term, and the topic by name and incarnation."""
+    """The fencing token for a leader's writes."""
 
     node_id: uuid.UUID
     term: int
@@ -55,28 +55,31 @@ class Leader:
 # Nodes and leadership.
 
 
-def begin_node(*, node_id: uuid.UUID, url: str) -> None:
-    """Note that this web process began; a former one at its address is dead, whatever its heartbeat says."""
+def register_node(*, node_id: uuid.UUID, url: str) -> None:
+    """Register a starting node. It replaces any earlier node with the same URL, which must be dead."""
     with transaction.atomic():
-        nodes.delete_at(url)
+        nodes.delete_by_url(url)
         nodes.write_heartbeat(node_id, url)
 
 
 def heartbeat_node(*, node_id: uuid.UUID, url: str) -> None:
-    """Note that this web process is alive, and forget those that have been dead for long."""
+    """Record a heartbeat and delete long-dead nodes."""
     nodes.write_heartbeat(node_id, url)
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS * DEAD_NODE_HEARTBEATS
     nodes.delete_dead(timeout_seconds=timeout_seconds, limit=DEAD_NODES_LIMIT)
 
 
 def remove_node(*, node_id: uuid.UUID) -> None:
-    """Note that this web process ended; its leaderships are free at once."""
+    """Unregister a node, which releases its leases immediately."""
     nodes.delete(node_id)
 
 
 def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
-    """Give the topic's leader, the asking node if no living one leads; raises TopicNotFound, NoLeader."""
-    incarnation = metadata.incarnation_of(name)
+    """Return the topic's leader. The calling node takes over if there is no live leader.
+
+    Raises TopicNotFound or NoLeader.
+    """
+    incarnation = metadata.get_incarnation(name)
     lease = leases.read(incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     if not lease.alive:
         lease = _take_over(name, node_id)
@@ -84,7 +87,7 @@ def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
 
 
 def orphaned_topics() -> list[TopicName]:
-    """Topics with consumers whose leader is dead, some of them; somebody must keep their grace periods."""
+    """Return a batch of topics that have consumers but no live leader to expire their sessions."""
     found = leases.orphaned(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS, limit=ORPHANED_LIMIT)
     names = (topics.find_name(incarnation) for incarnation in found)
     return [name for name in names if name is not None]
@@ -96,29 +99,26 @@ def _take_over(name: TopicName, node_id: uuid.UUID) -> ControllerLeaseRecord:
         incarnation = topics.lock(name).incarnation
         lease = leases.lock(incarnation, timeout_seconds=timeout_seconds)
         if not lease.alive and not nodes.is_alive(node_id, timeout_seconds=timeout_seconds):
-            # Given up for dead: with its next heartbeat it may lead again.
+            # This node's own heartbeat has expired. It can lead again after the next one.
             raise NoLeader(topic=str(name))
         if not lease.alive:
             leases.take(incarnation, node_id=node_id, term=lease.term + 1)
             lease = leases.read(incarnation, timeout_seconds=timeout_seconds)
-            revision = topics.raise_revision(incarnation)
+            revision = topics.increment_revision(incarnation)
             events.publish(events.TopicChanged(incarnation, str(name), revision))
         return lease
 
 
-# Consumer sessions, under the leader's term.
+# Consumer sessions.
 
 
 def registrations(*, incarnation: int) -> list[tuple[int, str]]:
-    """All registered consumers of a topic as (subscription id, name)."""
+    """Return a topic's registered consumers as (subscription id, consumer name)."""
     return metadata.registrations(incarnation)
 
 
 def session_graces(*, incarnations: Collection[int]) -> dict[int, float]:
-    """How many seconds an absent consumer of each topic keeps what it owns; a deleted topic is left out.
-
-    The topic's setting goes over its namespace's, that over the instance's.
-    """
+    """Return each topic's effective session grace period in seconds. Deleted topics are omitted."""
     default_seconds = float(settings.SCALABLE_SESSION_GRACE_SECONDS)
     return {
         incarnation: resolve(topic_seconds, namespace_seconds, default_seconds).value
@@ -136,11 +136,12 @@ def find_or_create(
     incarnation: int | None = None,
     subscription_id: int | None = None,
 ) -> SubscriptionRecord:
-    """Give a subscription with assigned consumers, made if need be, that shares keys or does not.
+    """Return the subscription for a joining consumer.
 
-    With a `subscription_id` it is that one and is never made. Raises TopicNotFound, InvalidName,
-    SubscriptionTypeMismatch, KeySharingMismatch; TopicDeleted when the topic is not the `incarnation` that is
-    meant; SubscriptionNotFound when that one is gone; InvalidParameter for a new one that cannot begin there.
+    It is created if necessary, unless `subscription_id` is set.
+
+    Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, KeySharingMismatch, TopicDeleted,
+    SubscriptionNotFound or InvalidParameter.
     """
     if subscription_id is None:
         found = create_subscription(
@@ -165,39 +166,39 @@ def find_or_create(
 
 
 def register_consumer(*, leader: Leader, subscription_id: int, consumer: str) -> None:
-    """Register a consumer; again is fine and moves nothing. Raises TermSuperseded, SubscriptionNotFound."""
+    """Register a consumer. Idempotent. Raises TermSuperseded or SubscriptionNotFound."""
     register_consumers(leader=leader, subscription_id=subscription_id, consumers=[consumer])
 
 
 def register_consumers(*, leader: Leader, subscription_id: int, consumers: Collection[str]) -> None:
-    """Register consumers and settle once for all of them; raises TermSuperseded, SubscriptionNotFound."""
+    """Register consumers with a single rebalance. Raises TermSuperseded or SubscriptionNotFound."""
     with transaction.atomic():
-        require(leader)
+        require_leader(leader)
         locked = metadata.lock(subscription_id)
         if metadata.add_consumers(subscription_id, consumers):
             reconcile_locked(locked)
-            _have_evaluated(locked.incarnation)
+            _request_evaluation(locked.incarnation)
 
 
 def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collection[str]) -> None:
-    """End consumers' sessions, by their own wish or after their grace period, and settle once for all.
+    """Unregister consumers with a single rebalance. Unknown consumers are ignored.
 
-    One that is not there is fine. Raises TermSuperseded, SubscriptionNotFound.
+    Raises TermSuperseded or SubscriptionNotFound.
     """
     with transaction.atomic():
-        require(leader)
+        require_leader(leader)
         locked = metadata.lock(subscription_id)
         if metadata.remove_consumers(subscription_id, consumers):
             reconcile_locked(locked)
-            _have_evaluated(locked.incarnation)
+            _request_evaluation(locked.incarnation)
 
 
-def _have_evaluated(incarnation: int) -> None:
-    """Have the consumer rule look at a topic at once: by a nudge, and by the next tick where that is lost."""
-    evaluations.mark(incarnation)
+def _request_evaluation(incarnation: int) -> None:
+    """Trigger the autoscaler. If the event is lost, the next tick finds the topic due."""
+    evaluations.schedule(incarnation)
     events.publish(events.ConsumersChanged(incarnation))
 
 
-def require(leader: Leader) -> None:
-    """Hold the leadership until the transaction ends; raises TermSuperseded."""
+def require_leader(leader: Leader) -> None:
+    """Verify the leader's term and lock its lease until the transaction ends. Raises TermSuperseded."""
     leases.require(leader.incarnation, node_id=leader.node_id, term=leader.term, topic=str(leader.topic))

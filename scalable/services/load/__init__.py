@@ -1,0 +1,1 @@
+"""Segment load reports and load history."""

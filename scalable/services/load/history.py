@@ -1,20 +1,27 @@
-"""The last minutes of load, for the policies that look at them (beyond PIP-483)."""
+"""Read recent load history for the policy options that use it (an extension to PIP-483)."""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
-from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load.history import HEAT_MINUTES, MINUTE_MS, TREND_MINUTES, Minute, Recent, recent
+from scalable.domain.load.history import (
+    HEAT_MINUTES,
+    MINUTE_MS,
+    TREND_MINUTES,
+    MinuteLoad,
+    RecentLoad,
+    summarize_recent_load,
+)
 from scalable.domain.load.rates import LoadRecord
-from scalable.metadata.clock import moment
+from scalable.metadata.clock import to_datetime
 from scalable.metadata.load import reports as metadata
 from scalable.metadata.topics import pruned_segments
 from scalable.metadata.topics.topics import TopicRecord
 
 
-def wants_recent(policy: AutoScalePolicy) -> bool:
-    """Tell whether a policy has an option that looks at the last minutes."""
+def uses_history(policy: AutoScalePolicy) -> bool:
+    """Return whether the policy enables an option that uses load history."""
     return bool(
         policy.load_balanced_split
         or policy.isolate_dominant_key
@@ -29,19 +36,16 @@ def recent_loads(
     loads: Mapping[int, Mapping[int, LoadRecord]],
     *,
     now_ms: int,
-) -> dict[int, Recent]:
-    """Read the last minutes of the topics whose policies look at them: of each as long as its own asks for.
-
-    Segments that were pruned meanwhile count with the range that they had.
-    """
-    wanting = {each.incarnation: each for each in topics if wants_recent(policies[each.incarnation])}
-    if not wanting:
+) -> dict[int, RecentLoad]:
+    """Read as much history for each topic as its policy needs, including that of pruned segments."""
+    selected = {topic.incarnation: topic for topic in topics if uses_history(policies[topic.incarnation])}
+    if not selected:
         return {}
-    peak_seconds = {key: policies[key].peak_seconds for key in wanting}
-    minutes = _read_minutes(wanting, peak_seconds, now_ms)
-    past = _read_past_ranges(wanting, minutes)
+    peak_seconds = {key: bounded_seconds(policies[key].merge_peak_seconds) for key in selected}
+    minutes = _read_minutes(selected, peak_seconds, now_ms)
+    past = _read_past_ranges(selected, minutes)
     return {
-        key: recent(
+        key: summarize_recent_load(
             topic.layout,
             minutes[key],
             loads[key],
@@ -49,38 +53,40 @@ def recent_loads(
             now_ms=now_ms,
             peak_seconds=peak_seconds[key],
         )
-        for key, topic in wanting.items()
+        for key, topic in selected.items()
     }
 
 
 def _read_minutes(
     topics: Mapping[int, TopicRecord], peak_seconds: Mapping[int, float], now_ms: int
-) -> dict[int, list[Minute]]:
+) -> dict[int, list[MinuteLoad]]:
     spans_ms = {key: max(round(peak_seconds[key] * 1000), TREND_MINUTES * MINUTE_MS) for key in topics}
-    tiles = metadata.recent_rollups(
-        {key: _moment(now_ms - span_ms - MINUTE_MS) for key, span_ms in spans_ms.items()},
-        active=[(key, each.segment_id) for key, topic in topics.items() for each in topic.layout.active],
-        parts_since=_moment(now_ms - HEAT_MINUTES * MINUTE_MS),
+    rollups = metadata.recent_rollups(
+        {key: _clamped_datetime(now_ms - span_ms - MINUTE_MS) for key, span_ms in spans_ms.items()},
+        active=[
+            (key, segment.segment_id) for key, topic in topics.items() for segment in topic.layout.active
+        ],
+        parts_since=_clamped_datetime(now_ms - HEAT_MINUTES * MINUTE_MS),
     )
-    minutes: dict[int, list[Minute]] = {key: [] for key in topics}
-    for key, tile in tiles:
-        minutes[key].append(Minute(tile.segment_id, tile.minute_ms, tile.mean, tile.observed_ms))
+    minutes: dict[int, list[MinuteLoad]] = {key: [] for key in topics}
+    for key, rollup in rollups:
+        minutes[key].append(MinuteLoad(rollup.segment_id, rollup.minute_ms, rollup.mean, rollup.observed_ms))
     return minutes
 
 
-def _moment(at_ms: int) -> datetime:
-    return moment(max(0, at_ms))
+def _clamped_datetime(at_ms: int) -> datetime:
+    return to_datetime(max(0, at_ms))
 
 
 def _read_past_ranges(
-    topics: Mapping[int, TopicRecord], minutes: Mapping[int, list[Minute]]
+    topics: Mapping[int, TopicRecord], minutes: Mapping[int, list[MinuteLoad]]
 ) -> dict[int, dict[int, HashRange]]:
-    """Give the ranges of segments that had messages and are no longer in their layouts."""
+    """Return the hash ranges of the pruned segments that appear in the history."""
     missing = {
-        (key, each.segment_id)
+        (key, minute.segment_id)
         for key, topic in topics.items()
-        for each in minutes[key]
-        if each.segment_id not in topic.layout.segments
+        for minute in minutes[key]
+        if minute.segment_id not in topic.layout.segments
     }
     past: dict[int, dict[int, HashRange]] = {key: {} for key in topics}
     for (key, segment_id), hash_range in pruned_segments.ranges(missing).items():

@@ -1,4 +1,4 @@
-"""What the load pipeline reports and what is read of it (PIP-483, Load reporting)."""
+"""Store and query the load pipeline's reports (PIP-483, Load reporting)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -11,46 +11,45 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicNotFound
 from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material, stale_after_seconds
-from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, layers, lived_ms
+from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, active_duration_ms, layers
 from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import evaluations
-from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import reports as metadata
 from scalable.metadata.load import rollups
-from scalable.metadata.load.reports import SegmentRef, Tile, TopicPolicies
+from scalable.metadata.load.reports import RollupRecord, SegmentRef, TopicPolicies
 from scalable.metadata.topics import topics
 from scalable.services.policies.autoscale import resolve
 from scalable.wire.loads import MAX_TIME_MS, ReportedLoad, ReportedRollup, parse_loads, parse_rollups
 
 MAX_REPORTER_LENGTH = 255
-MAX_TILES_READ = 20_000
+MAX_ROLLUPS_READ = 20_000
 
-_DELETED_TILES_PER_REPORT = 500
+_DELETED_ROLLUPS_PER_REPORT = 500
 
 
 @dataclass(frozen=True, slots=True)
 class ReportOutcome:
-    """How many entries were written, needed no writing, or named what is not there (any more)."""
+    """Entry counts for a report. An unknown entry refers to a missing topic or segment."""
 
     written: int
     unchanged: int
     unknown: int
 
     def to_json(self) -> dict[str, int]:
-        """The body of the answer."""
         return asdict(self)
 
 
 @dataclass(frozen=True, slots=True)
 class TopicLoads:
-    """The loads of a topic's active segments, how far the pipeline has come, and if that is recent enough."""
+    """The loads of a topic's active segments. `known` is False if the watermark is missing or stale."""
 
     loads: Mapping[int, LoadRecord]
     watermark_ms: int | None
     known: bool
 
     def to_json(self) -> dict[str, Any]:
-        """Names as in PIP-483's SegmentLoadStats, with the time of the last material change."""
+        """Serialize with the field names of SegmentLoadStats in PIP-483."""
         return {
             "watermarkMs": self.watermark_ms,
             "known": self.known,
@@ -62,23 +61,24 @@ class TopicLoads:
 
 
 def load_known(*, watermark_ms: int | None, now_ms: int, rate_window_seconds: float) -> bool:
-    """Tell whether loads may be judged: the watermark is not older than `stale_after_seconds`."""
+    """Return whether the watermark is recent enough for the autoscaler to use the loads."""
     stale_after_ms = stale_after_seconds(rate_window_seconds) * 1000
     return watermark_ms is not None and now_ms - watermark_ms <= stale_after_ms
 
 
 @transaction.atomic
 def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[str, Any]]) -> ReportOutcome:
-    """Write the loads that changed materially and move the reporter's watermark forward.
+    """Store the loads that changed materially and advance the reporter's watermark.
 
-    `loads` are ReportedLoad bodies; of two for one segment the later counts. Topics, incarnations and
-    segments that are gone or sealed are counted as unknown. A report that is older than the reporter's
-    watermark (a repeat, or a reporter that was replaced) changes nothing. Raises MalformedLoadReport.
+    `loads` contains ReportedLoad objects. The last entry for a segment wins. Deleted and sealed segments
+    count as unknown. A report older than the reporter's watermark is ignored.
+
+    Raises MalformedLoadReport.
     """
     reported = _latest(parse_loads(loads))
     _check_report(reporter, watermark_ms)
     now = database_now()
-    watermark = min(moment(watermark_ms), now)
+    watermark = min(to_datetime(watermark_ms), now)
     previous = metadata.lock_watermark(reporter, at=now)
     if previous is not None and watermark < previous:
         return ReportOutcome(written=0, unchanged=len(reported), unknown=0)
@@ -90,43 +90,47 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
 
 
 @transaction.atomic
-def report_load_history(*, tiles: Sequence[Mapping[str, Any]]) -> ReportOutcome:
-    """Set one-minute tiles (ReportedRollup bodies) by topic, minute and segment, and roll up what they change.
+def report_load_history(*, entries: Sequence[Mapping[str, Any]]) -> ReportOutcome:
+    """Store one-minute rollups (ReportedRollup objects) and update the coarser tiers.
 
-    A repeat replaces what was there, unless that was observed for longer: a pipeline that began anew may have
-    seen a part of its first minute. A minute that its ring has let go changes nothing: what was rolled up of
-    it could not be made anew. Sealed segments count, and pruned ones: their last minute is reported after the
-    seal. Raises MalformedLoadReport.
+    An entry replaces a stored minute unless it covers less time, as happens after a pipeline restart.
+    Expired minutes are ignored, because their coarser rollups can no longer be recomputed. Sealed and
+    pruned segments are accepted, because their last minute arrives after the seal.
+
+    Raises MalformedLoadReport.
     """
-    latest = {((tile.incarnation, tile.segment_id), tile.minute_ms): tile for tile in parse_rollups(tiles)}
-    names = metadata.topic_names(metadata.lock_topics({tile.incarnation for tile in latest.values()}))
+    latest = {
+        ((rollup.incarnation, rollup.segment_id), rollup.minute_ms): rollup
+        for rollup in parse_rollups(entries)
+    }
+    names = metadata.topic_names(metadata.lock_topics({rollup.incarnation for rollup in latest.values()}))
     existing = metadata.existing_segments({ref for ref, _ in latest})
     now_ms = milliseconds(database_now())
     known = {
-        key: tile
-        for key, tile in latest.items()
-        if key[0] in existing and names.get(tile.incarnation) == tile.topic
+        key: rollup
+        for key, rollup in latest.items()
+        if key[0] in existing and names.get(rollup.incarnation) == rollup.topic
     }
-    kept = {key: tile for key, tile in known.items() if tile.minute_ms >= MINUTES.start_ms(now_ms)}
-    observed = metadata.observed_minutes(kept)
-    kept = {key: tile for key, tile in kept.items() if tile.observed_ms >= observed.get(key, 0)}
-    metadata.write_rollups((tile.incarnation, _tile(tile)) for tile in kept.values())
-    _roll_up({key: tile.observed_ms for key, tile in kept.items()}, now_ms)
-    rollups.trim(now_ms=now_ms, limit=_DELETED_TILES_PER_REPORT)
-    evaluations.mark_rollups({tile.incarnation for tile in kept.values()})
+    accepted = {key: rollup for key, rollup in known.items() if rollup.minute_ms >= MINUTES.start_ms(now_ms)}
+    observed = metadata.observed_minutes(accepted)
+    accepted = {key: rollup for key, rollup in accepted.items() if rollup.observed_ms >= observed.get(key, 0)}
+    metadata.write_rollups((rollup.incarnation, _to_rollup(rollup)) for rollup in accepted.values())
+    _roll_up({key: rollup.observed_ms for key, rollup in accepted.items()}, now_ms)
+    rollups.trim(now_ms=now_ms, limit=_DELETED_ROLLUPS_PER_REPORT)
+    evaluations.schedule_for_rollups({rollup.incarnation for rollup in accepted.values()})
     return ReportOutcome(
-        written=len(kept), unchanged=len(known) - len(kept), unknown=len(latest) - len(known)
+        written=len(accepted), unchanged=len(known) - len(accepted), unknown=len(latest) - len(known)
     )
 
 
 def _roll_up(minutes: Mapping[tuple[SegmentRef, int], int], now_ms: int) -> None:
-    """Make the coarser tiles anew that have these minutes; the running minute waits until it is over.
+    """Recompute the coarser rollups that contain the completed minutes.
 
-    The pipeline's clock may be ahead: what it observed to the end is over, and with a minute that is over
-    comes the one before, which may have ended while it was still running here.
+    The pipeline's clock may be ahead, so a fully observed minute counts as complete. The preceding minute
+    is included because it may have been incomplete when it was reported.
     """
     first_ms = MINUTES.start_ms(now_ms)
-    over = {
+    completed = {
         (ref, each_ms)
         for (ref, minute_ms), observed_ms in minutes.items()
         if observed_ms == MINUTE_MS or minute_ms + MINUTE_MS <= now_ms
@@ -134,11 +138,13 @@ def _roll_up(minutes: Mapping[tuple[SegmentRef, int], int], now_ms: int) -> None
         if each_ms >= first_ms
     }
     for ring, finer in COARSER:
-        rollups.roll_up({(ref, ring.block_ms(minute_ms)) for ref, minute_ms in over}, ring=ring, finer=finer)
+        rollups.roll_up(
+            {(ref, ring.block_ms(minute_ms)) for ref, minute_ms in completed}, tier=ring, finer=finer
+        )
 
 
 def loads_for_decision(*, incarnation: int, rate_window_seconds: float, now_ms: int) -> TopicLoads:
-    """The loads of a topic as the autoscaler judges them at `now_ms`."""
+    """Return a topic's loads and whether they are fresh at `now_ms`."""
     active = metadata.active_segments([incarnation])
     records = metadata.load_records([incarnation])
     watermark_ms = metadata.newest_watermark_ms()
@@ -150,7 +156,10 @@ def loads_for_decision(*, incarnation: int, rate_window_seconds: float, now_ms: 
 
 
 def topic_loads(*, name: TopicName) -> TopicLoads:
-    """The loads of a topic, judged now by its effective policy's rate window; raises TopicNotFound."""
+    """Return a topic's loads and whether they are fresh under its effective policy.
+
+    Raises TopicNotFound.
+    """
     found = _find(name)
     policy = resolve(topic=found.topic, namespace=found.namespace).policy
     return loads_for_decision(
@@ -160,45 +169,48 @@ def topic_loads(*, name: TopicName) -> TopicLoads:
     )
 
 
-def tiles(*, name: TopicName, from_ms: int, to_ms: int) -> Sequence[Tile]:
-    """The tiles of a topic that begin in a span, both ends included, ascending; at most the newest 20,000.
+def get_load_history(*, name: TopicName, from_ms: int, to_ms: int) -> Sequence[RollupRecord]:
+    """Return up to the newest 20,000 rollups that start in [from_ms, to_ms], oldest first.
 
-    Each moment is told by the finest ring that still has it. The mean of a segment that was sealed meanwhile
-    is over the time until then, or what was hot would look cold. Raises TopicNotFound, InvalidParameter.
+    Each period comes from the finest tier that still covers it. A sealed segment's mean excludes the time
+    after the seal, which would make a busy segment look idle.
+
+    Raises TopicNotFound or InvalidParameter.
     """
     for parameter, value in (("fromMs", from_ms), ("toMs", to_ms)):
         if not 0 <= value <= MAX_TIME_MS:
             raise InvalidParameter(
-                parameter=parameter, value=value, problem="it is not a time in ms since 1970"
+                parameter=parameter, value=value, problem="it must be a Unix timestamp in milliseconds"
             )
     incarnation = _find(name).incarnation
-    told = layers(milliseconds(database_now()))
-    found = rollups.read_layers(incarnation, told, from_ms=from_ms, to_ms=to_ms, limit=MAX_TILES_READ)
-    lives = metadata.lives_of_sealed(incarnation, {tile.segment_id for tile in found})
+    tiers = layers(milliseconds(database_now()))
+    found = rollups.read_layers(incarnation, tiers, from_ms=from_ms, to_ms=to_ms, limit=MAX_ROLLUPS_READ)
+    lifespans = metadata.read_active_periods(incarnation, {rollup.segment_id for rollup in found})
     return [
-        _until_sealed(tile, *lives[tile.segment_id]) if tile.segment_id in lives else tile for tile in found
+        _until_sealed(rollup, *lifespans[rollup.segment_id]) if rollup.segment_id in lifespans else rollup
+        for rollup in found
     ]
 
 
-def _until_sealed(tile: Tile, created_ms: int, sealed_ms: int) -> Tile:
-    """The same messages over the segment's life; no mean above its largest rate, which is of one interval."""
-    lived = lived_ms(
-        tile.observed_ms,
-        start_ms=tile.minute_ms,
-        width_ms=tile.span_minutes * MINUTE_MS,
+def _until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> RollupRecord:
+    """Rescale the means to the time before the seal, without raising them above the peaks."""
+    duration_ms = active_duration_ms(
+        rollup.observed_ms,
+        start_ms=rollup.minute_ms,
+        width_ms=rollup.span_minutes * MINUTE_MS,
         created_ms=created_ms,
         sealed_ms=sealed_ms,
     )
-    if lived == tile.observed_ms:
-        return tile
-    # A report may say anything: a mean above its largest rate, too.
-    fullest = max(
-        (min(1.0, mean / peak) for mean, peak in zip(tile.mean, tile.peak, strict=True) if peak > 0),
+    if duration_ms == rollup.observed_ms:
+        return rollup
+    # Reports are not trusted to keep the mean below the peak.
+    max_ratio = max(
+        (min(1.0, mean / peak) for mean, peak in zip(rollup.mean, rollup.peak, strict=True) if peak > 0),
         default=0.0,
     )
-    over_ms = min(tile.observed_ms, max(lived, ceil(tile.observed_ms * fullest), 1))
-    factor = tile.observed_ms / over_ms
-    return replace(tile, mean=tuple(mean * factor for mean in tile.mean), observed_ms=over_ms)
+    over_ms = min(rollup.observed_ms, max(duration_ms, ceil(rollup.observed_ms * max_ratio), 1))
+    factor = rollup.observed_ms / over_ms
+    return replace(rollup, mean=tuple(mean * factor for mean in rollup.mean), observed_ms=over_ms)
 
 
 def _find(name: TopicName) -> TopicPolicies:
@@ -214,11 +226,13 @@ def _latest(loads: Sequence[ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
 
 def _check_report(reporter: object, watermark_ms: object) -> None:
     if not isinstance(reporter, str) or not 1 <= len(reporter) <= MAX_REPORTER_LENGTH or "\0" in reporter:
-        raise MalformedLoadReport(problem=f"reporter is not a name of 1 to {MAX_REPORTER_LENGTH} characters")
+        raise MalformedLoadReport(
+            problem=f"reporter must be a string of 1 to {MAX_REPORTER_LENGTH} characters"
+        )
     if isinstance(watermark_ms, bool) or not isinstance(watermark_ms, int):
-        raise MalformedLoadReport(problem="watermarkMs is not a whole number")
+        raise MalformedLoadReport(problem="watermarkMs must be an integer")
     if not 0 <= watermark_ms <= MAX_TIME_MS:
-        raise MalformedLoadReport(problem="watermarkMs is not a time in ms since 1970")
+        raise MalformedLoadReport(problem="watermarkMs must be a Unix timestamp in milliseconds")
 
 
 def _known_loads(reported: Mapping[SegmentRef, ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
@@ -228,7 +242,7 @@ def _known_loads(reported: Mapping[SegmentRef, ReportedLoad]) -> dict[SegmentRef
 
 
 def _write_changes(rates: Mapping[SegmentRef, SegmentRates]) -> int:
-    """Write what changed. The first look takes no lock: a steady report never waits for a layout commit."""
+    """Store material changes. Compare before locking, so that an unchanged report never blocks."""
     changed = _material(rates)
     if not changed:
         return 0
@@ -236,8 +250,8 @@ def _write_changes(rates: Mapping[SegmentRef, SegmentRates]) -> int:
     active = metadata.active_segments(locked)
     changed = _material({ref: rates[ref] for ref in changed if ref in active})
     metadata.write_loads(changed, modified_at=database_now())
-    evaluations.mark_loads({incarnation for incarnation, _ in changed})
-    _announce({incarnation for incarnation, _ in changed})
+    evaluations.schedule_for_loads({incarnation for incarnation, _ in changed})
+    _publish_changes({incarnation for incarnation, _ in changed})
     return len(changed)
 
 
@@ -248,13 +262,13 @@ def _material(rates: Mapping[SegmentRef, SegmentRates]) -> dict[SegmentRef, Segm
     return {ref: rate for ref, rate in rates.items() if is_material(written.get(ref), rate, threshold)}
 
 
-def _announce(incarnations: set[int]) -> None:
+def _publish_changes(incarnations: set[int]) -> None:
     names, rates = metadata.topic_names(incarnations), metadata.messages_in(incarnations)
     for incarnation in sorted(incarnations):
-        revision = topics.raise_revision(incarnation, msg_rate_in=rates.get(incarnation, 0.0))
+        revision = topics.increment_revision(incarnation, msg_rate_in=rates.get(incarnation, 0.0))
         events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
 
 
-def _tile(tile: ReportedRollup) -> Tile:
-    mean, peak = tuple(tile.mean), tuple(tile.max)
-    return Tile(tile.segment_id, tile.minute_ms, mean, peak, observed_ms=tile.observed_ms)
+def _to_rollup(rollup: ReportedRollup) -> RollupRecord:
+    mean, peak = tuple(rollup.mean), tuple(rollup.max)
+    return RollupRecord(rollup.segment_id, rollup.minute_ms, mean, peak, observed_ms=rollup.observed_ms)

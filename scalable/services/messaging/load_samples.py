@@ -1,4 +1,4 @@
-"""What a node asks and tells as it samples load: intervals, ranges, new segments, and the samples."""
+"""Provide sampling settings to the nodes and store the load samples that they publish."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,7 @@ from scalable.metadata.load import sampling as metadata
 from scalable.metadata.load.sampling import UNSAMPLED_TENANT, SampledTopic
 from scalable.metadata.subscriptions import subscriptions
 from scalable.services.messaging import streams
-from scalable.services.policies.autoscale import UNREADABLE, resolve
+from scalable.services.policies.autoscale import MALFORMED_POLICY_ERRORS, resolve
 
 __all__ = [
     "SAMPLES_TOPIC",
@@ -33,7 +33,7 @@ HOUR_MS = 3_600_000
 
 @dataclass(frozen=True, slots=True)
 class TopicSampling:
-    """How a topic wants to be sampled, and the ranges of its segments."""
+    """A topic's sampling settings and the hash ranges of its segments."""
 
     name: TopicName
     incarnation: int
@@ -44,7 +44,7 @@ class TopicSampling:
 
 @dataclass(frozen=True, slots=True)
 class NewSegment:
-    """An active segment; `row_id` is what `new_segments` goes on above."""
+    """An active segment. Pass its `row_id` to `new_segments` to read the next page."""
 
     row_id: int
     segment_id: int
@@ -52,22 +52,25 @@ class NewSegment:
 
 
 def topic_sampling(*, incarnation: int) -> TopicSampling | None:
-    """How a topic wants to be sampled, or None once it is deleted."""
+    """Return a topic's sampling settings, or None if the topic was deleted."""
     topic = metadata.read_topic(incarnation)
     return None if topic is None else _sampling(topic)
 
 
 def new_segments(*, above: int) -> Sequence[NewSegment]:
-    """The next active segments in the order of their making, some; topics of the system have none."""
+    """Return the next page of active segments in creation order, excluding system topics."""
     found = metadata.active_segments(above=above, limit=NEW_SEGMENTS_LIMIT)
     return [NewSegment(new.row_id, new.segment_id, _sampling(new.topic)) for new in found]
 
 
 def publish_samples(*, node_id: str, batch: bytes) -> None:
-    """Append one message of samples, numbered by its sequence; again is fine. Raises TopicNotFound."""
+    """Append a batch to the samples topic. Retries are deduplicated by sequence id.
+
+    Raises TopicNotFound.
+    """
     streams.append(
         name=SAMPLES_TOPIC,
-        incarnation=subscriptions.incarnation_of(SAMPLES_TOPIC),
+        incarnation=subscriptions.get_incarnation(SAMPLES_TOPIC),
         segment_id=SAMPLES_SEGMENT,
         batches=[batch],
         producer=f"node-{node_id}",
@@ -86,14 +89,16 @@ def _sampling(topic: SampledTopic) -> TopicSampling:
 
 
 def _policy(topic: SampledTopic) -> AutoScalePolicy:
-    """One policy that cannot be read must not keep a node from all topics behind it."""
+    """Resolve the policy. A malformed one uses the defaults, so that it cannot block other topics."""
     try:
         return resolve(topic=topic.topic_policy, namespace=topic.namespace_policy).policy
-    except UNREADABLE as error:
-        logger.error("Topic %s is sampled as if it had no policy: %s", topic.name, error)
+    except MALFORMED_POLICY_ERRORS as error:
+        logger.error(
+            "Sampling topic %s with default settings because its policy is malformed: %s", topic.name, error
+        )
         return resolve().policy
 
 
-def _milliseconds(seconds: float, shortest: int, longest: int) -> int:
-    """A policy may be contradictory; whatever it says, samples stay within what the pipeline reads."""
-    return round(min(longest / 1000, max(shortest / 1000, seconds)) * 1000)
+def _milliseconds(seconds: float, min_ms: int, max_ms: int) -> int:
+    """Convert to milliseconds, clamped to the range that the load pipeline accepts."""
+    return round(min(max_ms / 1000, max(min_ms / 1000, seconds)) * 1000)

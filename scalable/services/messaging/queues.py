@@ -1,7 +1,7 @@
-"""What consumers of a QUEUE subscription do with the messages of a segment: claim, acknowledge, give back.
+"""Claim, acknowledge and release the messages of QUEUE subscriptions.
 
-A claim is a row of the data plane with a deadline; whoever dies or forgets lets it run out. Any node may do
-this for any consumer: the cursor's lock is what they share.
+Claims expire, so the messages of a crashed consumer are redelivered. Any node can serve any consumer,
+because the cursor lock serializes claims.
 """
 
 from collections.abc import Sequence
@@ -37,9 +37,9 @@ def claim(
     max_bytes: int,
     lease_seconds: float,
 ) -> ClaimResult:
-    """Claim the next messages that are due and free, for as long as the lease.
+    """Claim the next deliverable messages for `lease_seconds`.
 
-    Raises SegmentNotFound (also when it is pruned), TopicDeleted, SubscriptionNotFound.
+    Raises SegmentNotFound, TopicDeleted or SubscriptionNotFound.
     """
     try:
         return get_storage().claim(
@@ -52,16 +52,17 @@ def claim(
             lease_seconds=lease_seconds,
         )
     except (SegmentStoreMissing, SubscriptionNotFound) as error:
-        raise _missing(topic, subscription, segment_id) from error
+        raise _not_found_error(topic, subscription, segment_id) from error
 
 
 def acknowledge(
     *, subscription: SubscriptionRecord, segment_id: int, incarnation: int, ranges: Ranges
 ) -> None:
-    """Acknowledge messages each for itself, whoever holds their claims by now.
+    """Acknowledge individual messages, even if another consumer has since claimed them.
 
-    In a pruned segment there is nothing left to do. Raises CursorReset, PositionInvalid,
-    SubscriptionNotFound, SegmentNotFound (it never was).
+    An acknowledgement for a pruned segment is ignored.
+
+    Raises CursorReset, PositionInvalid, SubscriptionNotFound or SegmentNotFound.
     """
     try:
         get_storage().acknowledge_ranges(
@@ -72,13 +73,13 @@ def acknowledge(
             incarnation=incarnation,
         )
     except SegmentStoreMissing:
-        if not _exists(subscription):  # nor is its topic, perhaps
+        if not _exists(subscription):  # This also covers a deleted topic.
             raise SubscriptionNotFound(subscription=subscription.name) from None
-        if not topics.ever_had(subscription.incarnation, segment_id):
+        if not topics.has_allocated(subscription.incarnation, segment_id):
             raise SegmentNotFound(segment_id=segment_id) from None
 
 
-def give_back(
+def release(
     *,
     subscription: SubscriptionRecord,
     segment_id: int,
@@ -87,10 +88,10 @@ def give_back(
     delay_seconds: float = 0.0,
     count_delivery: bool = True,
 ) -> None:
-    """Give back what a session holds of these messages (None: all): due again for anybody after the delay.
+    """Release a session's claims for redelivery after the delay. `ranges=None` releases all of them.
 
-    Without `count_delivery` the messages count as not delivered, for nobody saw them. A missing segment or
-    subscription has no claims; that is fine. Where nothing comes back, nobody is woken.
+    Pass `count_delivery=False` if the application never saw the messages. A missing segment or
+    subscription is ignored.
     """
     try:
         returned = get_storage().return_claims(
@@ -104,13 +105,13 @@ def give_back(
     except (SegmentStoreMissing, SubscriptionNotFound):
         return
     if returned:
-        _announce(subscription, segment_id)
+        _publish_change(subscription, segment_id)
 
 
 def renew(
     *, subscription: SubscriptionRecord, segment_id: int, session: str, ranges: Ranges, lease_seconds: float
 ) -> int:
-    """Let what a session still holds of these messages be its own for another lease; give how many it has."""
+    """Extend the session's claims on these messages and return how many it still holds."""
     with suppress(SegmentStoreMissing, SubscriptionNotFound):
         return get_storage().renew(
             SegmentKey(subscription.incarnation, segment_id),
@@ -122,36 +123,36 @@ def renew(
     return 0
 
 
-def announce_drained(*, subscription: SubscriptionRecord, segment_id: int) -> None:
-    """Tell the other consumers of a segment that nothing is left of it."""
-    _announce(subscription, segment_id)
+def publish_drained(*, subscription: SubscriptionRecord, segment_id: int) -> None:
+    """Notify the other consumers that a segment is drained."""
+    _publish_change(subscription, segment_id)
 
 
 def reopened(*, topic: TopicName, subscription: SubscriptionRecord, segment_ids: Sequence[int]) -> list[int]:
-    """Of segments that were drained, those that have messages again because the subscription was sought.
+    """Return those of the drained `segment_ids` that have a backlog again after a seek.
 
-    Raises SubscriptionNotFound, TopicDeleted when they are gone.
+    Raises SubscriptionNotFound or TopicDeleted.
     """
     if not _exists(subscription):
-        raise _missing(topic, subscription, NO_SEGMENT)
+        raise _not_found_error(topic, subscription, NO_SEGMENT)
     if not segment_ids:
         return []
     backlogs = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    left = {each.segment_id for each in backlogs if each.backlog}
-    return [segment_id for segment_id in segment_ids if segment_id in left]
+    with_backlog = {cursor.segment_id for cursor in backlogs if cursor.backlog}
+    return [segment_id for segment_id in segment_ids if segment_id in with_backlog]
 
 
-def _announce(subscription: SubscriptionRecord, segment_id: int) -> None:
+def _publish_change(subscription: SubscriptionRecord, segment_id: int) -> None:
     events.publish(events.QueueChanged(subscription.subscription_id, segment_id))
 
 
 def _exists(subscription: SubscriptionRecord) -> bool:
-    """Tell whether the subscription is still there: this one, not a later one of its name."""
+    """Return whether the subscription still exists. A recreated subscription does not count."""
     found = metadata.find(subscription.incarnation, subscription.name)
     return found is not None and found.subscription_id == subscription.subscription_id
 
 
-def _missing(topic: TopicName, subscription: SubscriptionRecord, segment_id: int) -> ScalableError:
+def _not_found_error(topic: TopicName, subscription: SubscriptionRecord, segment_id: int) -> ScalableError:
     if topics.find_name(subscription.incarnation) is None:
         return TopicDeleted(topic=str(topic))
     if not _exists(subscription):

@@ -1,4 +1,4 @@
-"""Messages in and out of segments, on behalf of sockets and REST."""
+"""Append, read and acknowledge messages."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,19 +20,19 @@ from scalable.domain.topics.segment import Segment
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics, watch
-from scalable.services.subscriptions.reconcile import find_cursor_of, reconcile_drained
+from scalable.services.subscriptions.reconcile import find_cursor_name, reconcile_drained
 from scalable.services.topics.watch import segment_frame
 from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
 
 NO_SEQUENCE = -1
 MAX_SUCCESSORS = 64
-"""With more descendants a refusal does not name them: they are read once, not by each producer."""
+"""The maximum number of descendants in a SegmentTerminated error. Beyond it, producers use the watch."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProducerState:
-    """A topic's incarnation, and the highest sequence that it accepted from a producer, -1 for none."""
+    """A topic's incarnation and a producer's highest stored sequence id, or -1 if it has none."""
 
     incarnation: int
     last_sequence: int
@@ -40,14 +40,13 @@ class ProducerState:
 
 @dataclass(frozen=True, slots=True)
 class Positions:
-    """Where the segments of a topic begin and end."""
+    """The start and end offsets of a topic's segments."""
 
     incarnation: int
     epoch: int
     segments: tuple[tuple[Segment, SegmentStats], ...]
 
     def to_json(self) -> dict[str, Any]:
-        """The body that REST answers."""
         return {
             "incarnation": self.incarnation,
             "epoch": self.epoch,
@@ -65,18 +64,18 @@ def append(
     batches: Sequence[bytes],
     producer: str | None,
 ) -> list[AppendResult]:
-    """Store encoded batches in order, all or none.
+    """Append encoded batches atomically and in order.
 
-    Raises SegmentTerminated (with the epoch that has the children), SegmentNotFound, SegmentStoreMissing,
-    TopicDeleted, BatchInvalid, BatchPartlyDuplicate.
+    Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid or
+    BatchPartlyDuplicate.
     """
     key = SegmentKey(incarnation, segment_id)
     try:
         results = get_storage().append(key, batches, producer=producer)
     except SegmentTerminated as error:
-        raise _terminated(incarnation, segment_id) from error
+        raise _terminated_error(incarnation, segment_id) from error
     except SegmentStoreMissing as error:
-        raise _missing(name, incarnation, segment_id) from error
+        raise _not_found_error(name, incarnation, segment_id) from error
     if not all(result.duplicate for result in results):
         events.publish(events.SegmentAppended(incarnation, segment_id))
     return results
@@ -85,13 +84,13 @@ def append(
 def read(
     *, name: TopicName, incarnation: int, segment_id: int, offset: int, max_bytes: int, max_batches: int
 ) -> ReadResult:
-    """Batches of a segment from an offset on; raises SegmentNotFound, TopicDeleted."""
+    """Read a segment's batches starting at an offset. Raises SegmentNotFound or TopicDeleted."""
     try:
         return get_storage().read(
             SegmentKey(incarnation, segment_id), offset=offset, max_bytes=max_bytes, max_batches=max_batches
         )
     except SegmentStoreMissing as error:
-        raise _missing(name, incarnation, segment_id) from error
+        raise _not_found_error(name, incarnation, segment_id) from error
 
 
 def read_by_name(
@@ -103,11 +102,11 @@ def read_by_name(
     max_batches: int,
     incarnation: int | None = None,
 ) -> ReadResult:
-    """Batches of a segment of the topic that has this name now.
+    """Read batches by topic name. If `incarnation` is set, the topic must match it.
 
-    Raises TopicNotFound, SegmentNotFound, and TopicDeleted when this is not the `incarnation` that is meant.
+    Raises TopicNotFound, SegmentNotFound or TopicDeleted.
     """
-    current = metadata.incarnation_of(name)
+    current = metadata.get_incarnation(name)
     if incarnation not in (None, current):
         raise TopicDeleted(topic=str(name))
     return read(
@@ -129,51 +128,52 @@ def acknowledge(
     bucket: int = 0,
     ranges: Sequence[tuple[int, int]] = (),
 ) -> CursorState:
-    """Acknowledge all below a position and single `ranges`, of one bucket where keys are shared.
+    """Acknowledge all offsets below `position` and the individual `ranges`.
 
-    Then see what it drains. Raises GenerationSuperseded, PositionInvalid, SubscriptionNotFound,
-    SegmentStoreMissing, SegmentNotOwned.
+    `bucket` applies to key-shared subscriptions. Draining a sealed segment unblocks its children.
+
+    Raises GenerationSuperseded, PositionInvalid, SubscriptionNotFound, SegmentStoreMissing or
+    SegmentNotOwned.
     """
-    port, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
-    cursor = find_cursor_of(subscription, segment_id, bucket)
-    state = port.acknowledge(key, subscription=cursor, generation=generation, position=position)
+    storage, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
+    cursor = find_cursor_name(subscription, segment_id, bucket)
+    state = storage.acknowledge(key, subscription=cursor, generation=generation, position=position)
     if ranges:
-        state = port.acknowledge_ranges(key, subscription=cursor, generation=generation, ranges=ranges)
+        state = storage.acknowledge_ranges(key, subscription=cursor, generation=generation, ranges=ranges)
     reconcile_drained(subscription=subscription, segment_id=segment_id, position=state.position)
     return state
 
 
 def topic_exists(*, incarnation: int) -> bool:
-    """Tell whether this life of a topic's name goes on."""
     return topics.find_name(incarnation) is not None
 
 
 def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
-    """What a producer must know before its first batch; raises TopicNotFound."""
+    """Return the state that a producer needs before it sends its first batch. Raises TopicNotFound."""
     if producer is None:
-        return ProducerState(metadata.incarnation_of(name), NO_SEQUENCE)
-    topic, port = topics.read(name), get_storage()
-    marks = [
-        mark.last_sequence
+        return ProducerState(metadata.get_incarnation(name), NO_SEQUENCE)
+    topic, storage = topics.read(name), get_storage()
+    sequence_ids = [
+        sequence.last_sequence
         for segment in topic.layout.active
-        for mark in port.producer_sequences(
+        for sequence in storage.producer_sequences(
             SegmentKey(topic.incarnation, segment.segment_id), producer=producer
         )
     ]
-    return ProducerState(topic.incarnation, max(marks, default=NO_SEQUENCE))
+    return ProducerState(topic.incarnation, max(sequence_ids, default=NO_SEQUENCE))
 
 
 def positions(*, name: TopicName) -> Positions:
-    """Where the segments of a topic begin and end; raises TopicNotFound."""
-    topic, port = topics.read(name), get_storage()
-    found = []
+    """Return the start and end offsets of a topic's segments. Raises TopicNotFound."""
+    topic, storage = topics.read(name), get_storage()
+    segments = []
     for segment_id in sorted(topic.layout.segments):
         try:
-            stats = port.stats(SegmentKey(topic.incarnation, segment_id))
-        except SegmentStoreMissing:  # not made yet, or pruned a moment ago
+            stats = storage.stats(SegmentKey(topic.incarnation, segment_id))
+        except SegmentStoreMissing:  # Pruned since the layout was read.
             continue
-        found.append((topic.layout.segments[segment_id], stats))
-    return Positions(topic.incarnation, topic.epoch, tuple(found))
+        segments.append((topic.layout.segments[segment_id], stats))
+    return Positions(topic.incarnation, topic.epoch, tuple(segments))
 
 
 def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:
@@ -187,20 +187,20 @@ def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:
     }
 
 
-def _terminated(incarnation: int, segment_id: int) -> SegmentTerminated:
-    """Tell where to go on: to the descendants as they are now, so that nobody has to wait for the watch."""
-    epoch, line = watch.read_line(incarnation, segment_id, limit=MAX_SUCCESSORS + 2)
-    if line and line[0].is_active:
-        # A store outside the metadata database is terminated before the layout that has its children commits.
+def _terminated_error(incarnation: int, segment_id: int) -> SegmentTerminated:
+    """Build an error that lists the descendants, so that the producer can reroute immediately."""
+    epoch, lineage = watch.read_descendants(incarnation, segment_id, limit=MAX_SUCCESSORS + 2)
+    if lineage and lineage[0].is_active:
+        # The Segments API terminated this segment. It has no children until the next layout change.
         return SegmentTerminated(segment_id=segment_id, epoch=epoch + 1)
     url = settings.SCALABLE_NODE_URL
-    successors = [to_builtins(segment_frame(segment, node_url=url)) for segment in line[1:]]
+    successors = [to_builtins(segment_frame(segment, node_url=url)) for segment in lineage[1:]]
     if len(successors) > MAX_SUCCESSORS:
         successors = []
     return SegmentTerminated(segment_id=segment_id, epoch=epoch, successors=successors)
 
 
-def _missing(name: TopicName, incarnation: int, segment_id: int) -> ScalableError:
+def _not_found_error(name: TopicName, incarnation: int, segment_id: int) -> ScalableError:
     if topics.find_name(incarnation) is None:
         return TopicDeleted(topic=str(name))
     if metadata.find_segment(incarnation, segment_id) is None:

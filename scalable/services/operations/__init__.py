@@ -1,0 +1,1 @@
+"""Durable split, merge and rebucket operations."""

@@ -35,7 +35,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.operations import OperationLease, OperationRecord
-from scalable.services.operations.requests import announce_step
+from scalable.services.operations.requests import publish_progress
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.storage.base import NewStore, SegmentKey
 from scalable.storage.registry import get_storage
@@ -52,7 +52,7 @@ SUPERSEDED_ERRORS = (LeaseLost, OperationNotFound, TopicNotFound)
 """Errors raised after the operation was taken over, aborted or deleted with its topic."""
 
 
-class Moment(StrEnum):
+class ProbePoint(StrEnum):
     """A point within a phase at which tests and benchmarks can observe or interrupt the worker."""
 
     BEFORE_EFFECT = "before-effect"
@@ -64,10 +64,10 @@ class AttemptsExhausted(Exception):
     """Workers crashed repeatedly before they could commit the operation."""
 
 
-Probe = Callable[[Phase, Moment], None]
+Probe = Callable[[Phase, ProbePoint], None]
 
 
-def _no_probe(phase: Phase, point: Moment) -> None:
+def _no_probe(phase: Phase, point: ProbePoint) -> None:
     pass
 
 
@@ -124,7 +124,7 @@ class _Attempt:
 
     def _commit(self) -> None:
         operation, started_at = self.operation, perf_counter()
-        self.probe(Phase.COMMITTED, Moment.BEFORE_EFFECT)
+        self.probe(Phase.COMMITTED, ProbePoint.BEFORE_EFFECT)
         with transaction.atomic():
             # The lock also prevents new subscriptions, which would have no cursors in the children.
             topic = topics.lock_incarnation(operation.incarnation)
@@ -133,27 +133,27 @@ class _Attempt:
             revision = topics.write_layout_change(
                 topic, layout, kind=operation.kind, started_at_ms=operation.created_at_ms
             )
-            self.probe(Phase.COMMITTED, Moment.AFTER_EFFECT)
+            self.probe(Phase.COMMITTED, ProbePoint.AFTER_EFFECT)
             operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
             metadata.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            announce_step(operation, revision)
+            publish_progress(operation, revision)
             # Seal last, because the parents' producers block from here until the commit.
             self._seal_parents()
         self.operation = operation
-        self.probe(Phase.COMMITTED, Moment.AFTER_RECORDING)
+        self.probe(Phase.COMMITTED, ProbePoint.AFTER_RECORDING)
 
     def _notify(self) -> None:
         started_at = perf_counter()
-        self.probe(Phase.NOTIFIED, Moment.BEFORE_EFFECT)
+        self.probe(Phase.NOTIFIED, ProbePoint.BEFORE_EFFECT)
         reconcile_subscriptions(topic_id=self.operation.incarnation)
         with transaction.atomic():
-            self.probe(Phase.NOTIFIED, Moment.AFTER_EFFECT)
+            self.probe(Phase.NOTIFIED, ProbePoint.AFTER_EFFECT)
             revision = topics.increment_revision(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
             metadata.succeed(self.lease, operation)
-            announce_step(operation, revision)
+            publish_progress(operation, revision)
         self.operation = operation
-        self.probe(Phase.NOTIFIED, Moment.AFTER_RECORDING)
+        self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
 
     def _create_children(self) -> None:
         subscriptions = topics.list_subscription_modes(self.operation.incarnation)
@@ -198,7 +198,7 @@ class _Attempt:
             with transaction.atomic():
                 revision = topics.increment_revision(self.operation.incarnation)
                 metadata.fail(self.lease, _serialize_error(error))
-                announce_step(self.operation, revision)
+                publish_progress(self.operation, revision)
         else:
             metadata.postpone(
                 self.lease, error=_serialize_error(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)

@@ -1,16 +1,22 @@
-"""What a split, merge or rebucket would do, without doing it: children, their rates, who would get what."""
+"""Preview the children, rates and reassignments that a split, merge or rebucket would produce."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from scalable.domain.errors import SegmentsProtected
-from scalable.domain.load.projection import Passing, added, passing, scaled, share_of
+from scalable.domain.load.projection import (
+    Reassignment,
+    estimate_share,
+    predict_reassignments,
+    scale_rates,
+    sum_rates,
+)
 from scalable.domain.load.rates import SegmentRates
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.layout import Layout, LayoutChange, PlannedSegment, Segment
 from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
-from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import reports as load_reports
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
@@ -19,20 +25,20 @@ from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.load.reports import loads_for_decision
 from scalable.services.operations.requests import (
     Planner,
-    planner_of_merge,
-    planner_of_rebucket,
-    planner_of_split,
+    merge_planner,
+    rebucket_planner,
+    split_planner,
 )
 
 SUBSCRIPTIONS_LIMIT = 100
-"""Of so many subscriptions, the first by name, it is told whose work would move."""
-TILES_MINUTES = 15
-TILES_LIMIT = 2_000
+"""The maximum number of subscriptions in a preview, taken in name order."""
+HISTORY_MINUTES = 15
+MAX_ROLLUPS = 2_000
 
 
 @dataclass(frozen=True, slots=True)
 class Child:
-    """A segment that would be, with the rates that it would probably have (None: nothing is known)."""
+    """A planned segment and its estimated rates, or None if there is no load data."""
 
     planned: PlannedSegment
     rates: SegmentRates | None
@@ -40,16 +46,17 @@ class Child:
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """A change on paper; `basis` tells where the rates come from: tiles, width, or unknown.
+    """The predicted result of a layout change.
 
-    `moves` has for each subscription with consumers what would pass to another one.
+    `basis` is the source of the rate estimates: history, width or unknown. `moves` lists the reassignments
+    of each subscription.
     """
 
     epoch: int
     plan: LayoutChange
     children: tuple[Child, ...]
     basis: str
-    moves: tuple[tuple[SubscriptionRecord, tuple[Passing, ...]], ...]
+    moves: tuple[tuple[SubscriptionRecord, tuple[Reassignment, ...]], ...]
     subscriptions_total: int
 
 
@@ -60,35 +67,35 @@ def preview_split(
     boundaries: Sequence[int] | None = None,
     expected_epoch: int | None = None,
 ) -> Preview:
-    """Tell what a split would do; raises as `request_split`, but for SegmentClaimed."""
-    return _preview(name, planner_of_split(segment_id, boundaries), expected_epoch)
+    """Preview a split. Raises the errors of `request_split`, except SegmentClaimed."""
+    return _preview(name, split_planner(segment_id, boundaries), expected_epoch)
 
 
 def preview_merge(
     *, name: TopicName, segment_ids: Sequence[int], expected_epoch: int | None = None
 ) -> Preview:
-    """Tell what a merge would do; raises as `request_merge`, but for SegmentClaimed."""
-    return _preview(name, planner_of_merge(segment_ids), expected_epoch)
+    """Preview a merge. Raises the errors of `request_merge`, except SegmentClaimed."""
+    return _preview(name, merge_planner(segment_ids), expected_epoch)
 
 
 def preview_rebucket(
     *, name: TopicName, segment_id: int, bucket_count: int, expected_epoch: int | None = None
 ) -> Preview:
-    """Tell what a rebucket would do; raises as `request_rebucket`, but for SegmentClaimed."""
-    return _preview(name, planner_of_rebucket(segment_id, bucket_count), expected_epoch)
+    """Preview a rebucket. Raises the errors of `request_rebucket`, except SegmentClaimed."""
+    return _preview(name, rebucket_planner(segment_id, bucket_count), expected_epoch)
 
 
-def _preview(name: TopicName, plan_on: Planner, expected_epoch: int | None) -> Preview:
+def _preview(name: TopicName, planner: Planner, expected_epoch: int | None) -> Preview:
     topic = topics.read(name)
     if name.tenant == SYSTEM_TENANT:
         raise SegmentsProtected(topic=str(name))
     topic.check_epoch(expected_epoch)
-    plan, now_ms = plan_on(topic.layout), milliseconds(database_now())
+    plan, now_ms = planner(topic.layout), milliseconds(database_now())
     after = topic.layout.apply(plan, now_ms)
     children, basis = _children(topic, plan, now_ms)
-    found = [each for each in subscriptions.of_topic(topic.incarnation) if _is_assigned(each)]
-    moves = tuple((each, _passing(each, after, plan)) for each in found[:SUBSCRIPTIONS_LIMIT])
-    return Preview(topic.epoch, plan, children, basis, moves, len(found))
+    assigned = [record for record in subscriptions.list_for_topic(topic.incarnation) if _is_assigned(record)]
+    moves = tuple((record, _reassignments(record, after, plan)) for record in assigned[:SUBSCRIPTIONS_LIMIT])
+    return Preview(topic.epoch, plan, children, basis, moves, len(assigned))
 
 
 def _is_assigned(subscription: SubscriptionRecord) -> bool:
@@ -104,8 +111,11 @@ def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tupl
     children = tuple(
         Child(
             child,
-            added(
-                [scaled(known[parent.segment_id].rates, _share(child, parent, parts)) for parent in parents]
+            sum_rates(
+                [
+                    scale_rates(known[parent.segment_id].rates, _share(child, parent, parts))
+                    for parent in parents
+                ]
             ),
         )
         for child in plan.children
@@ -114,21 +124,29 @@ def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tupl
 
 
 def _share(child: PlannedSegment, parent: Segment, parts: Mapping[int, Sequence[float]]) -> float:
-    return share_of(child.hash_range, parent.hash_range, parts.get(parent.segment_id, ()))
+    return estimate_share(child.hash_range, parent.hash_range, parts.get(parent.segment_id, ()))
 
 
 def _measured(topic: TopicRecord, parents: Sequence[Segment], now_ms: int) -> dict[int, tuple[float, ...]]:
-    """Give the newest tile of each parent with any traffic, of the last quarter of an hour."""
-    first = moment(max(0, now_ms - TILES_MINUTES * 60_000))
-    wanted = {parent.segment_id for parent in parents}
-    tiles = load_reports.read_rollups(topic.incarnation, first=first, last=moment(now_ms), limit=TILES_LIMIT)
-    return {tile.segment_id: tile.mean for tile in tiles if tile.segment_id in wanted and sum(tile.mean) > 0}
+    """Return each parent's latest nonzero load distribution from the last 15 minutes."""
+    first = to_datetime(max(0, now_ms - HISTORY_MINUTES * 60_000))
+    parent_ids = {parent.segment_id for parent in parents}
+    rollups = load_reports.read_rollups(
+        topic.incarnation, first=first, last=to_datetime(now_ms), limit=MAX_ROLLUPS
+    )
+    return {
+        rollup.segment_id: rollup.mean
+        for rollup in rollups
+        if rollup.segment_id in parent_ids and sum(rollup.mean) > 0
+    }
 
 
-def _passing(subscription: SubscriptionRecord, after: Layout, plan: LayoutChange) -> tuple[Passing, ...]:
+def _reassignments(
+    subscription: SubscriptionRecord, after: Layout, plan: LayoutChange
+) -> tuple[Reassignment, ...]:
     known = subscriptions.ownerships(subscription.subscription_id)
-    owners = {key: one.owner for key, one in known.owned.items() if one.owner is not None}
-    return passing(
+    owners = {key: ownership.owner for key, ownership in known.owned.items() if ownership.owner is not None}
+    return predict_reassignments(
         after,
         drained=known.drained | set(plan.parent_ids),
         owners=owners,

@@ -1,4 +1,4 @@
-"""Sweeps: put unfinished operations back on the queue, remove orphaned stores, make missing ones."""
+"""Periodic sweeps that requeue stalled operations and delete orphaned segment stores."""
 
 import logging
 from itertools import groupby
@@ -19,11 +19,11 @@ TOPICS_PER_PAGE = 500
 
 
 def sweep_operations() -> list[str]:
-    """Queue unfinished operations again whose lease ran out, or that nobody leased; returns their ids.
+    """Requeue operations whose lease expired or was never taken, and return their ids.
 
-    They take the same way as new ones, so that a lost notice, a lost task and a dead runner are one case.
+    This recovers from a lost event, a lost Celery task and a crashed worker.
     """
-    waiting = operations.waiting_for_a_runner(
+    waiting = operations.list_stalled(
         idle_seconds=settings.SCALABLE_OPERATION_SWEEP_SECONDS, limit=MAX_REQUEUED
     )
     for operation_id in waiting:

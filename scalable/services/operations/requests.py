@@ -1,4 +1,7 @@
-"""Split, merge and rebucket: the requests, the questions, and the way back before the point of no return."""
+"""Request, list, retry and abort layout operations.
+
+A request that is identical to an unfinished operation returns that operation.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -36,7 +39,7 @@ __all__ = [
 
 MANUAL = "manual"
 Planner = Callable[[Layout], LayoutChange]
-"""Plans a change on a layout, or raises why it cannot be."""
+"""A function that plans a change to a layout, or raises if the change is invalid."""
 
 
 def request_split(
@@ -48,14 +51,14 @@ def request_split(
     actor: str,
     reason: str = MANUAL,
 ) -> OperationRecord:
-    """Write down a split at the midpoint, or before each of the `boundaries`, or join the same one under way.
+    """Request a split at the midpoint, or before each hash in `boundaries`.
 
-    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentNotFound, SegmentNotActive, SegmentTooNarrow,
-    TooManyParts, InvalidBoundaries, SegmentClaimed.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentNotFound, SegmentNotActive,
+    SegmentTooNarrow, TooManyParts, InvalidBoundaries or SegmentClaimed.
     """
     return _request(
         name=name,
-        plan_on=planner_of_split(segment_id, boundaries),
+        planner=split_planner(segment_id, boundaries),
         expected_epoch=expected_epoch,
         actor=actor,
         reason=reason,
@@ -70,14 +73,14 @@ def request_merge(
     actor: str,
     reason: str = MANUAL,
 ) -> OperationRecord:
-    """Write down a merge of two or more neighbours, or join the same one under way.
+    """Request a merge of two or more adjacent segments.
 
-    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentNotFound, SegmentNotActive, SegmentsNotAdjacent,
-    TooManyParts, SegmentClaimed.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentNotFound, SegmentNotActive,
+    SegmentsNotAdjacent, TooManyParts or SegmentClaimed.
     """
     return _request(
         name=name,
-        plan_on=planner_of_merge(segment_ids),
+        planner=merge_planner(segment_ids),
         expected_epoch=expected_epoch,
         actor=actor,
         reason=reason,
@@ -93,46 +96,42 @@ def request_rebucket(
     actor: str,
     reason: str = MANUAL,
 ) -> OperationRecord:
-    """Write down a rebucket, which replaces a segment by one of the same range, or join the same one.
+    """Request that a segment be replaced by one with the same range and a new bucket count.
 
-    Raises TopicNotFound, SegmentsProtected, EpochMismatch, InvalidBucketCount, SegmentNotFound, SegmentNotActive,
-    BucketCountUnchanged, TooManyBuckets, SegmentClaimed.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, InvalidBucketCount, SegmentNotFound,
+    SegmentNotActive, BucketCountUnchanged, TooManyBuckets or SegmentClaimed.
     """
     return _request(
         name=name,
-        plan_on=planner_of_rebucket(segment_id, bucket_count),
+        planner=rebucket_planner(segment_id, bucket_count),
         expected_epoch=expected_epoch,
         actor=actor,
         reason=reason,
     )
 
 
-def planner_of_split(segment_id: int, boundaries: Sequence[int] | None = None) -> Planner:
-    """Give what plans a split on a layout."""
+def split_planner(segment_id: int, boundaries: Sequence[int] | None = None) -> Planner:
     return lambda layout: layout.plan_split(segment_id, boundaries)
 
 
-def planner_of_merge(segment_ids: Sequence[int]) -> Planner:
-    """Give what plans a merge on a layout, with this installation's limit of entry buckets."""
+def merge_planner(segment_ids: Sequence[int]) -> Planner:
     limit = settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT
     return lambda layout: layout.plan_merge(segment_ids, max_buckets=limit)
 
 
-def planner_of_rebucket(segment_id: int, bucket_count: int) -> Planner:
-    """Give what plans a rebucket on a layout, with this installation's limit of entry buckets."""
+def rebucket_planner(segment_id: int, bucket_count: int) -> Planner:
     limit = settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT
     return lambda layout: layout.plan_rebucket(segment_id, bucket_count, max_buckets=limit)
 
 
 def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> OperationRecord:
-    """Ask anew for what failed or was aborted, on the layout as it is; one that is under way is hurried on.
+    """Request a failed or aborted change again, or cancel the backoff of an unfinished operation.
 
-    Raises TopicNotFound, OperationNotFound, OperationNotRetriable for one that succeeded, and what the
-    request itself raises now.
+    Raises TopicNotFound, OperationNotFound, OperationNotRetriable or any error of the new request.
     """
-    operation = metadata.of_topic(name, operation_id)
+    operation = metadata.read_for_topic(name, operation_id)
     if operation.outcome is Outcome.SUCCEEDED:
-        raise OperationNotRetriable(operation_id=operation_id, problem="it succeeded")
+        raise OperationNotRetriable(operation_id=operation_id, problem="it has already succeeded")
     if operation.outcome is None:
         with transaction.atomic():
             metadata.make_due(operation_id)
@@ -140,26 +139,26 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
         return operation
     return _request(
         name=name,
-        plan_on=_planner_of(operation.plan),
+        planner=_retry_planner(operation.plan),
         expected_epoch=None,
         actor=actor,
         reason=f"retry of {operation_id}",
     )
 
 
-def _planner_of(plan: LayoutChange) -> Planner:
+def _retry_planner(plan: LayoutChange) -> Planner:
     if plan.kind is OperationKind.MERGE:
-        return planner_of_merge(plan.parent_ids)
+        return merge_planner(plan.parent_ids)
     (parent_id,) = plan.parent_ids
     if plan.kind is OperationKind.REBUCKET:
-        return planner_of_rebucket(parent_id, buckets.bucket_count(plan.children[0].entry_bucket_splits))
-    return planner_of_split(parent_id, [child.hash_range.start for child in plan.children[1:]])
+        return rebucket_planner(parent_id, buckets.bucket_count(plan.children[0].entry_bucket_splits))
+    return split_planner(parent_id, [child.hash_range.start for child in plan.children[1:]])
 
 
 def _request(
     *,
     name: TopicName,
-    plan_on: Planner,
+    planner: Planner,
     expected_epoch: int | None,
     actor: str,
     reason: str,
@@ -169,13 +168,13 @@ def _request(
         if name.tenant == SYSTEM_TENANT:
             raise SegmentsProtected(topic=str(name))
         topic.check_epoch(expected_epoch)
-        plan = plan_on(topic.layout)
+        plan = planner(topic.layout)
         return _running(topic, plan) or _begin(topic, plan, actor=actor, reason=reason)
 
 
 def _running(topic: TopicRecord, plan: LayoutChange) -> OperationRecord | None:
-    """Give the unfinished operation that does the same; raises SegmentClaimed for one that does not."""
-    claiming = metadata.claiming(topic.incarnation, plan.parent_ids)
+    """Return an identical unfinished operation, if any. Raises SegmentClaimed on a conflict."""
+    claiming = metadata.find_claims(topic.incarnation, plan.parent_ids)
     for segment_id, operation in claiming.items():
         if not operation.plan.same_request_as(plan):
             raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
@@ -183,9 +182,9 @@ def _running(topic: TopicRecord, plan: LayoutChange) -> OperationRecord | None:
 
 
 def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -> OperationRecord:
-    """Burn the children's ids for good: an abort leaves a gap, and no store is taken for another."""
+    """Store the operation and reserve its child ids. Ids are never reused, even after an abort."""
     if plan.kind is OperationKind.REBUCKET:
-        topic.layout.check_buckets(plan, _under_way(topic))
+        topic.layout.check_buckets(plan, _pending_plans(topic))
     revision = topics.reserve(topic, topic.layout.reserve(plan))
     operation = metadata.insert(
         incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
@@ -197,40 +196,44 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
         after={"operationId": operation.operation_id, "reason": reason, **plan.to_json()},
     )
     events.publish(events.OperationRequested(operation.operation_id))
-    announce_step(operation, revision)
+    publish_progress(operation, revision)
     return operation
 
 
-def _under_way(topic: TopicRecord) -> list[LayoutChange]:
-    """Give what is to replace active segments of the topic and did not yet."""
-    claiming = metadata.claiming(topic.incarnation, [segment.segment_id for segment in topic.layout.active])
+def _pending_plans(topic: TopicRecord) -> list[LayoutChange]:
+    """Return the plans of the operations that have not committed yet."""
+    claiming = metadata.find_claims(
+        topic.incarnation, [segment.segment_id for segment in topic.layout.active]
+    )
     return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
 
 
-def announce_step(operation: OperationRecord, revision: int) -> None:
-    """Tell those who watch the topic and those who wait for the operation that it moved."""
+def publish_progress(operation: OperationRecord, revision: int) -> None:
+    """Notify watchers and waiting requests of an operation's progress."""
     events.publish(events.OperationChanged(operation.operation_id, operation.incarnation))
-    if operation.phase is Phase.COMMITTED:  # the one step that those who watch the layout alone can see
+    if operation.phase is Phase.COMMITTED:  # Only this phase changes the layout.
         events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
 
 
 def get_operation(*, name: TopicName, operation_id: str) -> OperationRecord:
-    """Read an operation of a topic; raises OperationNotFound."""
-    return metadata.of_topic(name, operation_id)
+    """Return an operation. Raises OperationNotFound."""
+    return metadata.read_for_topic(name, operation_id)
 
 
-def list_operations(*, name: TopicName, limit: int, unfinished_only: bool = False) -> list[OperationRecord]:
-    """List a topic's operations, newest first; raises TopicNotFound."""
-    operations = metadata.newest(name, limit=limit, unfinished_only=unfinished_only)
+def list_operations(
+    *, name: TopicName, limit: int, offset: int = 0, unfinished_only: bool = False
+) -> list[OperationRecord]:
+    """Return a topic's operations, newest first. Raises TopicNotFound."""
+    operations = metadata.newest(name, limit=limit, offset=offset, unfinished_only=unfinished_only)
     if not operations:
         topics.read(name)
     return operations
 
 
 def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> OperationRecord:
-    """End an operation that has not terminated anything yet; one that was aborted stays so.
+    """Abort an operation that has not committed its layout. Idempotent.
 
-    Raises TopicNotFound, OperationNotFound, OperationNotAbortable.
+    Raises TopicNotFound, OperationNotFound or OperationNotAbortable.
     """
     with transaction.atomic():
         topic = topics.lock(name)
@@ -240,5 +243,5 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)
             metadata.abort(operation_id)
             audit_log.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
-            announce_step(operation, topics.raise_revision(topic.incarnation))
+            publish_progress(operation, topics.increment_revision(topic.incarnation))
     return metadata.read(operation_id)

@@ -1,0 +1,1 @@
+"""Settings that topics inherit from their namespace and the server."""

@@ -1,4 +1,4 @@
-"""Resolves policies over what the settings of this installation say."""
+"""Resolve autoscale policies against the server's defaults."""
 
 import hashlib
 import json
@@ -10,18 +10,18 @@ from django.conf import settings
 from scalable.domain.autoscale import policy as domain
 from scalable.domain.autoscale.policy import EffectivePolicy
 
-UNREADABLE = (TypeError, ValueError, ArithmeticError, AttributeError)
-"""What `resolve` raises for a stored policy that nobody could have set."""
+MALFORMED_POLICY_ERRORS = (TypeError, ValueError, ArithmeticError, AttributeError)
+"""The errors that `resolve` can raise for a corrupt stored policy."""
 
 
 def resolve(
     topic: Mapping[str, Any] | None = None, namespace: Mapping[str, Any] | None = None
 ) -> EffectivePolicy:
-    """Resolve a policy: topic over namespace over profile over the installation's settings (PIP-483)."""
+    """Resolve each field from the topic, namespace, profile or server, in that order (PIP-483)."""
     return domain.resolve(topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS)
 
 
 def settings_key() -> str:
-    """Give a text that differs where the settings that decisions are made from do."""
-    told = [settings.SCALABLE_POLICY_DEFAULTS, settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT]
-    return hashlib.sha256(json.dumps(told, sort_keys=True).encode()).hexdigest()
+    """Return a fingerprint of the server settings that affect autoscale decisions."""
+    values = [settings.SCALABLE_POLICY_DEFAULTS, settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT]
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()

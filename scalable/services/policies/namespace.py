@@ -1,4 +1,4 @@
-"""What a namespace sets for its topics: the auto-scale policy, and all of it at once."""
+"""Read namespace settings and change the namespace's autoscale policy."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +14,7 @@ from scalable.services.policies.autoscale import resolve
 
 @dataclass(frozen=True, slots=True)
 class NamespaceSettings:
-    """A namespace with what it sets; what it does not set is None."""
+    """A namespace's state and overrides. None means that the server default applies."""
 
     auto_scale_policy: dict[str, Any] | None
     retention_seconds: int | None
@@ -23,9 +23,9 @@ class NamespaceSettings:
     created_at_ms: int
 
 
-def settings_of(*, tenant: str, namespace: str) -> NamespaceSettings:
-    """Read what a namespace sets; raises NamespaceNotFound."""
-    row = metadata.settings_of(tenant, namespace)
+def get_settings(*, tenant: str, namespace: str) -> NamespaceSettings:
+    """Return a namespace's settings. Raises NamespaceNotFound."""
+    row = metadata.read_settings(tenant, namespace)
     return NamespaceSettings(
         row.auto_scale_policy,
         row.retention_seconds,
@@ -36,37 +36,41 @@ def settings_of(*, tenant: str, namespace: str) -> NamespaceSettings:
 
 
 def effective_policy(*, tenant: str, namespace: str) -> EffectivePolicy:
-    """Resolve the policy of topics that set nothing themselves, with sources; raises NamespaceNotFound."""
-    return resolve(namespace=metadata.settings_of(tenant, namespace).auto_scale_policy)
+    """Return the policy that the namespace's topics inherit, with each field's source.
+
+    Raises NamespaceNotFound.
+    """
+    return resolve(namespace=metadata.read_settings(tenant, namespace).auto_scale_policy)
 
 
 def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, actor: str) -> None:
-    """Replace what a namespace sets of the policy of its topics; each takes it at its next evaluation.
+    """Replace a namespace's policy override. Topics use it from their next evaluation.
 
-    Raises NamespaceNotFound, UnknownField, MalformedPolicy, and PolicyInvalid for what contradicts itself
-    over the defaults. A topic whose own policy no longer goes with it is not scaled meanwhile.
+    A topic whose own override conflicts with it stops scaling until the conflict is resolved.
+
+    Raises NamespaceNotFound, UnknownField, MalformedPolicy or PolicyInvalid.
     """
     parsed = parse_override(override)
     with transaction.atomic():
-        found = metadata.lock(tenant, namespace)
+        record = metadata.lock(tenant, namespace)
         validate(resolve(namespace=parsed).policy)
         audit_log.record(
             "namespace.policy",
-            found,
+            record,
             actor=actor,
-            before=metadata.settings_of(tenant, namespace).auto_scale_policy,
+            before=metadata.read_settings(tenant, namespace).auto_scale_policy,
             after=parsed,
         )
-        _write(found, parsed)
+        _write(record, parsed)
 
 
 def remove_auto_scale_policy(*, tenant: str, namespace: str, actor: str) -> None:
-    """Let a namespace set nothing of the policy; raises NamespaceNotFound."""
+    """Remove a namespace's policy override. Raises NamespaceNotFound."""
     with transaction.atomic():
-        found = metadata.lock(tenant, namespace)
-        before = metadata.settings_of(tenant, namespace).auto_scale_policy
-        audit_log.record("namespace.policy", found, actor=actor, before=before)
-        _write(found, None)
+        record = metadata.lock(tenant, namespace)
+        before = metadata.read_settings(tenant, namespace).auto_scale_policy
+        audit_log.record("namespace.policy", record, actor=actor, before=before)
+        _write(record, None)
 
 
 def _write(namespace: metadata.NamespaceRecord, override: dict[str, Any] | None) -> None:

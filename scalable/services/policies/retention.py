@@ -8,8 +8,8 @@ from django.db import transaction
 
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
-from scalable.domain.topics.retention import FOR_EVER_SECONDS, Resolved, resolve
-from scalable.metadata.subscriptions.subscriptions import incarnation_of
+from scalable.domain.topics.retention import INFINITE_RETENTION_SECONDS, Resolved, resolve
+from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.metadata.topics import retention as metadata
 from scalable.metadata.topics import topics
 from scalable.services.audit import log as audit_log
@@ -26,7 +26,7 @@ class InheritedSetting:
 
 
 def get_retention(*, name: TopicName) -> InheritedSetting:
-    (own, _), (inherited, _) = metadata.read_overrides(incarnation_of(name))
+    (own, _), (inherited, _) = metadata.read_overrides(get_incarnation(name))
     return InheritedSetting(own, resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS))
 
 
@@ -58,7 +58,7 @@ def set_namespace_retention(*, tenant: str, namespace: str, seconds: int | None,
 
 
 def get_session_grace(*, name: TopicName) -> InheritedSetting:
-    (_, own), (_, inherited) = metadata.read_overrides(incarnation_of(name))
+    (_, own), (_, inherited) = metadata.read_overrides(get_incarnation(name))
     return InheritedSetting(own, resolve(own, inherited, settings.SCALABLE_SESSION_GRACE_SECONDS))
 
 
@@ -98,7 +98,7 @@ def resolve_retention(*, incarnation: int) -> Resolved[int]:
 
 
 def _validate_retention(seconds: int | None) -> None:
-    if seconds is not None and not FOR_EVER_SECONDS <= seconds <= MAX_SECONDS:
+    if seconds is not None and not INFINITE_RETENTION_SECONDS <= seconds <= MAX_SECONDS:
         problem = f"it must be -1 (forever) or between 0 and {MAX_SECONDS}"
         raise InvalidParameter(parameter="retentionSeconds", value=seconds, problem=problem)
 

@@ -1,0 +1,1 @@
+"""Read-only stats for the REST API and Prometheus."""

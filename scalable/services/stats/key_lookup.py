@@ -1,4 +1,4 @@
-"""Where the messages of a key are, or were at a time, and how the segments of a topic came of one another."""
+"""Find the segment that holds a key, and read the lineage of a topic's segments."""
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
@@ -11,18 +11,18 @@ from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import pruned_segments as history
 from scalable.metadata.topics import topics
-from scalable.metadata.topics.pruned_segments import PastSegment
-from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, backlogs_of
+from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
+from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, read_backlogs
 
 LINEAGE_LIMIT = 1_000
-"""So many segments of a key's line are told, the newest."""
+"""The maximum number of segments returned for a key. The newest are kept."""
 
-Known = Segment | PastSegment
+AnySegment = Segment | PrunedSegmentRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
-    """How far a subscription is with one segment of a key's line, and which consumer owns the key's part."""
+class ReadProgress:
+    """A subscription's progress in one segment, and the consumer that owns the key there."""
 
     segment_id: int
     position: int
@@ -32,83 +32,87 @@ class Reading:
 
 
 @dataclass(frozen=True, slots=True)
-class Located:
-    """A key's place: the segment that holds it (None before the topic was), and all that did, oldest first.
+class KeyLocation:
+    """The segment that held a key at the requested time, and all segments that have held it.
 
-    `bucket` is the entry bucket of the key in that segment, None once it is pruned.
+    `segment` is None for a time before the oldest known segment. `bucket` is the key's entry bucket, or
+    None if the segment was pruned. `lineage` is ordered oldest first.
     """
 
     epoch: int
     hash32: int
-    segment: Known | None
+    segment: AnySegment | None
     bucket: int | None
-    line: tuple[Known, ...]
-    readings: tuple[tuple[SubscriptionRecord, tuple[Reading, ...]], ...]
+    lineage: tuple[AnySegment, ...]
+    readings: tuple[tuple[SubscriptionRecord, tuple[ReadProgress, ...]], ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """All segments that are kept and a page of those that were pruned, by id; how many are remembered."""
+    """All retained segments and a page of pruned ones, ordered by id."""
 
     epoch: int
-    segments: tuple[Known, ...]
+    segments: tuple[AnySegment, ...]
     pruned_total: int
 
     @property
     def edges(self) -> list[tuple[int, int]]:
-        """Parent and child, of those that are told."""
-        told = {segment.segment_id for segment in self.segments}
+        """The (parent, child) pairs among the included segments."""
+        included = {segment.segment_id for segment in self.segments}
         return [
             (segment.segment_id, child)
             for segment in self.segments
             for child in segment.child_ids
-            if child in told
+            if child in included
         ]
 
 
-def locate(*, name: TopicName, hash32: int, at_time_ms: int | None = None) -> Located:
-    """Find the segment of a key by its hash, now or at a time; raises TopicNotFound."""
+def locate(*, name: TopicName, hash32: int, at_time_ms: int | None = None) -> KeyLocation:
+    """Find the segment for a key hash, now or at `at_time_ms`. Raises TopicNotFound."""
     topic, hash16 = topics.read(name), segment_hash(hash32)
-    kept = [one for one in topic.layout.segments.values() if one.hash_range.contains(hash16)]
-    past = history.holding(topic.incarnation, hash16, limit=LINEAGE_LIMIT)
-    held: list[Known] = [*past, *kept]
-    line = sorted(held, key=_age)[-LINEAGE_LIMIT:]
-    segment = _at(line, at_time_ms)
+    retained = [segment for segment in topic.layout.segments.values() if segment.hash_range.contains(hash16)]
+    past = history.containing_hash(topic.incarnation, hash16, limit=LINEAGE_LIMIT)
+    candidates: list[AnySegment] = [*past, *retained]
+    segments = sorted(candidates, key=_creation_order)[-LINEAGE_LIMIT:]
+    segment = _active_at(segments, at_time_ms)
     bucket = _bucket(segment, hash32) if isinstance(segment, Segment) else None
-    found = subscriptions.of_topic(topic.incarnation)
-    owners = history.owners(topic.incarnation, [one.segment_id for one in kept])
+    found = subscriptions.list_for_topic(topic.incarnation)
+    owners = history.owners(topic.incarnation, [segment.segment_id for segment in retained])
     readings = tuple(
-        (subscription, _readings(subscription, backlog, hash32, line, owners))
-        for subscription, backlog in zip(found, backlogs_of(topic, found), strict=True)
+        (subscription, _readings(subscription, backlog, hash32, segments, owners))
+        for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
     )
-    return Located(topic.epoch, hash32, segment, bucket, tuple(line), readings)
+    return KeyLocation(topic.epoch, hash32, segment, bucket, tuple(segments), readings)
 
 
 def lineage(*, name: TopicName, pruned_limit: int, pruned_offset: int = 0) -> Lineage:
-    """Give the segments of a topic as nodes; raises TopicNotFound."""
+    """Return a topic's segment graph. Raises TopicNotFound."""
     topic = topics.read(name)
     past, total = history.page(topic.incarnation, limit=pruned_limit, offset=pruned_offset)
-    kept = topic.layout.segments
-    told: list[Known] = [*kept.values(), *(one for one in past if one.segment_id not in kept)]
-    segments = sorted(told, key=lambda one: one.segment_id)
+    retained = topic.layout.segments
+    included: list[AnySegment] = [
+        *retained.values(),
+        *(segment for segment in past if segment.segment_id not in retained),
+    ]
+    segments = sorted(included, key=lambda one: one.segment_id)
     return Lineage(topic.epoch, tuple(segments), total)
 
 
-def pruned_segments(*, name: TopicName, limit: int, offset: int = 0) -> tuple[list[PastSegment], int]:
-    """Give a page of a topic's pruned segments, the last first, and their number; raises TopicNotFound."""
-    return history.page(subscriptions.incarnation_of(name), limit=limit, offset=offset)
+def pruned_segments(*, name: TopicName, limit: int, offset: int = 0) -> tuple[list[PrunedSegmentRecord], int]:
+    """Return a page of pruned segments, most recent first, and their total. Raises TopicNotFound."""
+    return history.page(subscriptions.get_incarnation(name), limit=limit, offset=offset)
 
 
-def _age(segment: Known) -> tuple[int, int]:
+def _creation_order(segment: AnySegment) -> tuple[int, int]:
     return segment.created_epoch, segment.segment_id
 
 
-def _at(line: Sequence[Known], time_ms: int | None) -> Known | None:
-    """Of segments that followed one another the one that took writes at a time; None is now."""
+def _active_at(segments: Sequence[AnySegment], time_ms: int | None) -> AnySegment | None:
+    """Return the segment that was active at `time_ms`, or the current one for None."""
     if time_ms is None:
-        return line[-1]
-    begun = [segment for segment in line if segment.created_at_ms <= time_ms]
-    return begun[-1] if begun else None
+        return segments[-1]
+    created = [segment for segment in segments if segment.created_at_ms <= time_ms]
+    return created[-1] if created else None
 
 
 def _bucket(segment: Segment, hash32: int) -> int:
@@ -119,11 +123,11 @@ def _readings(
     subscription: SubscriptionRecord,
     backlog: Backlog,
     hash32: int,
-    line: Iterable[Known],
+    segments: Iterable[AnySegment],
     owners: dict[tuple[int, int, int], str],
-) -> tuple[Reading, ...]:
+) -> tuple[ReadProgress, ...]:
     found = []
-    for segment in line:
+    for segment in segments:
         one = backlog.segments.get(segment.segment_id)
         if isinstance(segment, Segment) and one is not None:
             bucket = _bucket(segment, hash32) if subscription.key_shared else 0
@@ -132,7 +136,7 @@ def _readings(
     return tuple(found)
 
 
-def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> Reading:
+def _reading(one: SegmentBacklog, bucket: int, owner: str | None) -> ReadProgress:
     cursor = one.cursors[bucket]
     position = max(cursor.position, cursor.start_offset)
-    return Reading(one.segment.segment_id, position, one.end_offset, one.messages, owner)
+    return ReadProgress(one.segment.segment_id, position, one.end_offset, one.messages, owner)

@@ -1,4 +1,4 @@
-"""One segment in numbers: where it stands, what passes through it, and how far each subscription is."""
+"""Offsets, load and subscription backlogs of a single segment."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from scalable.metadata.subscriptions import assignments, subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.services.load.reports import topic_loads
-from scalable.services.subscriptions.backlog import SegmentBacklog, backlogs_of
+from scalable.services.subscriptions.backlog import SegmentBacklog, read_backlogs
 from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
 
@@ -18,10 +18,10 @@ _NO_LOAD = LoadRecord(SegmentRates(), 0)
 
 
 @dataclass(frozen=True, slots=True)
-class InSegment:
-    """A subscription in one segment; `consumers` are those that own something of it.
+class SegmentSubscription:
+    """A subscription's backlog and assigned consumers in one segment.
 
-    `backlog_bytes` takes messages to be of the mean size of those that are still there, as stored.
+    `backlog_bytes` is estimated from the mean stored message size.
     """
 
     subscription: SubscriptionRecord
@@ -31,46 +31,48 @@ class InSegment:
 
 
 @dataclass(frozen=True, slots=True)
-class SegmentFigures:
-    """All that is told of one segment; `load` is what was last reported, and may be out of date."""
+class SegmentDetails:
+    """A segment's stats. `load` is the last reported value, and is stale unless `load_known` is True."""
 
     topic: TopicName
     segment: Segment
     store: SegmentStats
     load: LoadRecord
     load_known: bool
-    subscriptions: tuple[InSegment, ...]
+    subscriptions: tuple[SegmentSubscription, ...]
 
 
-def segment_figures(*, name: TopicName, segment_id: int) -> SegmentFigures:
-    """Tell all of one segment; raises TopicNotFound, SegmentNotFound, SegmentStoreMissing."""
+def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
+    """Return a segment's stats. Raises TopicNotFound, SegmentNotFound or SegmentStoreMissing."""
     topic, loads = topics.read(name), topic_loads(name=name)
     segment = topic.layout.get(segment_id)
     store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
-    found = subscriptions.of_topic(topic.incarnation)
-    present = assignments.attendants(topic.incarnation)
-    inside = tuple(
-        InSegment(
+    records = subscriptions.list_for_topic(topic.incarnation)
+    consumers = assignments.list_consumers(topic.incarnation)
+    subscription_stats = tuple(
+        SegmentSubscription(
             subscription,
             backlog.segments[segment_id],
-            _bytes_of(store, backlog.segments[segment_id].messages),
-            _readers(present, subscription, segment_id),
+            _estimate_bytes(store, backlog.segments[segment_id].messages),
+            _readers(consumers, subscription, segment_id),
         )
-        for subscription, backlog in zip(found, backlogs_of(topic, found), strict=True)
+        for subscription, backlog in zip(records, read_backlogs(topic, records), strict=True)
         if segment_id in backlog.segments
     )
-    return SegmentFigures(name, segment, store, loads.loads.get(segment_id, _NO_LOAD), loads.known, inside)
+    return SegmentDetails(
+        name, segment, store, loads.loads.get(segment_id, _NO_LOAD), loads.known, subscription_stats
+    )
 
 
-def _bytes_of(store: SegmentStats, messages: int) -> int:
+def _estimate_bytes(store: SegmentStats, messages: int) -> int:
     stored = max(1, store.end_offset - store.start_offset)
     return round(store.bytes_stored * min(1.0, messages / stored))
 
 
 def _readers(
-    present: Mapping[int, tuple[assignments.Attendant, ...]],
+    consumers: Mapping[int, tuple[assignments.AssignedConsumer, ...]],
     subscription: SubscriptionRecord,
     segment_id: int,
 ) -> tuple[str, ...]:
-    attendants = present.get(subscription.subscription_id, ())
-    return tuple(each.name for each in attendants if segment_id in each.segment_ids)
+    attendants = consumers.get(subscription.subscription_id, ())
+    return tuple(consumer.name for consumer in attendants if segment_id in consumer.segment_ids)

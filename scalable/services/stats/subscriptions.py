@@ -1,4 +1,4 @@
-"""What is told of subscriptions: backlog by segment, what waits for what, and who reads which part."""
+"""Topic and subscription stats: backlogs, blocked segments and assignments."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,9 +9,9 @@ from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.metadata.controller import leases
 from scalable.metadata.controller.leases import ControllerLeaseRecord
-from scalable.metadata.subscriptions import assignments as attendance
+from scalable.metadata.subscriptions import assignments as assignment_rows
 from scalable.metadata.subscriptions import subscriptions as metadata
-from scalable.metadata.subscriptions.assignments import Attendant
+from scalable.metadata.subscriptions.assignments import AssignedConsumer
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
@@ -20,10 +20,10 @@ from scalable.services.load.reports import topic_loads
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentUsage,
-    backlog_of,
-    backlogs_of,
     by_cursor,
-    usage_of,
+    compute_usage,
+    read_backlog,
+    read_backlogs,
 )
 from scalable.storage.registry import get_storage
 
@@ -32,28 +32,26 @@ PRODUCERS_LIMIT = 1_000
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
-    """A subscription with its backlog and its consumers; the leader knows which of them are connected."""
+    """A subscription's backlog and registered consumers. Only the leader knows which are connected."""
 
     subscription: SubscriptionRecord
     backlog: Backlog
     usage: Mapping[int, SegmentUsage]
-    consumers: tuple[Attendant, ...]
+    consumers: tuple[AssignedConsumer, ...]
     leader_url: str | None
 
 
 @dataclass(frozen=True, slots=True)
 class Assignments:
-    """Who reads what of a subscription."""
-
     subscription: SubscriptionRecord
     membership: Membership
 
 
 @dataclass(frozen=True, slots=True)
 class TopicStats:
-    """A topic with its leadership, its rates and sizes by segment, and all its subscriptions.
+    """A topic's leader, segment rates and sizes, and subscriptions.
 
-    `last_sequences` names its producers, the first 1,000 by name.
+    `last_sequences` covers the first 1,000 producers by name.
     """
 
     topic: TopicRecord
@@ -66,50 +64,53 @@ class TopicStats:
 
 
 def topic_stats(*, name: TopicName) -> TopicStats:
-    """Tell all of a topic; the number of statements does not depend on its size. Raises TopicNotFound."""
+    """Return a topic's stats, using a constant number of queries. Raises TopicNotFound."""
     topic = topics.read(name)
-    found = metadata.of_topic(topic.incarnation)
-    present = attendance.attendants(topic.incarnation)
+    found = metadata.list_for_topic(topic.incarnation)
+    consumers = assignment_rows.list_consumers(topic.incarnation)
     lease = _lease(topic)
-    port = get_storage()
-    usages = by_cursor(port.usage(incarnation=topic.incarnation))
+    storage = get_storage()
+    usages = by_cursor(storage.usage(incarnation=topic.incarnation))
     return TopicStats(
         topic=topic,
         term=lease.term,
         leader_url=_url(lease),
         rates={key: record.rates.by_metric() for key, record in topic_loads(name=name).loads.items()},
-        sizes=port.sizes(incarnation=topic.incarnation),
-        last_sequences=port.last_sequences(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT),
+        sizes=storage.sizes(incarnation=topic.incarnation),
+        last_sequences=storage.last_sequences(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT),
         subscriptions=tuple(
             SubscriptionStats(
                 subscription,
                 backlog,
-                usage_of(subscription, backlog, usages),
-                present.get(subscription.subscription_id, ()),
+                compute_usage(subscription, backlog, usages),
+                consumers.get(subscription.subscription_id, ()),
                 _url(lease),
             )
-            for subscription, backlog in zip(found, backlogs_of(topic, found), strict=True)
+            for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
         ),
     )
 
 
 def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionStats:
-    """Tell all of one subscription; raises TopicNotFound, InvalidName, SubscriptionNotFound."""
+    """Return a subscription's stats. Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
     topic, found = _find(name, subscription)
-    present = attendance.attendants(topic.incarnation)
-    backlog = backlog_of(found, topic.layout)
+    consumers = assignment_rows.list_consumers(topic.incarnation)
+    backlog = read_backlog(found, topic.layout)
     usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
     return SubscriptionStats(
         found,
         backlog,
-        usage_of(found, backlog, by_cursor(usages)),
-        present.get(found.subscription_id, ()),
+        compute_usage(found, backlog, by_cursor(usages)),
+        consumers.get(found.subscription_id, ()),
         _url(_lease(topic)),
     )
 
 
 def assignments(*, name: TopicName, subscription: str) -> Assignments:
-    """Tell who reads what of a subscription; raises TopicNotFound, InvalidName, SubscriptionNotFound."""
+    """Return a subscription's consumers and their segments.
+
+    Raises TopicNotFound, InvalidName or SubscriptionNotFound.
+    """
     _, found = _find(name, subscription)
     return Assignments(found, membership(subscription_id=found.subscription_id))
 

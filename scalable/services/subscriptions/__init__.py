@@ -1,0 +1,1 @@
+"""Subscriptions, cursors, backlogs and seeks."""

@@ -1,8 +1,6 @@
-"""The cursors of a subscription: one in each segment, or one for each of its entry buckets; all or none.
+"""Create, move and delete a subscription's cursors in the caller's transaction.
 
-A port outside the metadata database does not roll back with the caller's transaction: what was made or moved
-there is undone here when a later step fails. What a crash leaves behind belongs to a subscription that nobody
-can find, and is removed before a subscription of that name is made.
+A subscription has one cursor per segment, or one per entry bucket if it is key-shared.
 """
 
 from collections.abc import Mapping
@@ -16,33 +14,31 @@ from scalable.storage.registry import get_storage
 
 
 class Cursor(NamedTuple):
-    """One cursor in the data plane."""
-
     key: SegmentKey
     name: str
 
 
 class Move(NamedTuple):
-    """Where a cursor goes: to a position, or there by a skip, which keeps what is acknowledged behind it.
+    """A cursor move. By default it seeks to `position`, in either direction.
 
-    A skip is of so many messages, or (`skips` alone) of all below the position; never back from where the
-    cursor has come meanwhile.
+    `skip_count` skips that many messages instead. `forward_only` skips everything below `position`.
+    Neither moves the cursor backward or discards later acknowledgements.
     """
 
     position: int
-    skips: bool = False
-    skipped: int = 0
+    forward_only: bool = False
+    skip_count: int = 0
 
 
 def cursors_in(subscription: SubscriptionRecord, segment: Segment) -> list[Cursor]:
-    """Name the cursors that a subscription has in a segment, in the order of its entry buckets."""
+    """Return a subscription's cursors in a segment, in bucket order."""
     key = SegmentKey(subscription.incarnation, segment.segment_id)
     names = cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
     return [Cursor(key, name) for name in names]
 
 
-def cursors_of(subscription: SubscriptionRecord, layout: Layout) -> list[Cursor]:
-    """Name all cursors of a subscription, in the order in which all lock them."""
+def _all_cursors(subscription: SubscriptionRecord, layout: Layout) -> list[Cursor]:
+    """Return all cursors of a subscription, in lock order."""
     return [
         cursor
         for segment_id in sorted(layout.segments)
@@ -51,18 +47,19 @@ def cursors_of(subscription: SubscriptionRecord, layout: Layout) -> list[Cursor]
 
 
 def create_cursors(subscription: SubscriptionRecord, layout: Layout, positions: Mapping[int, int]) -> None:
-    """Make all cursors of a new subscription, at these positions by segment or at earliest, or none.
+    """Create a subscription's cursors. Segments missing from `positions` start at the earliest offset.
 
-    The caller holds the topic's lock. Raises SegmentStoreMissing.
+    The caller holds the topic lock.
+
+    Raises SegmentStoreMissing.
     """
-    for cursor in cursors_of(subscription, layout):
+    for cursor in _all_cursors(subscription, layout):
         position = positions.get(cursor.key.segment_id)
         get_storage().create_cursor(cursor.key, subscription=cursor.name, position=position)
 
 
 def delete_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
-    """Remove all cursors of a subscription; missing ones are fine."""
-    for cursor in cursors_of(subscription, layout):
+    for cursor in _all_cursors(subscription, layout):
         get_storage().delete_cursor(cursor.key, subscription=cursor.name)
 
 
@@ -73,9 +70,9 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
     """
     storage = get_storage()
     for cursor, move in sorted(moves.items()):
-        if move.skipped:
-            storage.skip(cursor.key, subscription=cursor.name, count=move.skipped)
-        elif move.skips:
+        if move.skip_count:
+            storage.skip(cursor.key, subscription=cursor.name, count=move.skip_count)
+        elif move.forward_only:
             storage.skip_to(cursor.key, subscription=cursor.name, position=move.position)
         else:
             storage.seek(cursor.key, subscription=cursor.name, position=move.position)

@@ -1,4 +1,4 @@
-"""Subscriptions: made with a cursor in every segment or not at all, listed, deleted, read."""
+"""Create, find and delete subscriptions, and verify segment ownership."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -25,8 +25,8 @@ from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.subscriptions.cursors import create_cursors, delete_cursors
-from scalable.services.subscriptions.positions import Start, extents_of, positions_of_start, require_reached
-from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_of
+from scalable.services.subscriptions.positions import Start, read_extents, resolve_start, validate_position
+from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
@@ -36,10 +36,11 @@ Owned = Mapping[BucketKey, Ownership]
 
 
 @dataclass(frozen=True, slots=True)
-class ReadingRight:
-    """A consumer's right to read a segment, and from where: the first offset that is not acknowledged.
+class ReadPosition:
+    """The first unacknowledged offset of a segment that a consumer owns.
 
-    Where keys are shared it is the right to one entry bucket, with what is acknowledged above the position.
+    For a key-shared subscription it covers one entry bucket, and includes the ranges acknowledged beyond
+    the position.
     """
 
     segment_id: int
@@ -59,42 +60,45 @@ def create_subscription(
     holds_pruning: bool = True,
     incarnation: int | None = None,
 ) -> SubscriptionRecord:
-    """Make a subscription with a cursor on every segment, or give the one that exists, which stays as it is.
+    """Create a subscription with cursors in every segment, or return the existing one unchanged.
 
-    Raises TopicNotFound, InvalidName, InvalidParameter (only STREAM shares keys), SubscriptionTypeMismatch;
-    TopicDeleted when the topic is not the `incarnation` that is meant; for positions that do not fit
-    SegmentNotFound, PositionInvalid.
+    If `incarnation` is set, the topic must match it.
+
+    Raises TopicNotFound, InvalidName, InvalidParameter, SubscriptionTypeMismatch, TopicDeleted,
+    SegmentNotFound or PositionInvalid.
     """
     validate_part(subscription, "subscription")
     if key_shared and kind is not SubscriptionType.STREAM:
         raise InvalidParameter(
-            parameter="keyShared", value=True, problem=f"a {kind.value} subscription shares no keys"
+            parameter="keyShared",
+            value=True,
+            problem=f"key sharing requires a STREAM subscription, not {kind.value}",
         )
-    found = metadata.find(_living(name, incarnation), subscription)
+    found = metadata.find(_resolve_incarnation(name, incarnation), subscription)
     if found is None:
         with transaction.atomic():
             topic = topics.lock(name)
-            _check_life(topic.incarnation, name, incarnation)
+            _check_incarnation(topic.incarnation, name, incarnation)
             found = _create(topic, subscription, kind, start, key_shared, holds_pruning)
     metadata.check_type(found, kind)
     return found
 
 
-def _living(name: TopicName, incarnation: int | None) -> int:
-    """Give the incarnation of a topic; raises TopicDeleted when another one is meant."""
-    found = metadata.incarnation_of(name)
-    _check_life(found, name, incarnation)
+def _resolve_incarnation(name: TopicName, incarnation: int | None) -> int:
+    """Return the topic's incarnation. Raises TopicDeleted if the caller expects another."""
+    found = metadata.get_incarnation(name)
+    _check_incarnation(found, name, incarnation)
     return found
 
 
-def _check_life(found: int, name: TopicName, incarnation: int | None) -> None:
+def _check_incarnation(found: int, name: TopicName, incarnation: int | None) -> None:
     if incarnation not in {None, found}:
         raise TopicDeleted(topic=str(name))
 
 
 def list_subscriptions(*, name: TopicName) -> list[SubscriptionRecord]:
-    """The subscriptions of a topic by name; raises TopicNotFound."""
-    return metadata.of_topic(metadata.incarnation_of(name))
+    """Return a topic's subscriptions, ordered by name. Raises TopicNotFound."""
+    return metadata.list_for_topic(metadata.get_incarnation(name))
 
 
 def find_subscription(
@@ -105,11 +109,11 @@ def find_subscription(
     incarnation: int | None = None,
     subscription_id: int | None = None,
 ) -> SubscriptionRecord:
-    """A subscription of this type.
+    """Return a subscription of the given type.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound (also for one of this name that is not the
-    `subscription_id` that is meant), SubscriptionTypeMismatch; TopicDeleted when the topic is not the
-    `incarnation` that is meant.
+    Pass `incarnation` and `subscription_id` to reject a topic or subscription that has been recreated.
+
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or TopicDeleted.
     """
     found = _find(name, subscription, incarnation, subscription_id)
     metadata.check_type(found, kind)
@@ -123,7 +127,7 @@ def find_assigned(
     incarnation: int | None = None,
     subscription_id: int | None = None,
 ) -> SubscriptionRecord:
-    """A subscription whose segments are assigned: STREAM or CHECKPOINT; raises as `find_subscription`."""
+    """Return a STREAM or CHECKPOINT subscription. Raises the same errors as `find_subscription`."""
     found = _find(name, subscription, incarnation, subscription_id)
     if found.type is not SubscriptionType.CHECKPOINT:
         metadata.check_type(found, SubscriptionType.STREAM)
@@ -134,18 +138,17 @@ def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionRecord:
     validate_part(subscription, "subscription")
-    found = metadata.find(_living(name, incarnation), subscription)
+    found = metadata.find(_resolve_incarnation(name, incarnation), subscription)
     if found is None or subscription_id not in {None, found.subscription_id}:
-        _living(name, incarnation)  # it may have gone with its topic, just now
+        _resolve_incarnation(name, incarnation)  # If the topic has just been deleted, report that instead.
         raise SubscriptionNotFound(subscription=subscription)
     return found
 
 
 def delete_subscription(*, name: TopicName, subscription: str) -> None:
-    """Delete a subscription with its cursors, which ends its consumers.
+    """Delete a subscription and its cursors, which disconnects its consumers.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound. Where cursors lie outside the metadata database,
-    they go after the commit: until then the subscription is whole.
+    Raises TopicNotFound, InvalidName or SubscriptionNotFound.
     """
     validate_part(subscription, "subscription")
     with transaction.atomic():
@@ -163,7 +166,7 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
         events.publish(events.AssignmentChanged(found.subscription_id, topic.incarnation))
 
 
-def reading_right(
+def verify_ownership(
     *,
     subscription: SubscriptionRecord,
     consumer: str,
@@ -171,11 +174,12 @@ def reading_right(
     generation: int,
     bucket: int = 0,
     begin_at: int | None = None,
-) -> ReadingRight:
-    """Check that the consumer owns the segment or bucket under this generation, and tell where it goes on.
+) -> ReadPosition:
+    """Verify that the consumer owns the segment or bucket at this generation, and return its position.
 
-    It may want to `begin_at` another place. Raises SegmentNotOwned, GenerationSuperseded, PositionInvalid
-    (that place lies behind the end), SegmentStoreMissing.
+    `begin_at`, the consumer's own start offset, must not be past the end of the segment.
+
+    Raises SegmentNotOwned, GenerationSuperseded, PositionInvalid or SegmentStoreMissing.
     """
     owned = metadata.ownership(subscription.subscription_id, BucketKey(segment_id, bucket))
     if owned is None or generation > owned.generation:
@@ -185,22 +189,22 @@ def reading_right(
             segment_id=segment_id, generation=generation, current_generation=owned.generation
         )
     key = SegmentKey(subscription.incarnation, segment_id)
-    cursor = get_storage().cursor(key, subscription=find_cursor_of(subscription, segment_id, bucket))
+    cursor = get_storage().cursor(key, subscription=find_cursor_name(subscription, segment_id, bucket))
     if owned.owner != consumer or cursor is None:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
     if begin_at is not None:
-        require_reached(key, begin_at)
+        validate_position(key, begin_at)
     bucket_range = find_bucket(subscription, segment_id, bucket)
     position = cursor.position
-    if subscription.type is SubscriptionType.CHECKPOINT:  # the last owner may have stopped further on
+    if subscription.type is SubscriptionType.CHECKPOINT:  # The previous owner may have read further.
         position = max(position, checkpoints.positions(subscription.subscription_id).get(segment_id, 0))
-    return ReadingRight(segment_id, generation, position, bucket_range, cursor.acknowledged)
+    return ReadPosition(segment_id, generation, position, bucket_range, cursor.acknowledged)
 
 
 def owned(*, subscription: SubscriptionRecord) -> Owned:
-    """Give the owners of a subscription's segments or buckets.
+    """Return the owners of a subscription's segments or buckets.
 
-    Raises SubscriptionNotFound for one that was deleted; the end of its topic is told otherwise.
+    Raises SubscriptionNotFound if the subscription was deleted but its topic still exists.
     """
     found = metadata.ownerships(subscription.subscription_id).owned
     if not found:
@@ -211,7 +215,7 @@ def owned(*, subscription: SubscriptionRecord) -> Owned:
 def lost_segments(
     owned: Owned, consumer: str, generations: Mapping[BucketKey, int]
 ) -> dict[BucketKey, GenerationSuperseded | SegmentNotOwned]:
-    """Of the segments or buckets that a consumer reads, those no longer its own, each with the reason."""
+    """Return an error for each segment or bucket in `generations` that the consumer has lost."""
     lost: dict[BucketKey, GenerationSuperseded | SegmentNotOwned] = {}
     for key, generation in generations.items():
         current, segment_id = owned.get(key), key.segment_id
@@ -239,7 +243,7 @@ def _create(
     key_shared: bool,
     holds_pruning: bool,
 ) -> SubscriptionRecord:
-    """Make it in the topic that is locked, unless another one did."""
+    """Create the subscription unless a concurrent request did. The caller holds the topic lock."""
     found = metadata.find(topic.incarnation, subscription)
     if found is None:
         found = metadata.insert(
@@ -255,4 +259,4 @@ def _create(
 
 
 def _positions(topic: TopicRecord, start: Start) -> dict[int, int]:
-    return {} if start == "earliest" else positions_of_start(topic, start, extents_of(topic))
+    return {} if start == "earliest" else resolve_start(topic, start, read_extents(topic))

@@ -1,4 +1,4 @@
-"""A look at the messages that a subscription would receive next; nothing is moved, and little is read."""
+"""Read a subscription's next messages without moving its cursors."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,20 +11,26 @@ from scalable.domain.subscriptions.backlog import next_messages
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.services.subscriptions.backlog import Look, SegmentBacklog, Standing, backlog_of, pending_in
+from scalable.services.subscriptions.backlog import (
+    AckState,
+    BatchScanner,
+    SegmentBacklog,
+    pending_in,
+    read_backlog,
+)
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_header
 
-LOOK_BYTES = 32 * 1024 * 1024
-"""How much is read at most, whatever is asked for."""
+MAX_SCAN_BYTES = 32 * 1024 * 1024
+"""The maximum number of bytes read for one request."""
 PAGE_BYTES = 256 * 1024
 VALUE_BYTES = 4_096
-"""How much of each value is given."""
+"""Longer values are truncated to this size."""
 
 
 class PeekedMessage(NamedTuple):
-    """A message and where it lies; a `deliver_at_ms` of 0 is unset."""
+    """A message and its position. `deliver_at_ms` is 0 if delivery is not delayed."""
 
     segment_id: int
     offset: int
@@ -34,60 +40,63 @@ class PeekedMessage(NamedTuple):
 
     @property
     def value(self) -> bytes:
-        """Give the beginning of the value."""
+        """The value, truncated to VALUE_BYTES."""
         return self.record.value[:VALUE_BYTES]
 
     @property
     def size_bytes(self) -> int:
-        """Give the length of the whole value."""
+        """The size of the value before truncation."""
         return len(self.record.value)
 
     @property
     def truncated(self) -> bool:
-        """Tell whether there is more of the value."""
         return self.size_bytes > VALUE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
-class Peeked:
-    """The next messages; not `complete` when the look ended before it had found as many as there are."""
+class PeekResult:
+    """The next messages. `complete` is False if the scan limit or a corrupt batch left some out."""
 
     messages: tuple[PeekedMessage, ...]
     complete: bool
 
 
-def peek(*, name: TopicName, subscription: str, count: int) -> Peeked:
-    """Give the next `count` messages, ancestors first, with those that are out for delivery.
+def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
+    """Return the next `count` unacknowledged messages, ancestors first, including those in flight.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound.
+    Raises TopicNotFound, InvalidName or SubscriptionNotFound.
     """
     validate_part(subscription, "subscription")
     topic = topics.read(name)
     found = metadata.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
-    backlog = backlog_of(found, topic.layout)
-    wanted = next_messages(topic.layout, backlog.pending, count)
-    look = Look(LOOK_BYTES, page_bytes=PAGE_BYTES, page_batches=max(wanted.values(), default=1))
+    backlog = read_backlog(found, topic.layout)
+    counts = next_messages(topic.layout, backlog.pending, count)
+    scanner = BatchScanner(
+        MAX_SCAN_BYTES, page_bytes=PAGE_BYTES, page_batches=max(counts.values(), default=1)
+    )
     messages = [
         message
-        for segment_id, share in wanted.items()
-        for message in islice(_messages(found, backlog.segments[segment_id], look), share)
+        for segment_id, share in counts.items()
+        for message in islice(_messages(found, backlog.segments[segment_id], scanner), share)
     ]
-    return Peeked(tuple(messages), complete=len(messages) >= sum(wanted.values()))
+    return PeekResult(tuple(messages), complete=len(messages) >= sum(counts.values()))
 
 
-def _messages(subscription: SubscriptionRecord, one: SegmentBacklog, look: Look) -> Iterator[PeekedMessage]:
-    key = SegmentKey(subscription.incarnation, one.segment.segment_id)
-    standings = one.standings or (Standing(one.position),)
-    for begin, end in _gaps(key, subscription, one):
-        for batch in look.batches(key, begin, before=end):
+def _messages(
+    subscription: SubscriptionRecord, backlog: SegmentBacklog, scanner: BatchScanner
+) -> Iterator[PeekedMessage]:
+    key = SegmentKey(subscription.incarnation, backlog.segment.segment_id)
+    ack_states = backlog.ack_states or (AckState(backlog.position),)
+    for begin, end in _gaps(key, subscription, backlog):
+        for batch in scanner.batches(key, begin, before=end):
             found = [
                 (offset, record)
-                for offset, record in pending_in(batch, one.segment, standings)
+                for offset, record in pending_in(batch, backlog.segment, ack_states)
                 if record is not None and begin <= offset < end
             ]
-            if found:  # else even the header may be one that nobody can read
+            if found:  # A batch without readable records may also have a corrupt header.
                 header = decode_header(batch.payload)
                 for offset, record in found:
                     yield PeekedMessage(
@@ -96,15 +105,15 @@ def _messages(subscription: SubscriptionRecord, one: SegmentBacklog, look: Look)
 
 
 def _gaps(
-    key: SegmentKey, subscription: SubscriptionRecord, one: SegmentBacklog
+    key: SegmentKey, subscription: SubscriptionRecord, backlog: SegmentBacklog
 ) -> Sequence[tuple[int, int]]:
-    """Give the ranges of offsets that are not acknowledged one by one."""
+    """Return the offset ranges between individually acknowledged messages."""
     state = None
-    if one.cursors[0].acknowledged and len(one.cursors) == 1:
+    if backlog.cursors[0].acknowledged and len(backlog.cursors) == 1:
         state = get_storage().cursor(key, subscription=subscription.name)
-    begin, gaps = one.position, []
-    for first, behind in () if state is None else sorted(state.acknowledged):
+    begin, gaps = backlog.position, []
+    for first, end in () if state is None else sorted(state.acknowledged):
         if first > begin:
             gaps.append((begin, first))
-        begin = max(begin, behind)
-    return [*gaps, (begin, one.end_offset)]
+        begin = max(begin, end)
+    return [*gaps, (begin, backlog.end_offset)]

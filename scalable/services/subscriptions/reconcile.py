@@ -31,7 +31,7 @@ from scalable.metadata.subscriptions.subscriptions import Ownerships, Subscripti
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
-SETTLED_TOGETHER = 200
+RECONCILE_BATCH_SIZE = 200
 """Subscriptions per transaction. Their consumers cannot join or leave until it commits."""
 OVERDUE_LIMIT = 100
 UNDRAINED_LIMIT = 50
@@ -45,9 +45,9 @@ GENERATIONS_PER_SUBSCRIPTION = 2**20
 def reconcile_subscriptions(*, topic_id: int) -> None:
     """Reconcile a topic's STREAM and CHECKPOINT subscriptions. A deleted topic is ignored."""
     keys = metadata.list_assignable_ids(topic_id)
-    for start in range(0, len(keys), SETTLED_TOGETHER):
+    for start in range(0, len(keys), RECONCILE_BATCH_SIZE):
         with transaction.atomic():
-            _reconcile_all(metadata.lock_many(keys[start : start + SETTLED_TOGETHER]))
+            _reconcile_all(metadata.lock_many(keys[start : start + RECONCILE_BATCH_SIZE]))
 
 
 def reconcile_subscription(*, subscription_id: int) -> bool:
@@ -128,7 +128,7 @@ def reconcile_locked(subscription: SubscriptionRecord, *, ended: Collection[int]
     """
     state = _TopicState([subscription])
     current = state.current(subscription)
-    return write_all(
+    return apply_plans(
         [_plan_assignment(state, subscription, current, current.owned, current.drained.union(ended))]
     )
 
@@ -151,7 +151,9 @@ def reconcile_after_seek(
         key: ownership.after_seek() if key.segment_id in moved else ownership
         for key, ownership in current.owned.items()
     }
-    write_all([_plan_assignment(state, subscription, current, owned, (current.drained - moved).union(ended))])
+    apply_plans(
+        [_plan_assignment(state, subscription, current, owned, (current.drained - moved).union(ended))]
+    )
 
 
 def unowned(subscription: SubscriptionRecord) -> Ownership:
@@ -206,7 +208,7 @@ class _TopicState:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class AssignmentPlan:
     """The new owners and drained segments of a subscription. `current` is the stored state."""
 
     subscription: SubscriptionRecord
@@ -230,7 +232,7 @@ class Outcome:
         current = self.current.owned
         raised = sorted(key for key in changed if changed[key].generation > current[key].generation)
         cursors = {
-            segment_id: cursors_of(self.subscription, self.layout.get(segment_id))
+            segment_id: list_cursor_names(self.subscription, self.layout.get(segment_id))
             for segment_id in {key.segment_id for key in raised}
         }
         return [
@@ -246,7 +248,7 @@ def _reconcile_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
     for subscription in subscriptions:
         current = state.current(subscription)
         plans.append(_plan_assignment(state, subscription, current, current.owned, current.drained))
-    return write_all(plans)
+    return apply_plans(plans)
 
 
 def _plan_assignment(
@@ -255,7 +257,7 @@ def _plan_assignment(
     current: Ownerships,
     owned: Mapping[BucketKey, Ownership],
     drained: frozenset[int],
-) -> Outcome:
+) -> AssignmentPlan:
     layout = state.layout
     drained = _with_newly_drained(state, subscription, drained)
     keys = assignment_units(layout, assignable(layout, drained), key_shared=subscription.key_shared)
@@ -269,10 +271,10 @@ def _plan_assignment(
         now_ms=state.now_ms,
         hand_over_ms=round(settings.SCALABLE_HANDOVER_SECONDS * 1000),
     )
-    return Outcome(subscription, layout, current, after, drained)
+    return AssignmentPlan(subscription, layout, current, after, drained)
 
 
-def write_all(plans: Sequence[Outcome]) -> bool:
+def apply_plans(plans: Sequence[AssignmentPlan]) -> bool:
     """Store changed assignments, fence the previous owners and return whether anything changed.
 
     The subscriptions must be locked and belong to one topic.
@@ -294,12 +296,12 @@ def write_all(plans: Sequence[Outcome]) -> bool:
     return True
 
 
-def cursors_of(subscription: SubscriptionRecord, segment: Segment) -> list[str]:
+def list_cursor_names(subscription: SubscriptionRecord, segment: Segment) -> list[str]:
     """Return a subscription's cursor names in a segment, in bucket order."""
     return cursor_names(subscription.name, subscription.key_shared, segment.entry_bucket_splits)
 
 
-def find_cursor_of(subscription: SubscriptionRecord, segment_id: int, bucket: int) -> str:
+def find_cursor_name(subscription: SubscriptionRecord, segment_id: int, bucket: int) -> str:
     """Return the cursor name for a segment or bucket. Raises SegmentNotOwned."""
     return cursor_name(subscription.name, find_bucket(subscription, segment_id, bucket))
 

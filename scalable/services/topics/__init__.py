@@ -1,0 +1,1 @@
+"""Topic and namespace lifecycle and watches."""

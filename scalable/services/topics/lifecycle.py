@@ -1,4 +1,4 @@
-"""Topics: create, read, list, delete, and their auto-scale policies."""
+"""Create, read and delete topics, and change their properties and autoscale policies."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +16,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.topics import operations, summaries
 from scalable.metadata.topics import topics as metadata
-from scalable.metadata.topics.summaries import Page, TopicFigures, Wanted
+from scalable.metadata.topics.summaries import Page, TopicFilter, TopicSummaryRecord
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
@@ -26,9 +26,9 @@ from scalable.storage.registry import get_storage
 
 __all__ = [
     "Page",
-    "TopicFigures",
+    "TopicFilter",
     "TopicRecord",
-    "Wanted",
+    "TopicSummaryRecord",
     "create_topic",
     "delete_topic",
     "effective_policy",
@@ -50,11 +50,9 @@ def create_topic(
     properties: Mapping[str, str] | None = None,
     actor: str,
 ) -> TopicRecord:
-    """Create a topic whose first segments divide the hash space evenly.
+    """Create a topic whose initial segments divide the hash space evenly.
 
-    Raises NamespaceNotFound, NamespaceDeleting, TopicExists, InvalidInitialSegments. With a port outside
-    the metadata database the topic exists from the moment its row does: if making its stores fails,
-    `heal_topic` makes the rest.
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists or InvalidInitialSegments.
     """
     with transaction.atomic():
         now = database_now()
@@ -74,9 +72,9 @@ def create_topic(
 
 
 def ensure_topic(*, name: TopicName, actor: str) -> int:
-    """Make a topic with one segment unless it exists, and give its incarnation.
+    """Return a topic's incarnation, creating the topic with one segment if necessary.
 
-    Raises TopicNotFound when it is gone again; NamespaceNotFound, NamespaceDeleting.
+    Raises TopicNotFound, NamespaceNotFound or NamespaceDeleting.
     """
     try:
         return create_topic(name=name, actor=actor).incarnation
@@ -85,7 +83,7 @@ def ensure_topic(*, name: TopicName, actor: str) -> int:
 
 
 def get_topic(*, name: TopicName) -> TopicRecord:
-    """Read a topic with its layout; raises TopicNotFound."""
+    """Return a topic and its layout. Raises TopicNotFound."""
     return metadata.read(name)
 
 
@@ -97,7 +95,7 @@ def list_topics(
     limit: int,
     offset: int = 0,
 ) -> tuple[list[TopicName], int]:
-    """Give a page of a namespace's topics by name, and how many there are with exactly these properties.
+    """Return a page of the topic names whose properties match all filters, and their total.
 
     Raises NamespaceNotFound.
     """
@@ -106,17 +104,14 @@ def list_topics(
     )
 
 
-def list_summaries(*, tenant: str, namespace: str, wanted: Wanted, limit: int, offset: int = 0) -> Page:
-    """Give a page of a namespace's topics with their figures, and how many match.
-
-    Raises NamespaceNotFound.
-    """
-    return summaries.page(tenant=tenant, namespace=namespace, wanted=wanted, limit=limit, offset=offset)
+def list_summaries(*, tenant: str, namespace: str, wanted: TopicFilter, limit: int, offset: int = 0) -> Page:
+    """Return a page of topic summaries and the number of matches. Raises NamespaceNotFound."""
+    return summaries.page(tenant=tenant, namespace=namespace, criteria=wanted, limit=limit, offset=offset)
 
 
-def incarnation_of(*, name: TopicName) -> int:
-    """Give the present life of a topic's name; raises TopicNotFound."""
-    return subscriptions.incarnation_of(name)
+def get_incarnation(*, name: TopicName) -> int:
+    """Return a topic's current incarnation. Raises TopicNotFound."""
+    return subscriptions.get_incarnation(name)
 
 
 def delete_topic(
@@ -127,17 +122,17 @@ def delete_topic(
     incarnation: int | None = None,
     actor: str,
 ) -> None:
-    """Delete a topic with its messages; raises TopicNotFound, SegmentsProtected, EpochMismatch.
+    """Delete a topic and its messages.
 
-    Unless forced it raises SegmentClaimed while an operation is under way. With an incarnation it deletes
-    only that life of the name; raises TopicDeleted when another one has it now.
+    An unfinished operation blocks the deletion unless `force` is set. If `incarnation` is set, the topic
+    must match it. The stores are deleted in batches after the commit, and `sweep_stores` finishes that
+    after a crash.
 
-    The metadata goes first. A store that a crash leaves behind, or that a driver of a forcibly deleted
-    operation still makes, is an orphan for the sweep.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentClaimed or TopicDeleted.
     """
     with transaction.atomic():
         topic = metadata.lock_to_delete(name)
-        if name == SAMPLES_TOPIC:  # it is made with the database, and the load pipeline has no other
+        if name == SAMPLES_TOPIC:  # The load pipeline needs this topic, and only a migration creates it.
             raise SegmentsProtected(topic=str(name))
         if incarnation not in {None, topic.incarnation}:
             raise TopicDeleted(topic=str(name))
@@ -148,7 +143,7 @@ def delete_topic(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
         metadata.delete(topic.incarnation)
-        grants.forget(scope=Scope(name.tenant, name.namespace, name.name))
+        grants.delete_within(scope=Scope(name.tenant, name.namespace, name.name))
         audit_log.record(
             "topic.delete",
             name,
@@ -164,7 +159,7 @@ def delete_topic(
 def set_properties(
     *, name: TopicName, properties: Mapping[str, str], expected_epoch: int | None = None, actor: str
 ) -> None:
-    """Replace all properties of a topic; raises TopicNotFound, EpochMismatch."""
+    """Replace all properties of a topic. Raises TopicNotFound or EpochMismatch."""
     with transaction.atomic():
         topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
@@ -179,10 +174,9 @@ def set_properties(
 def set_auto_scale_policy(
     *, name: TopicName, override: object, expected_epoch: int | None = None, actor: str
 ) -> None:
-    """Replace a topic's policy override, a JSON object of policy fields; all else stays as it is.
+    """Replace a topic's policy override, a JSON object of policy fields.
 
-    Raises TopicNotFound, EpochMismatch, UnknownField, MalformedPolicy, and PolicyInvalid for what contradicts
-    itself once resolved.
+    Raises TopicNotFound, EpochMismatch, UnknownField, MalformedPolicy or PolicyInvalid.
     """
     parsed = parse_override(override)
     with transaction.atomic():
@@ -194,7 +188,7 @@ def set_auto_scale_policy(
 
 
 def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = None, actor: str) -> None:
-    """Drop a topic's policy override, so that it inherits every field; raises TopicNotFound, EpochMismatch."""
+    """Remove a topic's policy override. Raises TopicNotFound or EpochMismatch."""
     with transaction.atomic():
         topic = metadata.lock(name)
         topic.check_epoch(expected_epoch)
@@ -204,16 +198,16 @@ def remove_auto_scale_policy(*, name: TopicName, expected_epoch: int | None = No
 
 def _write_policy(topic: TopicRecord, override: dict[str, Any] | None) -> None:
     metadata.write_auto_scale_policy(topic.incarnation, override)
-    revision = metadata.raise_revision(topic.incarnation)
+    revision = metadata.increment_revision(topic.incarnation)
     events.publish(events.TopicChanged(topic.incarnation, str(topic.name), revision))
 
 
 def get_auto_scale_policy(*, name: TopicName) -> dict[str, Any] | None:
-    """Give a topic's own policy override, or None; raises TopicNotFound."""
+    """Return a topic's policy override, or None. Raises TopicNotFound."""
     return metadata.read(name).auto_scale_policy
 
 
 def effective_policy(*, name: TopicName) -> EffectivePolicy:
-    """Resolve a topic's policy over its namespace's and the defaults, with sources; raises TopicNotFound."""
+    """Return a topic's effective policy and the source of each field. Raises TopicNotFound."""
     topic = metadata.read(name)
     return resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)

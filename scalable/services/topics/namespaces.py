@@ -1,4 +1,4 @@
-"""Namespaces: made, and deleted topic by topic, by whoever comes after a process that died over it."""
+"""Create and delete namespaces. Deletion proceeds topic by topic and resumes after a crash."""
 
 import logging
 from contextlib import suppress
@@ -33,21 +33,21 @@ SWEEPER = "namespace deletion"
 TOPICS_PER_CALL = 1_000
 TOPICS_PER_PAGE = 100
 SECONDS_PER_CALL = 15.0
-"""Less than clients wait for an answer; topics of a busy database take long."""
+"""The time limit for one deletion call. It is shorter than the clients' request timeout."""
 NAMESPACES_PER_SWEEP = 10
 
 
 def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
-    """Make a namespace; one that exists stays as it is.
+    """Create a namespace if it does not exist.
 
-    Raises InvalidName, NamespaceProtected, TenantNotFound, NamespaceDeleting.
+    Raises InvalidName, NamespaceProtected, TenantNotFound or NamespaceDeleting.
     """
     validate_part(tenant, "tenant")
     validate_part(namespace, "namespace")
     if tenant == SYSTEM_TENANT:
         raise NamespaceProtected(namespace=f"{tenant}/{namespace}")
     with transaction.atomic():
-        tenants.hold(tenant)
+        tenants.prevent_deletion(tenant)
         found, is_new = metadata.insert(tenant, namespace)
         if is_new:
             audit_log.record("namespace.create", found, actor=actor)
@@ -56,11 +56,12 @@ def create_namespace(*, tenant: str, namespace: str, actor: str) -> None:
 
 
 def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor: str) -> bool:
-    """Delete a namespace, with its topics if forced, and tell whether that is finished.
+    """Start or continue deleting a namespace, and return whether the deletion is complete.
 
-    No topic is made in it from now on. A call deletes a bounded number of topics; the next one, or the
-    sweep, goes on. Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, and TopicsDisabled for
-    topics while they are.
+    `force` is required if it has topics. The namespace rejects new topics from now on. Each call deletes a
+    bounded number, and `finish_deletions` deletes the rest.
+
+    Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty or TopicsDisabled.
     """
     with transaction.atomic():
         found = metadata.lock(tenant, namespace)
@@ -78,28 +79,28 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
 
 
 def finish_deletions() -> list[str]:
-    """Go on with the deletions of namespaces that somebody began, and name those that are finished."""
+    """Continue unfinished deletions and return the namespaces that are now deleted."""
     finished = []
     for namespace in metadata.deleting(limit=NAMESPACES_PER_SWEEP):
         try:
             if _delete_topics(namespace, SWEEPER):
                 finished.append(str(namespace))
         except Exception:
-            logger.exception("The deletion of %s stopped", namespace)
+            logger.exception("Could not delete namespace %s; the next sweep will retry", namespace)
     return finished
 
 
 def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
-    """Delete as many topics as there is time for, one at least; True when the namespace is gone, too."""
-    ends_at = monotonic() + SECONDS_PER_CALL
+    """Delete topics until a per-call limit is reached. Return True once the namespace is deleted."""
+    deadline = monotonic() + SECONDS_PER_CALL
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
-        found = metadata.some_topics(namespace, limit=TOPICS_PER_PAGE)
+        found = metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
         if not found:
             return _delete_row(namespace)
         for name, incarnation in found:
-            with suppress(TopicNotFound, TopicDeleted):  # another deletes as well, and its name may be anew
+            with suppress(TopicNotFound, TopicDeleted):  # Another process may have deleted the topic.
                 delete_topic(name=name, incarnation=incarnation, force=True, actor=actor)
-            if monotonic() >= ends_at:
+            if monotonic() >= deadline:
                 return False
     return False
 
@@ -112,6 +113,6 @@ def _delete_row(namespace: NamespaceRecord) -> bool:
             return True
         if found.namespace_id == namespace.namespace_id:
             metadata.delete(found.namespace_id)
-            grants.forget(scope=Scope(namespace.tenant, namespace.name))
+            grants.delete_within(scope=Scope(namespace.tenant, namespace.name))
             events.publish(events.NamespaceChanged(namespace.tenant, namespace.name))
         return True

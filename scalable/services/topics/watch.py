@@ -1,9 +1,7 @@
-"""What watchers of a topic see (PIP-468, DAG Watch Sessions): one state of it, and the frames that tell it.
+"""Read the state for topic watches (PIP-468, DAG Watch Sessions) and namespace watches (PR-25648).
 
-A state is read in one snapshot of the database. From two states follow the frames: a snapshot tells one
-whole, a delta what differs. Watchers that asked for the layout alone are told only what concerns the layout.
-
-What watchers of a namespace see (PR-25648): the list of its topics, and what became of it since.
+A topic watcher receives a snapshot of the topology followed by deltas. A namespace watcher receives the
+list of topics followed by changes to it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,14 +25,16 @@ from scalable.services.policies.autoscale import resolve
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
-LOOK_UP = "look-up"
+__all__ = ["Change", "Changes", "Position", "TopicList", "changes_since", "topic_list", "trim_changes"]
+
+LOOKUP_ACTOR = "lookup"
 RECENT_OPERATIONS = 20
 CHILDREN_SHOWN = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """All that a watcher sees of a topic; `detail` is None for those who watch the layout alone."""
+    """A consistent view of a topic. `detail` is None for layout-only watchers."""
 
     topic: str
     incarnation: int
@@ -48,36 +48,39 @@ class Topology:
 
     @property
     def controller_url_tls(self) -> str | None:
-        """The leader's address once more, if it is an encrypted one."""
+        """The leader's URL if it uses TLS, otherwise None."""
         url = self.controller_url
         return url if url and url.startswith("https://") else None
 
-    def looks_like(self, other: "Topology") -> bool:
-        """Tell whether a watcher need not hear of the other: nothing differs but counters."""
+    def is_equivalent(self, other: "Topology") -> bool:
+        """Return whether the states differ only in counters, so that watchers need no update."""
         return self == replace(other, revision=self.revision, next_segment_id=self.next_segment_id)
 
 
 def find_incarnation(*, name: TopicName) -> int:
-    """The present life of a topic's name, begun here if topics are made on demand; raises TopicNotFound."""
-    incarnation = metadata.incarnation_of(name)
+    """Return a topic's incarnation, creating the topic if auto-creation is enabled.
+
+    Raises TopicNotFound.
+    """
+    incarnation = metadata.find_incarnation(name)
     if incarnation is not None:
         return incarnation
     may_create = settings.SCALABLE_AUTO_CREATE_TOPICS and not settings.SCALABLE_READ_ONLY
     if may_create and name.tenant != UNSAMPLED_TENANT:
-        return ensure_topic(name=name, actor=LOOK_UP)
+        return ensure_topic(name=name, actor=LOOKUP_ACTOR)
     raise TopicNotFound(topic=str(name))
 
 
 def topology(*, incarnation: int, detail: bool = False, known: Topology | None = None) -> Topology | None:
-    """The state of a topic now, or None once it is deleted.
+    """Return a topic's current state, or None if it was deleted.
 
-    `known` is an earlier state, of which only what changed since is read again.
+    Pass an earlier state as `known` to read only the changes since then.
     """
     if known is not None and not detail:
         head = _read_head(incarnation)
         if head is not None and head.epoch == known.epoch:
             return _state(incarnation, head, known.segments, None)
-    with metadata.one_snapshot():
+    with metadata.consistent_snapshot():
         head = _read_head(incarnation)
         if head is None:
             return None
@@ -86,7 +89,7 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
 
 
 def snapshot(state: Topology, *, session_id: str = "") -> Snapshot:
-    """The frame that tells a state whole."""
+    """Build the frame that contains the full state."""
     return Snapshot(
         session_id=session_id,
         topic=state.topic,
@@ -103,12 +106,12 @@ def snapshot(state: Topology, *, session_id: str = "") -> Snapshot:
 
 
 def delta(before: Topology, after: Topology, *, session_id: str = "") -> Delta:
-    """The frame that makes a watcher who holds `before` hold `after`; both are of one incarnation."""
-    held = before.segments
+    """Build the frame that turns `before` into `after`. Both must have the same incarnation."""
+    previous = before.segments
     changed = [
         segment
         for key, segment in after.segments.items()
-        if held.get(key) is not segment and held.get(key) != segment  # most are the very same object
+        if previous.get(key) is not segment and previous.get(key) != segment  # Identity is the fast path.
     ]
     return Delta(
         session_id=session_id,
@@ -127,7 +130,7 @@ def delta(before: Topology, after: Topology, *, session_id: str = "") -> Delta:
 
 
 def segment_frame(segment: Segment, *, node_url: str) -> SegmentFrame:
-    """A segment by Pulsar's field names, with the node that serves it while it is active."""
+    """Serialize a segment with Pulsar's field names. Only active segments have a node URL."""
     return SegmentFrame(
         segmentId=segment.segment_id,
         start=segment.hash_range.start,
@@ -170,13 +173,13 @@ def _segments(incarnation: int, head: TopicHead, known: Topology | None) -> Mapp
     if known is not None:
         changed = _frames(metadata.read_segments(incarnation, since_epoch=known.epoch))
         segments = {**known.segments, **changed}
-        if len(segments) == head.segment_count:  # else some were pruned, and their children changed too
+        if len(segments) == head.segment_count:  # Pruning changes the count and needs a full read.
             return segments
     return _frames(metadata.read_segments(incarnation))
 
 
 def _frames(segments: Iterable[Segment]) -> dict[int, SegmentFrame]:
-    # Every node serves every segment of a data plane that lives in the database; the nearest is this one.
+    # Every node can serve every segment, so advertise this one.
     url = settings.SCALABLE_NODE_URL
     return {segment.segment_id: segment_frame(segment, node_url=url) for segment in segments}
 
@@ -192,7 +195,7 @@ def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
     newest_operations = operations.newest(head.name, limit=RECENT_OPERATIONS, unfinished_only=False)
     newest_decisions = decisions.newest(head.name, limit=1)
     return TopicDetail(
-        operations=[_short(operation) for operation in newest_operations],
+        operations=[_summarize(operation) for operation in newest_operations],
         decision=newest_decisions[0].to_json() if newest_decisions else None,
         loads=rates["segments"],
         loadKnown=rates["known"],
@@ -200,17 +203,14 @@ def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
     )
 
 
-def _short(operation: OperationRecord) -> dict[str, object]:
-    """An operation for a frame, which must stay small: of a very wide split only the first children."""
+def _summarize(operation: OperationRecord) -> dict[str, object]:
+    """Serialize an operation, truncating its list of children to keep the frame small."""
     body = operation.to_json()
     return {**body, "plan": {**body["plan"], "children": body["plan"]["children"][:CHILDREN_SHOWN]}}
 
 
-__all__ = ["Change", "Changes", "Position", "TopicList", "changes_since", "topic_list", "trim_changes"]
-
-
 def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> TopicList:
-    """The topics of a namespace that have all of these properties; raises NamespaceNotFound."""
+    """Return the namespace's topics whose properties match all filters. Raises NamespaceNotFound."""
     found = metadata.read_list(tenant=tenant, namespace=namespace, filters=filters)
     if found is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
@@ -218,10 +218,10 @@ def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> To
 
 
 def changes_since(*, position: Position) -> Changes | None:
-    """What changed in a namespace since an earlier look; None when the list must be read again."""
+    """Return a namespace's changes since `position`, or None if the caller must reload the list."""
     return metadata.read_changes(position)
 
 
 def trim_changes() -> int:
-    """Forget changes that every watcher has seen long ago, a bounded number of them, and count them."""
+    """Delete one batch of expired change records and return the number deleted."""
     return metadata.trim_changes()

@@ -1,4 +1,4 @@
-"""Data planes inside the metadata database and outside it; somebody else's transaction."""
+"""Fixtures for service tests."""
 
 from collections.abc import Callable, Iterator
 
@@ -16,7 +16,7 @@ def storage() -> SegmentStorage:
 
 @pytest.fixture
 def second_connection(transactional_db: None) -> Iterator[Callable[[str], None]]:
-    """A connection of somebody else, with a transaction open."""
+    """Return a function that runs SQL in an open transaction on another connection."""
     other = connection.copy()
     other.set_autocommit(False)
 

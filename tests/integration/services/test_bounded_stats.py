@@ -1,4 +1,4 @@
-"""Statistics and previews of a topic cost the same number of statements, however large it is."""
+"""Stats and previews use a constant number of queries, regardless of topic size."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db
 
 
 class _Counted(PostgresStorage):
-    """Counts the statements of the data plane, which Django does not see."""
+    """Counts storage queries, which bypass Django's query log."""
 
     statements = 0
 
@@ -33,7 +33,7 @@ class _Counted(PostgresStorage):
         return super()._execute(statement, values)
 
 
-def _preview_of_a_time(name: TopicName) -> object:
+def _preview_seek(name: TopicName) -> object:
     return seek.seek(name=name, subscription="s0", start=AtTime(time.time_ns() // 1_000_000), preview=True)
 
 
@@ -41,13 +41,13 @@ CALLS: dict[str, Callable[[TopicName], object]] = {
     "stats": lambda name: subscription_stats.topic_stats(name=name),
     "subscription": lambda name: subscription_stats.subscription_stats(name=name, subscription="s0"),
     "assignments": lambda name: subscription_stats.assignments(name=name, subscription="s0"),
-    "seek": _preview_of_a_time,
+    "seek": _preview_seek,
     "clear": lambda name: seek.clear_backlog(name=name, subscription="s0", preview=True),
 }
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_the_number_of_statements_does_not_grow(call: str) -> None:
+def test_query_count_is_constant(call: str) -> None:
     costs = []
     for segments, subscriptions, messages in ((1, 1, 1), (40, 6, 5)):
         with override_storage(_Counted()) as storage:
@@ -65,9 +65,7 @@ def test_the_number_of_statements_does_not_grow(call: str) -> None:
 
 
 @pytest.mark.parametrize(("sealed", "reads"), [(0, 0), (1, 1), (6, 1)])
-def test_what_is_acknowledged_is_read_at_once_and_only_where_something_is_sealed(
-    sealed: int, reads: int
-) -> None:
+def test_reconciliation_reads_cursors_once_and_only_if_needed(sealed: int, reads: int) -> None:
     with override_storage(_Counted()) as storage:
         assert isinstance(storage, _Counted)
         topic = make_topic("settled", segments=8)

@@ -1,4 +1,4 @@
-"""Batch jobs as rows: one of a kind, one that runs, progress, cancelling, lost runners, bounded history."""
+"""Queueing, leases, cancellation and results of batch jobs."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -28,7 +28,7 @@ from scalable.models.jobs import SparkJob
 from scalable.replay.run import RULES
 from scalable.services import jobs
 from scalable.services.audit import log as audit_log
-from scalable.services.jobs import Go
+from scalable.services.jobs import JobAction
 from tests.support.topology import ACTOR
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -36,45 +36,42 @@ pytestmark = pytest.mark.django_db(transaction=True)
 TODAY = datetime.now(UTC).date()
 YESTERDAY = str(TODAY - timedelta(days=1))
 AHEAD = str(TODAY + timedelta(days=2))
-"""A day that has not begun, even when midnight passes meanwhile."""
+"""A date that stays in the future even if the test runs past midnight."""
 REPORT, COMPACT, REPLAY = JobKind.DAILY_REPORT, JobKind.COMPACT, JobKind.POLICY_REPLAY
 
 
 def start(kind: JobKind = COMPACT, **options: Any) -> JobRecord:
-    """Ask for a job."""
     return jobs.start_job(kind=kind, options=options, actor=ACTOR)
 
 
 def claim(job: JobRecord, runner: str = "a") -> JobRecord | None:
-    """Take a job."""
     return jobs.claim_job(job_id=job.job_id, runner=runner)
 
 
-def state_of(job: JobRecord) -> JobState:
+def read_state(job: JobRecord) -> JobState:
     return jobs.get_job(job_id=job.job_id).state
 
 
 NO_COUNTS = Counts()
 
 
-def report(job: JobRecord, runner: str = "a", counts: Counts = NO_COUNTS) -> Go:
+def report(job: JobRecord, runner: str = "a", counts: Counts = NO_COUNTS) -> JobAction:
     return jobs.report_job(job_id=job.job_id, runner=runner, counts=counts)
 
 
-def silence(job: JobRecord) -> None:
-    """Let the runner have been silent for longer than it may."""
+def expire_lease(job: JobRecord) -> None:
     SparkJob.objects.filter(pk=job.job_id).update(
         seen_at=F("seen_at") - timedelta(seconds=jobs.LEASE_SECONDS)
     )
 
 
-def test_a_job_is_done_by_one_runner_and_its_row_tells_all_of_it() -> None:
+def test_one_worker_runs_job_and_records_its_result() -> None:
     job = start(REPORT, day=YESTERDAY, namespace="public/default")
     assert (job.state, job.actor, job.options["day"]) == (JobState.QUEUED, ACTOR, YESTERDAY)
     assert claim(job) is not None
     assert claim(job, "b") is None
-    assert report(job, counts=Counts(1, 2, 3, 4)) is Go.ON
-    assert report(job, "b") is Go.AWAY
+    assert report(job, counts=Counts(1, 2, 3, 4)) is JobAction.CONTINUE
+    assert report(job, "b") is JobAction.ABANDON
     assert not jobs.end_job(job_id=job.job_id, runner="b", state=JobState.FAILED)
     assert jobs.end_job(job_id=job.job_id, runner="a", state=JobState.SUCCEEDED, result={"topics": 1})
     done = jobs.get_job(job_id=job.job_id)
@@ -86,25 +83,25 @@ def test_a_job_is_done_by_one_runner_and_its_row_tells_all_of_it() -> None:
     assert (event.actor, event.target) == (ACTOR, f"job://daily_report/{job.job_id}")
 
 
-def test_one_of_a_kind_is_unfinished_and_one_of_all_runs() -> None:
+def test_one_job_per_kind_is_queued_and_one_runs() -> None:
     first, other = start(COMPACT), start(REPORT)
     with pytest.raises(JobBusy) as busy:
         start(COMPACT)
     assert busy.value.fields["job_id"] == first.job_id
     assert claim(first) is not None
     assert claim(other, "b") is None
-    heard: list[Event] = []
-    events.listen(heard.append)
+    published: list[Event] = []
+    events.add_listener(published.append)
     try:
         jobs.end_job(job_id=first.job_id, runner="a", state=JobState.FAILED, error="no")
     finally:
-        events.silence(heard.append)
-    assert heard == [JobRequested(other.job_id)]
+        events.remove_listener(published.append)
+    assert published == [JobRequested(other.job_id)]
     assert claim(other, "b") is not None
     assert start(COMPACT).state is JobState.QUEUED
 
 
-def test_the_database_keeps_the_locks_by_itself() -> None:
+def test_database_enforces_job_invariants() -> None:
     first, other = start(COMPACT), start(REPORT)
     claim(first)
     with pytest.raises(IntegrityError, match="job_one_unfinished_per_kind"), transaction.atomic():
@@ -115,13 +112,13 @@ def test_the_database_keeps_the_locks_by_itself() -> None:
         SparkJob.objects.filter(pk=other.job_id).update(state="SUCCEEDED")
 
 
-def test_cancelling_ends_what_waits_and_asks_what_runs() -> None:
+def test_cancel_ends_queued_job_and_signals_running_job() -> None:
     running, waiting = start(COMPACT), start(REPORT)
-    assert claim(waiting) is None  # the first that waits is the next to run
+    assert claim(waiting) is None  # Jobs run in queue order.
     assert claim(running) is not None
     assert jobs.cancel_job(job_id=waiting.job_id, actor=ACTOR).state is JobState.CANCELLED
     assert jobs.cancel_job(job_id=running.job_id, actor=ACTOR).state is JobState.RUNNING
-    assert report(running) is Go.CANCEL
+    assert report(running) is JobAction.CANCEL
     jobs.end_job(job_id=running.job_id, runner="a", state=JobState.CANCELLED)
     for job in (waiting, running):
         with pytest.raises(JobEnded):
@@ -129,65 +126,65 @@ def test_cancelling_ends_what_waits_and_asks_what_runs() -> None:
     assert len(audit_log.list_events(wanted=AuditFilter(action="job.cancel"), limit=10)) == 2
 
 
-def test_a_job_of_a_lost_runner_is_done_again_but_not_for_ever() -> None:
+def test_expired_job_is_retried_a_limited_number_of_times() -> None:
     job = start()
     for attempt in range(jobs.MAX_ATTEMPTS):
         assert claim(job, str(attempt)) is not None
         jobs.sweep_jobs()
-        assert state_of(job) is JobState.RUNNING
-        silence(job)
+        assert read_state(job) is JobState.RUNNING
+        expire_lease(job)
         jobs.sweep_jobs()
-        assert report(job, str(attempt)) is Go.AWAY
-    assert state_of(job) is JobState.FAILED
+        assert report(job, str(attempt)) is JobAction.ABANDON
+    assert read_state(job) is JobState.FAILED
 
 
-def test_a_lost_job_that_was_to_be_cancelled_is_cancelled() -> None:
+def test_expired_job_with_cancel_request_is_cancelled() -> None:
     job = start()
     claim(job)
     jobs.cancel_job(job_id=job.job_id, actor=ACTOR)
-    silence(job)
+    expire_lease(job)
     jobs.sweep_jobs()
-    assert state_of(job) is JobState.CANCELLED
+    assert read_state(job) is JobState.CANCELLED
 
 
-def test_a_job_that_is_given_back_waits_for_another() -> None:
+def test_released_job_can_be_claimed_again() -> None:
     job = start()
     claim(job)
     jobs.release_job(job_id=job.job_id, runner="a")
     assert claim(job, "b") is not None
 
 
-def test_jobs_that_are_given_back_lose_no_attempt() -> None:
-    """Two restarts of workers are no reason to give up at the first that is lost."""
+def test_release_does_not_count_as_an_attempt() -> None:
+    """Clean worker restarts must not use up a job's attempts."""
     job = start()
     for number in range(2 * jobs.MAX_ATTEMPTS):
         assert claim(job, str(number)) is not None
         jobs.release_job(job_id=job.job_id, runner=str(number))
-        jobs.release_job(job_id=job.job_id, runner=str(number))  # a task that is given out again does so, too
+        jobs.release_job(job_id=job.job_id, runner=str(number))  # A redelivered task releases twice.
     claimed = claim(job, "lost")
     assert claimed is not None
     assert claimed.attempts == 1
-    silence(job)
+    expire_lease(job)
     jobs.sweep_jobs()
-    assert state_of(job) is JobState.QUEUED
+    assert read_state(job) is JobState.QUEUED
 
 
 @pytest.mark.parametrize(
     "counts", [Counts(3, 2, 1, 1), Counts(1, 1, 9, 8), Counts(-1, 2), Counts(1, 1 << 40)]
 )
-def test_a_runner_lives_whatever_it_counts(counts: Counts) -> None:
+def test_invalid_progress_still_renews_the_lease(counts: Counts) -> None:
     job = start()
     claim(job)
     known = Counts(1, 2, 3, 4)
     report(job, counts=known)
-    silence(job)
-    assert report(job, counts=counts) is Go.ON
+    expire_lease(job)
+    assert report(job, counts=counts) is JobAction.CONTINUE
     jobs.sweep_jobs()
-    assert (state_of(job), jobs.get_job(job_id=job.job_id).counts) == (JobState.RUNNING, known)
-    assert report(job, "b", counts=counts) is Go.AWAY
+    assert (read_state(job), jobs.get_job(job_id=job.job_id).counts) == (JobState.RUNNING, known)
+    assert report(job, "b", counts=counts) is JobAction.ABANDON
 
 
-def test_a_result_is_written_whatever_numbers_it_has() -> None:
+def test_result_is_sanitized_for_json() -> None:
     job = start()
     claim(job)
     mean, text = float("nan"), "a\0b"
@@ -199,15 +196,15 @@ def test_a_result_is_written_whatever_numbers_it_has() -> None:
 
 def test_the_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "KEPT_JOBS", 3)
-    made = []
+    created = []
     for _ in range(5):
-        made.append(start())
-        claim(made[-1])
-        jobs.end_job(job_id=made[-1].job_id, runner="a", state=JobState.SUCCEEDED)
+        created.append(start())
+        claim(created[-1])
+        jobs.end_job(job_id=created[-1].job_id, runner="a", state=JobState.SUCCEEDED)
     kept = jobs.list_jobs(kind=None, state=None, limit=10, offset=0)
-    assert [job.job_id for job in kept] == [job.job_id for job in reversed(made[2:])]
+    assert [job.job_id for job in kept] == [job.job_id for job in reversed(created[2:])]
     with pytest.raises(JobNotFound):
-        jobs.get_job(job_id=made[0].job_id)
+        jobs.get_job(job_id=created[0].job_id)
 
 
 @pytest.mark.parametrize(
@@ -232,7 +229,7 @@ def test_the_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         (REPLAY, {"policies": {"x": {"minSegments": 9, "maxSegments": 2}}}, PolicyInvalid),
     ],
 )
-def test_what_cannot_be_meant_is_refused(
+def test_invalid_options_are_rejected(
     kind: JobKind, options: dict[str, Any], error: type[ScalableError]
 ) -> None:
     with pytest.raises(error):
@@ -240,19 +237,19 @@ def test_what_cannot_be_meant_is_refused(
     assert not SparkJob.objects.exists()
 
 
-def test_today_may_be_asked_for() -> None:
+def test_today_is_a_valid_date() -> None:
     assert start(COMPACT, before=str(TODAY)).options == {"before": str(TODAY)}
 
 
-def test_a_replay_may_count_from_its_beginning() -> None:
+def test_replay_accepts_zero_warm_up() -> None:
     assert start(REPLAY, warmUpSeconds=0).options == {"warmUpSeconds": 0.0}
 
 
-def test_replays_know_the_rules_that_the_domain_names() -> None:
+def test_replay_supports_every_declared_rule() -> None:
     assert set(RULES) == {*PROFILES, *PUBLISHED_RULES}
 
 
-def test_only_files_of_the_result_are_read(tmp_path: Any, settings: Any) -> None:
+def test_only_listed_result_files_are_readable(tmp_path: Any, settings: Any) -> None:
     settings.SCALABLE_DATA_DIR = tmp_path
     job = start(REPORT)
     claim(job)

@@ -1,4 +1,4 @@
-"""A subscription with its consumers, driven through the controller's services as a leader drives them."""
+"""Simulate a consumer group by calling the controller services directly."""
 
 import uuid
 
@@ -23,17 +23,16 @@ URL = "http://node"
 
 
 def new_node() -> uuid.UUID:
-    """A living node."""
     node_id = uuid.uuid4()
     controller.heartbeat_node(node_id=node_id, url=URL)
     return node_id
 
 
-def leader_of(topic: TopicRecord, node_id: uuid.UUID | None = None) -> Leader:
-    """The leadership of a topic, taken by a node."""
+def elect_leader(topic: TopicRecord, node_id: uuid.UUID | None = None) -> Leader:
+    """Make a node the topic's leader. A new node is registered by default."""
     node_id = node_id or new_node()
     leadership = controller.acquire_leadership(name=topic.name, node_id=node_id)
-    assert leadership.mine
+    assert leadership.is_local
     return Leader(node_id, leadership.term, topic.name, topic.incarnation)
 
 
@@ -49,7 +48,7 @@ class Group:
         node_id: uuid.UUID | None = None,
     ) -> None:
         self.topic = topic
-        self.leader = leader_of(topic, node_id)
+        self.leader = elect_leader(topic, node_id)
         self._initial_position = initial_position
         self._key_shared = key_shared
 
@@ -79,24 +78,22 @@ class Group:
 
     def view(self, consumer: str) -> AssignmentRecord:
         found = assignment.assignments(leader=self.leader, subscription_id=self.subscription_id)
-        return found.of(consumer)
+        return found.for_consumer(consumer)
 
     def owned(self, consumer: str) -> dict[int, int]:
-        """The generations of the segments that a consumer owns."""
+        """Return the generation of each segment that the consumer owns."""
         return {owned.name.segment_id: owned.generation for owned in self.view(consumer).segments}
 
     def units(self, consumer: str) -> dict[BucketKey, int]:
-        """The generations of the entry buckets that a consumer owns."""
+        """Return the generation of each entry bucket that the consumer owns."""
         owned = self.view(consumer).segments
-        return {BucketKey(one.name.segment_id, one.bucket): one.generation for one in owned}
+        return {BucketKey(segment.name.segment_id, segment.bucket): segment.generation for segment in owned}
 
     def bucket_owners(self) -> dict[BucketKey, str]:
-        """The owner of each segment or entry bucket that has one."""
         owned = metadata.ownerships(self.subscription_id).owned
         return {key: known.owner for key, known in sorted(owned.items()) if known.owner is not None}
 
     def owners(self) -> dict[int, str]:
-        """The owner of each segment that has one."""
         return {key.segment_id: owner for key, owner in self.bucket_owners().items()}
 
     def release(
@@ -108,28 +105,27 @@ class Group:
         bucket: int = 0,
         position: int | None = None,
     ) -> None:
-        """Pass one on; raises what it is refused for."""
+        """Release a segment or bucket, and raise the error if the release is rejected."""
         held = self.generation(segment_id, bucket) if generation is None else generation
         release = assignment.Release(consumer, segment_id, held, bucket, position)
-        (refusal,) = assignment.release_segments(
+        (error,) = assignment.release_segments(
             leader=self.leader, subscription_id=self.subscription_id, releases=[release]
         )
-        if refusal is not None:
-            raise refusal
+        if error is not None:
+            raise error
 
     def release_all(self, consumer: str) -> None:
-        """Give up what is asked for."""
+        """Complete the consumer's pending handovers."""
         for segment_id, bucket in self.view(consumer).releasing:
             self.release(consumer, segment_id, bucket=bucket)
 
     def releasing(self, consumer: str) -> list[int]:
-        """The segments that a consumer is asked to give up."""
+        """Return the ids of the segments that the consumer must release."""
         return [segment_id for segment_id, _ in self.view(consumer).releasing]
 
     def acknowledge(
         self, segment_id: int, position: int, *, generation: int | None = None, bucket: int = 0
     ) -> None:
-        """Acknowledge as the owner."""
         streams.acknowledge(
             subscription=self.subscription,
             segment_id=segment_id,
@@ -139,19 +135,19 @@ class Group:
         )
 
     def drain(self, segment_id: int, *, bucket: int = 0) -> None:
-        """Acknowledge all that a segment or entry bucket holds."""
+        """Acknowledge every message in a segment or entry bucket."""
         end_offset = get_storage().stats(self.key(segment_id)).end_offset
         self.acknowledge(segment_id, end_offset, bucket=bucket)
 
     def seek(self, positions: dict[int, int]) -> None:
-        """Move the cursors of whole segments, as a seek does."""
+        """Move the cursors of only these segments, then reconcile."""
         with transaction.atomic():
             topics.lock(self.topic.name)
             locked = metadata.lock(self.subscription_id)
             layout = metadata.read_layout(locked.incarnation)
             for segment_id, position in sorted(positions.items()):
                 for bucket in range(layout.segments[segment_id].bucket_count if locked.key_shared else 1):
-                    name = reconcile.cursors_of(locked, layout.segments[segment_id])[bucket]
+                    name = reconcile.list_cursor_names(locked, layout.segments[segment_id])[bucket]
                     get_storage().seek(self.key(segment_id), subscription=name, position=position)
             reconcile.reconcile_after_seek(locked, segment_ids=set(positions))
 

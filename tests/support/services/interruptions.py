@@ -1,25 +1,25 @@
-"""Interrupting a driver at a point of its way, and what must hold afterwards whatever happened."""
+"""Interrupt an operation at a chosen point and check the topic afterwards."""
 
 from collections.abc import Callable
 
 from scalable.domain.topics.operations import Phase
 from scalable.models import Operation
-from scalable.services.operations.executor import Moment, Probe, drive_operation
+from scalable.services.operations.executor import Probe, ProbePoint, drive_operation
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.topology import append_everywhere, layout_of, read_all, store_ids
+from tests.support.topology import append_everywhere, read_all, read_layout, store_ids
 
 
 class Crash(BaseException):
     """A simulated process crash. It bypasses `except Exception` handlers."""
 
 
-def at(phase: Phase, moment: Moment, act: Callable[[], object]) -> Probe:
-    """Do something once, at one point of one phase."""
+def at(phase: Phase, point: ProbePoint, act: Callable[[], object]) -> Probe:
+    """Return a probe that calls `act` once at the given point."""
     done: list[bool] = []
 
-    def probe(*point: object) -> None:
-        if point == (phase, moment) and not done:
+    def probe(*location: object) -> None:
+        if location == (phase, point) and not done:
             done.append(True)
             act()
 
@@ -31,18 +31,19 @@ def crash() -> None:
 
 
 def expire_lease(operation: OperationRecord) -> None:
-    """Let the time of the present lease be over."""
     Operation.objects.filter(pk=operation.operation_id).update(lease_expires_at="2000-01-01T00:00:00Z")
 
 
-def interrupted(operation: OperationRecord, phase: Phase, moment: Moment, act: Callable[[], object]) -> None:
-    probe = at(phase, moment, act)
+def interrupted(
+    operation: OperationRecord, phase: Phase, point: ProbePoint, act: Callable[[], object]
+) -> None:
+    probe = at(phase, point, act)
     drive_operation(operation_id=operation.operation_id, runner="first", probe=probe)
 
 
-def assert_sound(topic: TopicRecord, messages: set[str]) -> None:
-    """The layout tiles, takes writes, has exactly its stores, and no message is lost or doubled."""
-    layout = layout_of(topic)
+def assert_consistent(topic: TopicRecord, messages: set[str]) -> None:
+    """Check that the layout is valid and writable, its stores match, and each message exists once."""
+    layout = read_layout(topic)
     messages |= append_everywhere(topic, f"at the end of epoch {layout.epoch}")
     assert store_ids(topic) == set(layout.segments)
     assert sorted(read_all(topic)) == sorted(messages)

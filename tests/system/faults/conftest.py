@@ -1,4 +1,4 @@
-"""Both data planes, each with what a worker process needs to find it, and workers that can be struck."""
+"""Fixtures that start Celery workers with fault injection."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from tests.support.processes import ProcessFactory
 
 @pytest.fixture
 def broker(redis_url: str) -> Iterator[redis.Redis]:
-    """A connection to the Valkey that the workers use, for the words of struck drivers."""
+    """Connect to the broker through which the workers report faults."""
     with redis.Redis.from_url(redis_url, socket_timeout=None) as client:
         yield client
 
@@ -26,15 +26,15 @@ class Workers:
     environment: dict[str, str]
 
     def prefork(self, *, children: int, **environment: str) -> ManagedProcess:
-        """Start a worker each of whose drivers is a process of its own, struck without the others."""
+        """Start a prefork worker, so that a fault affects only one operation."""
         return self._start("prefork", children, environment)
 
     def threads(self, **environment: str) -> ManagedProcess:
-        """Start a worker as the product does: a blow to one driver hits the whole of it."""
+        """Start a threaded worker, as in production. A fault affects the whole worker."""
         return self._start("threads", 2, environment)
 
     def _start(self, pool: str, concurrency: int, environment: dict[str, str]) -> ManagedProcess:
-        name = f"struck-{len(self.processes.processes)}"
+        name = f"faulty-{len(self.processes.processes)}"
         spec = worker_spec(
             environment={**self.environment, **environment}, name=name, concurrency=concurrency
         )
@@ -47,5 +47,4 @@ class Workers:
 
 @pytest.fixture
 def workers(processes: ProcessFactory, service_environment: dict[str, str]) -> Workers:
-    """Start workers on the test database and the data plane under test."""
     return Workers(processes, service_environment)

@@ -1,4 +1,4 @@
-"""The task that drives operations, with a probe that strikes its own process once, at the first attempt."""
+"""A replacement for the operation task that injects a fault on the first attempt."""
 
 import os
 
@@ -8,24 +8,23 @@ from django.conf import settings
 
 from scalable.domain.topics.operations import Phase
 from scalable.metadata.topics.operations import read
-from scalable.services.operations.executor import Moment, drive_operation
+from scalable.services.operations.executor import ProbePoint, drive_operation
 from tasks.runner import runner_name
-from tests.system.faults.strikes import Event, Strike, tell
+from tests.system.faults.injection import Event, Fault, report_event
 
 
 @shared_task(name="tasks.jobs.drive")
 def drive(operation_id: str) -> None:
-    """Drive an operation, unless struck."""
     with redis.Redis.from_url(settings.SCALABLE_REDIS_URL) as client:
 
-        def probe(phase: Phase, moment: Moment) -> None:
+        def probe(phase: Phase, point: ProbePoint) -> None:
             operation = read(operation_id)
-            strike = Strike.parse(operation.reason)
-            if strike and operation.attempts == 1 and (strike.phase, strike.moment) == (phase, moment):
-                tell(client, Event("struck", operation_id, os.getpid()))
-                strike.blow.fall()
+            fault = Fault.parse(operation.reason)
+            if fault and operation.attempts == 1 and (fault.phase, fault.point) == (phase, point):
+                report_event(client, Event("injected", operation_id, os.getpid()))
+                fault.kind.inject()
 
         try:
             drive_operation(operation_id=operation_id, runner=runner_name(), probe=probe)
         finally:
-            tell(client, Event("ended", operation_id, os.getpid()))
+            report_event(client, Event("ended", operation_id, os.getpid()))

@@ -1,7 +1,7 @@
-"""Real worker processes are killed with SIGKILL before, in and after every phase of a split and of a merge.
+"""Kill worker processes before, during and after every phase of every kind of operation.
 
-Whatever the moment: the topic has exactly the old or the new layout, which tiles the space and takes writes
-as soon as the operation is through; no store is left over, and every acknowledged message can be read, once.
+The topic must always have the old or the new layout and accept writes. Another worker must finish the
+operation without leaving an orphaned store, or losing or duplicating a message.
 """
 
 from functools import partial
@@ -14,42 +14,42 @@ from scalable.domain.topics.operations import OperationKind, Phase
 from scalable.metadata.topics.operations import read
 from scalable.models import Operation
 from scalable.services.operations import recovery
-from scalable.services.operations.executor import Moment
+from scalable.services.operations.executor import ProbePoint
 from tests.system.faults.conftest import Workers
-from tests.system.faults.scenes import PHASES, Scene, finished, set_scenes
-from tests.system.faults.strikes import Blow, Strike, hear
+from tests.system.faults.injection import Fault, FaultKind, wait_for_event
+from tests.system.faults.scenarios import PHASES, Scenario, create_scenarios, finished
 from tests.system.faults.waiting import until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 
-def test_a_driver_killed_anywhere_is_succeeded_by_another(workers: Workers, broker: redis.Redis) -> None:
+def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: redis.Redis) -> None:
     workers.prefork(children=3, SCALABLE_OPERATION_LEASE_SECONDS="600")
-    points = product(OperationKind, PHASES, Moment)
-    scenes = set_scenes((kind, Strike(Blow.KILL, phase, moment)) for kind, phase, moment in points)
-    waiting = set(scenes)
+    points = product(OperationKind, PHASES, ProbePoint)
+    scenarios = create_scenarios((kind, Fault(FaultKind.KILL, phase, point)) for kind, phase, point in points)
+    waiting = set(scenarios)
     while waiting:
-        waiting.discard(hear(broker, "struck").operation_id)
-    for scene in scenes.values():
-        scene.check_half_way()
-    # The drivers are dead; what is left of their leases need not be waited for.
+        waiting.discard(wait_for_event(broker, "injected").operation_id)
+    for scenario in scenarios.values():
+        scenario.check_interrupted()
+    # The workers are dead, so expire their leases instead of waiting.
     Operation.objects.update(lease_expires_at="2000-01-01T00:00:00Z")
-    for scene in scenes.values():
-        until(partial(finished, scene.operation), what=scene.title)
-        scene.check_end()
+    for scenario in scenarios.values():
+        until(partial(finished, scenario.operation), what=scenario.title)
+        scenario.check_end()
     assert recovery.sweep_stores() == []
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_a_whole_worker_that_dies_is_succeeded_when_its_lease_ran_out(
+def test_new_worker_takes_over_after_lease_expires(
     workers: Workers, broker: redis.Redis, kind: OperationKind
 ) -> None:
     worker = workers.threads(SCALABLE_OPERATION_LEASE_SECONDS="1")
-    scene = Scene(kind, Strike(Blow.KILL, Phase.COMMITTED, Moment.AFTER_EFFECT))
-    assert hear(broker, "struck").pid == worker.pid
-    until(lambda: worker.returncode is not None, what="the worker's death")
-    scene.check_half_way()
+    scenario = Scenario(kind, Fault(FaultKind.KILL, Phase.COMMITTED, ProbePoint.AFTER_EFFECT))
+    assert wait_for_event(broker, "injected").pid == worker.pid
+    until(lambda: worker.returncode is not None, what="the worker to exit")
+    scenario.check_interrupted()
     workers.threads(SCALABLE_OPERATION_LEASE_SECONDS="1")
-    until(partial(finished, scene.operation), what=scene.title)
-    scene.check_end()
-    assert read(scene.operation.operation_id).attempts == 2
+    until(partial(finished, scenario.operation), what=scenario.title)
+    scenario.check_end()
+    assert read(scenario.operation.operation_id).attempts == 2

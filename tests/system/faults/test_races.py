@@ -1,4 +1,4 @@
-"""Everything at once on one topic: splits and merges side by side, subscriptions that come and go."""
+"""Concurrent layout changes, subscription changes, appends and deletions on one topic."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -22,20 +22,20 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
-from tests.support.topology import ACTOR, append, drive, layout_of, make_topic, read_all, store_ids
+from tests.support.topology import ACTOR, append, drive, make_topic, read_all, read_layout, store_ids
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ROUNDS = 8
 
 
-def reshape(topic: TopicRecord, first: int, last: int) -> list[Outcome | None]:
-    """Split and merge one part of the hash space in turn, as if no other part existed."""
+def split_and_merge(topic: TopicRecord, first: int, last: int) -> list[Outcome | None]:
+    """Alternately split and merge the hash range [first, last]."""
     outcomes = []
     for turn in range(ROUNDS):
         own = [
             segment.segment_id
-            for segment in layout_of(topic).active
+            for segment in read_layout(topic).active
             if first <= segment.hash_range.start and segment.hash_range.end <= last
         ]
         if turn % 2:
@@ -46,19 +46,18 @@ def reshape(topic: TopicRecord, first: int, last: int) -> list[Outcome | None]:
     return outcomes
 
 
-def come_and_go(topic: TopicRecord, name: str) -> None:
-    """Make a subscription, delete it, make it again."""
+def recreate_subscription(topic: TopicRecord, name: str) -> None:
     for _ in range(ROUNDS):
         subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.STREAM)
         try:
             subscriptions.delete_subscription(name=topic.name, subscription=name)
         except SubscriptionNotFound:
-            pytest.fail("nobody else deletes it")
+            pytest.fail("No other thread deletes this subscription.")
     subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.STREAM)
 
 
 def publish(topic: TopicRecord, hash16: int) -> list[str]:
-    """Append to whatever segment has a hash; a refusal makes one look at the layout again."""
+    """Append to the segment that owns a hash, rerouting when that segment is sealed."""
     accepted = []
     for number in range(4 * ROUNDS):
         value = f"{hash16} {number}"
@@ -73,14 +72,14 @@ def publish(topic: TopicRecord, hash16: int) -> list[str]:
     return accepted
 
 
-def drive_operation_to_wherever(operation_id: str) -> None:
-    """Drive an operation that may vanish meanwhile."""
+def run_operation(operation_id: str) -> None:
+    """Run an operation without reading it back, because it may be deleted concurrently."""
     drive_operation(operation_id=operation_id, runner="racing")
 
 
 @contextmanager
-def side_by_side() -> Iterator[Callable[..., Future[object]]]:
-    """Run functions in threads that begin together, each with connections of its own."""
+def concurrently() -> Iterator[Callable[..., Future[object]]]:
+    """Collect calls and start them together on exit, each with its own thread and connection."""
     calls: list[tuple[Future[object], Callable[[], object]]] = []
 
     def run(function: Callable[..., object], *arguments: object) -> Future[object]:
@@ -104,16 +103,16 @@ def side_by_side() -> Iterator[Callable[..., Future[object]]]:
         future.set_result(done.result())
 
 
-def test_nothing_is_lost_and_every_cursor_is_where_it_must_be() -> None:
+def test_concurrent_changes_lose_no_messages_or_cursors() -> None:
     recovery.sweep_stores()
     topic = make_topic("raced", segments=2)
-    with side_by_side() as run:
-        reshaped = [run(reshape, topic, 0, 32767), run(reshape, topic, 32768, 65535)]
+    with concurrently() as run:
+        changes = [run(split_and_merge, topic, 0, 32767), run(split_and_merge, topic, 32768, 65535)]
         for number in range(3):
-            run(come_and_go, topic, f"subscription {number}")
+            run(recreate_subscription, topic, f"subscription {number}")
         published = [run(publish, topic, hash16) for hash16 in (0, 20_000, 65_535)]
-    assert [future.result() for future in reshaped] == [[Outcome.SUCCEEDED] * ROUNDS] * 2
-    layout = layout_of(topic)
+    assert [future.result() for future in changes] == [[Outcome.SUCCEEDED] * ROUNDS] * 2
+    layout = read_layout(topic)
     assert (layout.epoch, len(layout.active)) == (2 * ROUNDS, 2)
     assert store_ids(topic) == set(layout.segments)
     for segment_id in layout.segments:
@@ -125,43 +124,43 @@ def test_nothing_is_lost_and_every_cursor_is_where_it_must_be() -> None:
     assert recovery.sweep_stores() == []
 
 
-def test_a_topic_deleted_in_the_middle_of_a_split_leaves_nothing() -> None:
+def test_deletion_during_split_leaves_no_stores() -> None:
     recovery.sweep_stores()
     for _ in range(ROUNDS):
         topic = make_topic("deleted")
         operation = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
-        with side_by_side() as run:
-            run(drive_operation_to_wherever, operation.operation_id)
+        with concurrently() as run:
+            run(run_operation, operation.operation_id)
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
         recovery.sweep_stores()
         assert store_ids(topic) == set()
 
 
-def test_children_open_when_the_last_acknowledgement_and_the_seal_race() -> None:
-    """Neither sees the other before it commits; no sweep comes to the rescue of the second."""
+def test_children_unblock_when_final_ack_races_with_seal() -> None:
+    """Neither transaction sees the other before it commits, and no sweep runs."""
     topic = make_topic("settled", segments=1)
     group = Group(topic)
     group.join("a")
     for _ in range(2 * ROUNDS):
-        (active, *others) = layout_of(topic).active
+        (active, *others) = read_layout(topic).active
         append(topic, active.segment_id, "last")
         for other in others:
             group.drain(other.segment_id)
         operation = operation_requests.request_split(
             name=topic.name, segment_id=active.segment_id, actor=ACTOR
         )
-        with side_by_side() as run:
-            run(drive_operation_to_wherever, operation.operation_id)
+        with concurrently() as run:
+            run(run_operation, operation.operation_id)
             run(group.drain, active.segment_id)
-        assert set(group.owners()) == {each.segment_id for each in layout_of(topic).active}
+        assert set(group.owners()) == {segment.segment_id for segment in read_layout(topic).active}
 
 
-# Deletions, among those who are about to add what would be deleted with it. A deadlock or a broken reference
-# is no error of the product, and ends the test.
+# Deletions that race with inserts. A deadlock or foreign key violation is not a ScalableError, so it fails
+# the test.
 
 
 def join_and_leave(group: Group, consumer: str) -> None:
-    """Register and leave, again and again, on a subscription that may vanish and is made again."""
+    """Join and leave repeatedly while the subscription is deleted and recreated."""
     for _ in range(ROUNDS):
         try:
             group.join(consumer)
@@ -170,23 +169,20 @@ def join_and_leave(group: Group, consumer: str) -> None:
             continue
 
 
-def settle(topic: TopicRecord) -> None:
-    """Decide anew who owns what, as operations and sweeps do."""
+def reconcile_repeatedly(topic: TopicRecord) -> None:
     for _ in range(2 * ROUNDS):
         reconcile_subscriptions(topic_id=topic.incarnation)
 
 
 def report_load_history(topic: TopicRecord) -> None:
-    """Report ever new minutes of a segment."""
     newest = topic.created_at_ms // 60_000
     for minute in range(newest - 4 * ROUNDS, newest):
-        tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
-        figures = {"minuteMs": minute * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-        load_reports.report_load_history(tiles=[{**tile, **figures}])
+        rollup = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
+        rates = {"minuteMs": minute * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
+        load_reports.report_load_history(entries=[{**rollup, **rates}])
 
 
 def delete_subscription(topic: TopicRecord) -> None:
-    """Delete the group's subscription as often as it is made."""
     for _ in range(ROUNDS):
         try:
             subscriptions.delete_subscription(name=topic.name, subscription="s")
@@ -194,25 +190,25 @@ def delete_subscription(topic: TopicRecord) -> None:
             continue
 
 
-def test_a_subscription_is_deleted_among_its_consumers() -> None:
+def test_subscription_deletion_races_with_consumers() -> None:
     topic = make_topic("left", segments=4)
     group = Group(topic)
-    with side_by_side() as run:
+    with concurrently() as run:
         for number in range(3):
             run(join_and_leave, group, f"consumer {number}")
-        run(settle, topic)
+        run(reconcile_repeatedly, topic)
         run(delete_subscription, topic)
 
 
-def test_a_topic_is_deleted_among_its_consumers_and_reporters() -> None:
+def test_topic_deletion_races_with_consumers_and_load_reports() -> None:
     for _ in range(ROUNDS):
         topic = make_topic("doomed", segments=4)
         group = Group(topic)
         group.join("first")
-        with side_by_side() as run:
+        with concurrently() as run:
             for number in range(2):
                 run(join_and_leave, group, f"consumer {number}")
-            run(settle, topic)
+            run(reconcile_repeatedly, topic)
             run(report_load_history, topic)
             run(lambda doomed: topics.delete_topic(name=doomed.name, force=True, actor=ACTOR), topic)
         with pytest.raises(TopicNotFound):

@@ -1,4 +1,4 @@
-"""Waiting for rows that another process writes."""
+"""Wait for changes made by another process."""
 
 import time
 from collections.abc import Callable
@@ -8,9 +8,9 @@ PAUSE_SECONDS = 0.05
 
 
 def until(condition: Callable[[], bool], *, what: str) -> None:
-    """Look again and again until it holds: rows are the truth, and no event stands for all of them."""
+    """Poll until the condition is true. `what` describes it in the timeout error."""
     deadline = time.monotonic() + LIMIT_SECONDS
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {LIMIT_SECONDS} s for {what}")
+            raise TimeoutError(f"Timed out after {LIMIT_SECONDS} s waiting for {what}.")
         time.sleep(PAUSE_SECONDS)

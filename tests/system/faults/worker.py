@@ -1,4 +1,4 @@
-"""A Celery worker whose drivers strike themselves where an operation says so: see `tests.system.faults.jobs`."""
+"""The Celery app with the fault-injecting task from `tests.system.faults.jobs`."""
 
 from tasks.app import app
 

@@ -1,4 +1,4 @@
-"""Grants, tenants and tokens: what is given holds, what is taken away does not, and the database agrees."""
+"""Grants, tenants, tokens and their database constraints."""
 
 from collections.abc import Callable
 
@@ -36,39 +36,39 @@ TOPIC = Scope("public", "default", "orders")
 OTHERS = [Scope("publi"), Scope("public", "defaul"), Scope("public", "default", "order"), Scope("Public")]
 
 
-def give(scope: Scope, *actions: str, role: str = "worker") -> None:
+def grant(scope: Scope, *actions: str, role: str = "worker") -> None:
     grants.grant(scope=scope, role=role, actions=actions, actor=ACTOR)
 
 
-def has(permission: Permission, scope: Scope, *, role: str = "worker") -> bool:
-    return authorization.may(subject=Subject(role), permission=permission, scope=scope)
+def is_allowed(permission: Permission, scope: Scope, *, role: str = "worker") -> bool:
+    return authorization.has_permission(subject=Subject(role), permission=permission, scope=scope)
 
 
 @pytest.mark.parametrize("scope", [TENANT, NAMESPACE, TOPIC])
 @pytest.mark.parametrize("action", sorted(GRANTABLE))
-def test_a_grant_holds_in_its_scope_and_below(scope: Scope, action: Permission) -> None:
-    give(scope, action)
-    for each in (TENANT, NAMESPACE, TOPIC):
-        rights = {permission for permission in GRANTABLE if has(permission, each)}
-        assert rights == (implied(frozenset({action})) if scope in each.enclosing else set())
-    for each in (other for other in OTHERS if scope not in other.enclosing):
+def test_grant_applies_to_nested_scopes(scope: Scope, action: Permission) -> None:
+    grant(scope, action)
+    for target in (TENANT, NAMESPACE, TOPIC):
+        permissions = {permission for permission in GRANTABLE if is_allowed(permission, target)}
+        assert permissions == (implied(frozenset({action})) if scope in target.enclosing else set())
+    for target in (other for other in OTHERS if scope not in other.enclosing):
         assert not any(
-            has(permission, each) for permission in Permission if permission is not Permission.KNOWN
+            is_allowed(permission, target) for permission in Permission if permission is not Permission.KNOWN
         )
-    assert not any(has(permission, TOPIC, role="other") for permission in GRANTABLE)
+    assert not any(is_allowed(permission, TOPIC, role="other") for permission in GRANTABLE)
 
 
-def test_grants_of_several_scopes_add_up_and_go_one_by_one() -> None:
-    give(TENANT, "lookup")
-    give(NAMESPACE, "produce")
-    give(TOPIC, "consume")
+def test_grants_combine_and_are_revoked_independently() -> None:
+    grant(TENANT, "lookup")
+    grant(NAMESPACE, "produce")
+    grant(TOPIC, "consume")
     assert grants.effective_grants(scope=TOPIC) == {"worker": {"lookup", "produce", "consume"}}
     assert grants.list_grants(scope=NAMESPACE) == {"worker": {"produce"}}
     grants.revoke(scope=NAMESPACE, role="worker", actor=ACTOR)
     assert (
-        has(Permission.PRODUCE, TOPIC),
-        has(Permission.CONSUME, TOPIC),
-        has(Permission.LOOKUP, NAMESPACE),
+        is_allowed(Permission.PRODUCE, TOPIC),
+        is_allowed(Permission.CONSUME, TOPIC),
+        is_allowed(Permission.LOOKUP, NAMESPACE),
     ) == (
         *(False, True),
         True,
@@ -76,26 +76,26 @@ def test_grants_of_several_scopes_add_up_and_go_one_by_one() -> None:
     grants.revoke(scope=NAMESPACE, role="worker", actor=ACTOR)
 
 
-def test_a_grant_replaces_the_one_before() -> None:
-    give(TOPIC, "produce", "consume")
-    give(TOPIC, "consume")
-    assert (has(Permission.PRODUCE, TOPIC), has(Permission.CONSUME, TOPIC)) == (False, True)
+def test_grant_replaces_previous_grant() -> None:
+    grant(TOPIC, "produce", "consume")
+    grant(TOPIC, "consume")
+    assert (is_allowed(Permission.PRODUCE, TOPIC), is_allowed(Permission.CONSUME, TOPIC)) == (False, True)
 
 
-def test_what_is_deleted_takes_its_grants_along() -> None:
+def test_deleting_a_scope_deletes_its_grants() -> None:
     topics.create_topic(name=TopicName("public", "default", "orders"), actor=ACTOR)
-    give(TOPIC, "produce")
+    grant(TOPIC, "produce")
     topics.delete_topic(name=TopicName("public", "default", "orders"), actor=ACTOR)
-    assert not has(Permission.PRODUCE, TOPIC)
+    assert not is_allowed(Permission.PRODUCE, TOPIC)
     namespaces.create_namespace(tenant="public", namespace="brief", actor=ACTOR)
-    give(Scope("public", "brief"), "admin")
-    give(Scope("public", "brief", "t"), "admin")
+    grant(Scope("public", "brief"), "admin")
+    grant(Scope("public", "brief", "t"), "admin")
     namespaces.delete_namespace(tenant="public", namespace="brief", actor=ACTOR)
-    assert not has(Permission.ADMIN, Scope("public", "brief", "t"))
+    assert not is_allowed(Permission.ADMIN, Scope("public", "brief", "t"))
     assert not Grant.objects.exists()
 
 
-REFUSED_GRANTS: list[tuple[Scope, str, list[str], type[ScalableError]]] = [
+INVALID_GRANTS: list[tuple[Scope, str, list[str], type[ScalableError]]] = [
     (Scope("nowhere"), "worker", ["lookup"], TenantNotFound),
     (Scope("public", "nowhere"), "worker", ["lookup"], NamespaceNotFound),
     (Scope("public", "nowhere", "t"), "worker", ["lookup"], NamespaceNotFound),
@@ -109,8 +109,8 @@ REFUSED_GRANTS: list[tuple[Scope, str, list[str], type[ScalableError]]] = [
 ]
 
 
-@pytest.mark.parametrize(("scope", "role", "actions", "error"), REFUSED_GRANTS)
-def test_refused_grants_change_nothing(
+@pytest.mark.parametrize(("scope", "role", "actions", "error"), INVALID_GRANTS)
+def test_rejected_grant_changes_nothing(
     scope: Scope, role: str, actions: list[str], error: type[ScalableError]
 ) -> None:
     with pytest.raises(error):
@@ -118,42 +118,42 @@ def test_refused_grants_change_nothing(
     assert not Grant.objects.exists()
 
 
-def test_names_as_long_as_they_may_be() -> None:
+def test_maximum_length_names_are_accepted() -> None:
     long = "\U0001f600" * 255
     tenants.create_tenant(tenant=long, admin_roles=[long], actor=ACTOR)
     namespaces.create_namespace(tenant=long, namespace=long, actor=ACTOR)
-    give(Scope(long, long, long), "produce", role=long)
-    give(Scope(long, long, long), "consume", role=long)
+    grant(Scope(long, long, long), "produce", role=long)
+    grant(Scope(long, long, long), "consume", role=long)
     assert grants.list_grants(scope=Scope(long, long, long)) == {long: {"consume"}}
 
 
 @pytest.mark.parametrize("role", [" worker", "worker ", "\u00a0worker"])
-def test_roles_that_look_like_others_are_given_nothing(role: str) -> None:
+def test_role_with_surrounding_whitespace_is_rejected(role: str) -> None:
     with pytest.raises(InvalidName):
-        give(TOPIC, "produce", role=role)
+        grant(TOPIC, "produce", role=role)
     with pytest.raises(InvalidName):
         tenants.create_tenant(tenant="another", admin_roles=[role], actor=ACTOR)
     with pytest.raises(InvalidName):
         tenants.update_tenant(tenant=TOPIC.tenant, admin_roles=[role], actor=ACTOR)
 
 
-def test_an_odd_role_that_administers_a_tenant_already_stays() -> None:
+def test_existing_admin_role_is_not_revalidated() -> None:
     Tenant.objects.filter(name=TOPIC.tenant).update(admin_roles=[" of-old"])
     tenants.update_tenant(tenant=TOPIC.tenant, admin_roles=[" of-old", "new"], actor=ACTOR)
     assert Tenant.objects.get(name=TOPIC.tenant).admin_roles == [" of-old", "new"]
 
 
-def test_grants_and_tokens_are_bounded(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grant_and_token_quotas_are_enforced(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.SCALABLE_MAX_GRANTS = settings.SCALABLE_MAX_TOKENS = 2
-    give(TOPIC, "lookup", role="one")
-    give(TENANT, "lookup", role="two")
-    give(TOPIC, "admin", role="one")
+    grant(TOPIC, "lookup", role="one")
+    grant(TENANT, "lookup", role="two")
+    grant(TOPIC, "admin", role="one")
     with pytest.raises(AccessQuotaExceeded):
-        give(TOPIC, "lookup", role="three")
+        grant(TOPIC, "lookup", role="three")
     monkeypatch.setattr(grants, "ROLES_PER_SCOPE", 1)
     settings.SCALABLE_MAX_GRANTS = 10
     with pytest.raises(AccessQuotaExceeded):
-        give(TOPIC, "lookup", role="three")
+        grant(TOPIC, "lookup", role="three")
     for _ in range(2):
         tokens.issue_token(role="worker", actor=ACTOR)
     with pytest.raises(AccessQuotaExceeded):
@@ -163,31 +163,34 @@ def test_grants_and_tokens_are_bounded(settings: Settings, monkeypatch: pytest.M
 # Tenants
 
 
-def test_the_admin_roles_of_a_tenant_administer_all_of_it() -> None:
+def test_tenant_admin_has_all_permissions_in_tenant() -> None:
     tenants.update_tenant(tenant="public", admin_roles=["boss", "boss"], actor=ACTOR)
     assert tenants.get_tenant(tenant="public").admin_roles == ("boss",)
-    assert all(has(permission, TOPIC, role="boss") for permission in GRANTABLE)
-    assert not has(Permission.ADMIN, Scope("elsewhere"), role="boss")
-    give(TENANT, "lookup", role="boss")
-    assert has(Permission.ADMIN, TOPIC, role="boss")
+    assert all(is_allowed(permission, TOPIC, role="boss") for permission in GRANTABLE)
+    assert not is_allowed(Permission.ADMIN, Scope("elsewhere"), role="boss")
+    grant(TENANT, "lookup", role="boss")
+    assert is_allowed(Permission.ADMIN, TOPIC, role="boss")
     tenants.update_tenant(tenant="public", admin_roles=[], actor=ACTOR)
-    assert (has(Permission.ADMIN, TOPIC, role="boss"), has(Permission.LOOKUP, TOPIC, role="boss")) == (
+    assert (
+        is_allowed(Permission.ADMIN, TOPIC, role="boss"),
+        is_allowed(Permission.LOOKUP, TOPIC, role="boss"),
+    ) == (
         False,
         True,
     )
 
 
-def test_a_tenant_comes_and_goes_with_its_grants() -> None:
+def test_tenant_is_created_and_deleted_with_its_grants() -> None:
     tenants.create_tenant(tenant="acme", actor=ACTOR)
     with pytest.raises(TenantExists):
         tenants.create_tenant(tenant="acme", actor=ACTOR)
     namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
-    give(Scope("acme"), "admin")
+    grant(Scope("acme"), "admin")
     with pytest.raises(TenantNotEmpty):
         tenants.delete_tenant(tenant="acme", actor=ACTOR)
     namespaces.delete_namespace(tenant="acme", namespace="shop", actor=ACTOR)
     tenants.delete_tenant(tenant="acme", actor=ACTOR)
-    assert not has(Permission.ADMIN, Scope("acme"))
+    assert not is_allowed(Permission.ADMIN, Scope("acme"))
     for call in (tenants.delete_tenant, tenants.get_tenant):
         with pytest.raises(TenantNotFound):
             call(tenant="acme", **({} if call is tenants.get_tenant else {"actor": ACTOR}))
@@ -195,39 +198,39 @@ def test_a_tenant_comes_and_goes_with_its_grants() -> None:
         namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
 
 
-def test_the_tenant_of_the_system_stays_as_it_is() -> None:
+def test_system_tenant_is_protected() -> None:
     with pytest.raises(TenantProtected):
         tenants.update_tenant(tenant="system", admin_roles=["boss"], actor=ACTOR)
     with pytest.raises(TenantProtected):
         tenants.delete_tenant(tenant="system", actor=ACTOR)
 
 
-def test_lists_name_what_the_subject_may_see_and_nothing_else() -> None:
+def test_lists_contain_only_visible_scopes() -> None:
     for tenant in ("acme", "bolt"):
         tenants.create_tenant(tenant=tenant, actor=ACTOR)
         for namespace in ("one", "two"):
             namespaces.create_namespace(tenant=tenant, namespace=namespace, actor=ACTOR)
-    give(Scope("acme", "two", "t"), "lookup")
-    worker, boss = Subject("worker"), Subject("admin", superuser=True)
+    grant(Scope("acme", "two", "t"), "lookup")
+    worker, admin = Subject("worker"), Subject("admin", superuser=True)
     seen, total = tenants.list_tenants(subject=worker, limit=10)
-    assert ([each.name for each in seen], total) == (["acme"], 1)
+    assert ([record.name for record in seen], total) == (["acme"], 1)
     assert tenants.list_namespaces(tenant="acme", subject=worker, limit=10) == (["two"], 1)
     for unseen in ("bolt", "nowhere"):
         assert tenants.list_namespaces(tenant=unseen, subject=worker, limit=10) == ([], 0)
-    assert tenants.list_tenants(subject=boss, limit=10)[1] == 4
-    assert tenants.list_namespaces(tenant="bolt", subject=boss, limit=1) == (["one"], 2)
-    give(Scope("bolt"), "lookup")
+    assert tenants.list_tenants(subject=admin, limit=10)[1] == 4
+    assert tenants.list_namespaces(tenant="bolt", subject=admin, limit=1) == (["one"], 2)
+    grant(Scope("bolt"), "lookup")
     assert tenants.list_namespaces(tenant="bolt", subject=worker, limit=10) == (["one", "two"], 2)
 
 
 # Tokens
 
 
-def test_a_token_is_noted_without_itself_and_revoked_for_ever() -> None:
+def test_token_value_is_not_stored_and_revocation_is_permanent() -> None:
     issued = tokens.issue_token(role="worker", ttl_seconds=60, actor="ada")
-    (noted,), total = tokens.list_tokens(limit=10)
-    assert (noted.token_id, noted.role, noted.created_by, total) == (issued.token_id, "worker", "ada", 1)
-    assert noted.expires_at_ms == issued.expires_at_ms
+    (record,), total = tokens.list_tokens(limit=10)
+    assert (record.token_id, record.role, record.created_by, total) == (issued.token_id, "worker", "ada", 1)
+    assert record.expires_at_ms == issued.expires_at_ms
     assert issued.token not in str(list(ServiceToken.objects.values()))
     assert authorization.authenticate(token=issued.token).role == "worker"
     first = tokens.revoke_token(token_id=issued.token_id, actor=ACTOR)
@@ -238,7 +241,7 @@ def test_a_token_is_noted_without_itself_and_revoked_for_ever() -> None:
         tokens.revoke_token(token_id="unknown", actor=ACTOR)
 
 
-# The database's own word
+# Database constraints
 
 
 def _token() -> ServiceToken:
@@ -276,7 +279,7 @@ BROKEN: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("rule", BROKEN)
-def test_the_database_refuses_by_itself(rule: str) -> None:
+def test_database_rejects_invalid_rows(rule: str) -> None:
     def attempt() -> None:
         with transaction.atomic():
             BROKEN[rule]()

@@ -1,4 +1,4 @@
-"""One order of locks: rows of access, the stamp of their changes, the row of an idempotency key last."""
+"""The lock order for access changes: access rows, the change stamp, then the idempotency key."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -11,16 +11,16 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
 from scalable.metadata.access import tokens as metadata
-from scalable.metadata.clock import moment
+from scalable.metadata.clock import to_datetime
 from scalable.services.access import grants, roles, tenants, tokens
 from scalable.services.audit import idempotency
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
-from tests.support.locks import until_somebody_waits_for_a_lock
+from tests.support.locks import wait_for_lock_waiters
 
 pytestmark = pytest.mark.django_db
 
-ACTOR, ROLE, HEIR = "test", "user:somebody", "user:heir"
+ACTOR, ROLE, NEW_ROLE = "test", "user:somebody", "user:heir"
 NAME = TopicName("acme", "shop", "orders")
 NAMESPACE, TOPIC = Scope("acme", "shop"), Scope("acme", "shop", "orders")
 KEYS = "scalable_idempotentrequest"
@@ -31,11 +31,11 @@ CREATE INDEX latest_first ON {table} (id DESC);
 CLUSTER {table} USING latest_first;
 DROP INDEX latest_first
 """
-"""Lets a statement without an order of its own find the latest row first."""
+"""Reorders a table so that a query without ORDER BY returns the newest row first."""
 
 
 @pytest.fixture(autouse=True)
-def given() -> None:
+def access_rows() -> None:
     tenants.create_tenant(tenant="acme", admin_roles=[ROLE], actor=ACTOR)
     tenants.create_tenant(tenant="bolt", admin_roles=[ROLE], actor=ACTOR)
     grants.grant(scope=Scope("bolt"), role=ROLE, actions=["produce"], actor=ACTOR)
@@ -51,50 +51,50 @@ def revoke_token() -> None:
 
 
 CHANGES: dict[str, Callable[[], object]] = {
-    "tenant made": lambda: tenants.create_tenant(tenant="coil", admin_roles=[ROLE], actor=ACTOR),
+    "tenant created": lambda: tenants.create_tenant(tenant="coil", admin_roles=[ROLE], actor=ACTOR),
     "tenant changed": lambda: tenants.update_tenant(tenant="acme", admin_roles=["other"], actor=ACTOR),
     "tenant deleted": lambda: tenants.delete_tenant(tenant="bolt", actor=ACTOR),
     "granted": lambda: grants.grant(scope=NAMESPACE, role=ROLE, actions=["consume"], actor=ACTOR),
-    "granted anew": lambda: grants.grant(scope=TOPIC, role=ROLE, actions=["consume"], actor=ACTOR),
+    "grant replaced": lambda: grants.grant(scope=TOPIC, role=ROLE, actions=["consume"], actor=ACTOR),
     "grant removed": lambda: grants.revoke(scope=TOPIC, role=ROLE, actor=ACTOR),
-    "token given out": lambda: tokens.issue_token(role=ROLE, actor=ACTOR),
+    "token issued": lambda: tokens.issue_token(role=ROLE, actor=ACTOR),
     "token revoked": revoke_token,
-    "namespace made": lambda: namespaces.create_namespace(tenant="acme", namespace="new", actor=ACTOR),
+    "namespace created": lambda: namespaces.create_namespace(tenant="acme", namespace="new", actor=ACTOR),
     "topic deleted": lambda: topics.delete_topic(name=NAME, actor=ACTOR),
 }
 
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_a_change_of_access_marks_its_key_when_all_else_is_done(change: Callable[[], object]) -> None:
+def test_idempotency_key_is_locked_last(change: Callable[[], object]) -> None:
     row_id = idempotency.begin(role=ROLE, key="a key", fingerprint="a request")
     assert isinstance(row_id, int)
-    idempotency.work_on(row_id, key="a key")
+    idempotency.activate(row_id, key="a key")
     try:
         with CaptureQueriesContext(connection) as executed:
             change()
     finally:
         idempotency.finish(row_id, status=204, body="", headers={})
-    statements = [each["sql"] for each in executed]
+    statements = [query["sql"] for query in executed]
     (marked,) = [number for number, statement in enumerate(statements) if KEYS in statement]
-    late = [each for each in statements[marked:] if any(table in each for table in BEFORE_KEYS)]
+    late = [query for query in statements[marked:] if any(table in query for table in BEFORE_KEYS)]
     assert late == []
 
 
 def rename() -> None:
-    roles.rename(role=ROLE, to=HEIR, actor=ACTOR)
+    roles.rename(role=ROLE, to=NEW_ROLE, actor=ACTOR)
 
 
-def forget() -> None:
+def delete_grants() -> None:
     with transaction.atomic():
-        grants.forget(scope=NAMESPACE)
+        grants.delete_within(scope=NAMESPACE)
 
 
 def move() -> None:
-    grants.move(scope=TOPIC, role=ROLE, to_scope=TOPIC, to_role=HEIR, actions=["consume"], actor=ACTOR)
+    grants.move(scope=TOPIC, role=ROLE, to_scope=TOPIC, to_role=NEW_ROLE, actions=["consume"], actor=ACTOR)
 
 
 def revoke_all() -> None:
-    grants.revoke_all(chosen=[(TOPIC, HEIR), (TOPIC, ROLE)], actor=ACTOR)
+    grants.revoke_all(chosen=[(TOPIC, NEW_ROLE), (TOPIC, ROLE)], actor=ACTOR)
 
 
 def lock(role: str) -> str:
@@ -102,28 +102,28 @@ def lock(role: str) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("change", [rename, forget, move, revoke_all])
-@pytest.mark.parametrize("held", [ROLE, HEIR])
-def test_who_waits_for_a_grant_has_neither_a_later_one_nor_the_stamp(
+@pytest.mark.parametrize("change", [rename, delete_grants, move, revoke_all])
+@pytest.mark.parametrize("held", [ROLE, NEW_ROLE])
+def test_grants_are_locked_in_order_before_the_stamp(
     change: Callable[[], None], held: str, second_connection: Callable[[str], None]
 ) -> None:
-    grants.grant(scope=TOPIC, role=HEIR, actions=["produce"], actor=ACTOR)
+    grants.grant(scope=TOPIC, role=NEW_ROLE, actions=["produce"], actor=ACTOR)
     with connection.cursor() as cursor:
         cursor.execute(LATEST_FIRST.format(table="scalable_grant"))
     second_connection(lock(held))
 
-    def alone() -> None:
+    def run() -> None:
         try:
             change()
         finally:
             connections.close_all()
 
-    with ThreadPoolExecutor(1) as others:
-        changed = others.submit(alone)
+    with ThreadPoolExecutor(1) as pool:
+        changed = pool.submit(run)
         try:
-            until_somebody_waits_for_a_lock()
+            wait_for_lock_waiters()
             if held == ROLE:
-                second_connection(lock(HEIR))
+                second_connection(lock(NEW_ROLE))
             second_connection("UPDATE scalable_accessstamp SET stamp = gen_random_uuid()")
         finally:
             second_connection("ROLLBACK")
@@ -139,28 +139,28 @@ def test_who_waits_for_a_grant_has_neither_a_later_one_nor_the_stamp(
         ("scalable_tenant WHERE name = 'bolt'", "scalable_grant"),
     ],
 )
-def test_a_grant_is_moved_when_tenants_and_namespaces_are_held(
+def test_grant_move_locks_tenants_and_namespaces_first(
     held: str, free: str, second_connection: Callable[[str], None]
 ) -> None:
     second_connection(f"SELECT FROM {held} FOR UPDATE NOWAIT")
 
-    def alone() -> None:
+    def run() -> None:
         try:
-            to: Any = {"to_scope": NAMESPACE, "to_role": HEIR, "actions": ["consume"]}
+            to: Any = {"to_scope": NAMESPACE, "to_role": NEW_ROLE, "actions": ["consume"]}
             grants.move(scope=Scope("bolt"), role=ROLE, **to, actor=ACTOR)
         finally:
             connections.close_all()
 
-    with ThreadPoolExecutor(1) as others:
-        moved = others.submit(alone)
+    with ThreadPoolExecutor(1) as pool:
+        moved = pool.submit(run)
         try:
-            until_somebody_waits_for_a_lock()
+            wait_for_lock_waiters()
             second_connection(f"SELECT FROM {free} FOR UPDATE NOWAIT")
             second_connection("UPDATE scalable_accessstamp SET stamp = gen_random_uuid()")
         finally:
             second_connection("ROLLBACK")
         moved.result()
-    assert HEIR in grants.list_grants(scope=NAMESPACE)
+    assert NEW_ROLE in grants.list_grants(scope=NAMESPACE)
     assert grants.list_grants(scope=Scope("bolt")) == {}
 
 
@@ -169,11 +169,11 @@ def lock_token(token_id: str) -> str:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_who_waits_for_an_expired_token_has_no_later_one(
+def test_expired_tokens_are_locked_in_order(
     second_connection: Callable[[str], None],
 ) -> None:
     for token_id in ("first", "second"):
-        metadata.insert(token_id, role=ROLE, created_by=ACTOR, expires_at=moment(1))
+        metadata.insert(token_id, role=ROLE, created_by=ACTOR, expires_at=to_datetime(1))
     with connection.cursor() as cursor:
         cursor.execute(LATEST_FIRST.format(table="scalable_servicetoken"))
     second_connection(lock_token("first"))
@@ -181,16 +181,16 @@ def test_who_waits_for_an_expired_token_has_no_later_one(
     def forget_expired() -> None:
         try:
             with transaction.atomic():
-                metadata.forget_expired(before=moment(2))
+                metadata.delete_expired(before=to_datetime(2))
         finally:
             connections.close_all()
 
-    with ThreadPoolExecutor(1) as others:
-        forgotten = others.submit(forget_expired)
+    with ThreadPoolExecutor(1) as pool:
+        deletion = pool.submit(forget_expired)
         try:
-            until_somebody_waits_for_a_lock()
+            wait_for_lock_waiters()
             second_connection(lock_token("second"))
         finally:
             second_connection("ROLLBACK")
-        forgotten.result()
-    assert not metadata.knows("second")
+        deletion.result()
+    assert not metadata.exists("second")

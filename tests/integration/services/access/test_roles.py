@@ -1,4 +1,4 @@
-"""Roles of users who go or get another name: nothing waits for the next one of that name."""
+"""A new user never inherits the access of a deleted or renamed user with the same name."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,14 +19,14 @@ from scalable.services.topics import namespaces
 pytestmark = pytest.mark.django_db
 
 ACTOR = "test"
-LEAVER, HEIR, OTHER = "user:leaver", "user:heir", "user:other"
+OLD_ROLE, NEW_ROLE, OTHER = "user:leaver", "user:heir", "user:other"
 TENANT = Scope("public")
 NAMESPACE = Scope("public", "default")
-TOPIC = Scope("public", "default", "not made yet")
+TOPIC = Scope("public", "default", "future topic")
 ELSEWHERE = Scope("acme", "shop")
-OUTLIVES = {"scalable_servicetoken", "scalable_auditevent"}
-"""Where a role is named for ever: tokens that were revoked, and the audit."""
-COLUMNS_OF_TEXT = """
+HISTORY_TABLES = {"scalable_servicetoken", "scalable_auditevent"}
+"""Tables that keep a deleted role's name: revoked tokens and the audit log."""
+TEXT_COLUMNS = """
 SELECT table_name, column_name FROM information_schema.columns
 WHERE table_schema = current_schema()
     AND (data_type IN ('text', 'character varying', 'jsonb') OR udt_name = '_varchar')
@@ -34,47 +34,45 @@ WHERE table_schema = current_schema()
 
 
 @pytest.fixture(autouse=True)
-def given() -> None:
-    """All that a role can have, and beside it roles that have some of it, too."""
-    tenants.create_tenant(tenant="acme", admin_roles=[LEAVER, OTHER], actor=ACTOR)
-    tenants.create_tenant(tenant="bolt", admin_roles=[LEAVER], actor=ACTOR)
+def access_rows() -> None:
+    """Create every kind of row that can refer to a role, for several roles."""
+    tenants.create_tenant(tenant="acme", admin_roles=[OLD_ROLE, OTHER], actor=ACTOR)
+    tenants.create_tenant(tenant="bolt", admin_roles=[OLD_ROLE], actor=ACTOR)
     namespaces.create_namespace(tenant="acme", namespace="shop", actor=ACTOR)
     for scope in (TENANT, NAMESPACE, TOPIC, ELSEWHERE):
-        grants.grant(scope=scope, role=LEAVER, actions=["produce"], actor=ACTOR)
-    for role in (HEIR, OTHER):
+        grants.grant(scope=scope, role=OLD_ROLE, actions=["produce"], actor=ACTOR)
+    for role in (NEW_ROLE, OTHER):
         grants.grant(scope=TOPIC, role=role, actions=["consume"], actor=ACTOR)
-    for role, key in ((LEAVER, "first"), (LEAVER, "both"), (HEIR, "both"), (OTHER, "first")):
-        answer(role, key)
+    for role, key in ((OLD_ROLE, "first"), (OLD_ROLE, "both"), (NEW_ROLE, "both"), (OTHER, "first")):
+        store_response(role, key)
 
 
-def who(role: str) -> str:
-    """What is told of a role in an answer, which may be handed on and so does not name the role itself."""
+def response_body(role: str) -> str:
+    """Return a response body that identifies a role without containing its full name."""
     return role.removeprefix("user:")
 
 
-def answer(role: str, key: str) -> None:
-    """Keep an answer under the role's key, which tells whose it was."""
+def store_response(role: str, key: str) -> None:
     row_id = idempotency.begin(role=role, key=key, fingerprint="the same request")
     assert isinstance(row_id, int)
-    idempotency.finish(row_id, status=200, body=who(role), headers={})
+    idempotency.finish(row_id, status=200, body=response_body(role), headers={})
 
 
-def kept(role: str, key: str) -> str | None:
-    """What is answered again to the role under the key; None: nothing yet."""
+def stored_response(role: str, key: str) -> str | None:
     known = idempotency.begin(role=role, key=key, fingerprint="the same request")
     return None if isinstance(known, int) else known.body
 
 
-def has(role: str) -> dict[Scope, set[Permission]]:
-    """What a role may do by the rules as they are read by every node."""
-    return {scope: set(rights) for scope, rights in rules.refresh().grants.get(role, {}).items()}
+def read_permissions(role: str) -> dict[Scope, set[Permission]]:
+    """Return a role's permissions as the access cache loads them."""
+    return {scope: set(permissions) for scope, permissions in rules.refresh().grants.get(role, {}).items()}
 
 
 def tables_with(role: str) -> set[str]:
-    """The tables of the whole database in which the role is named."""
+    """Return every table that contains the role's name."""
     found = set()
     with connection.cursor() as cursor:
-        cursor.execute(COLUMNS_OF_TEXT)
+        cursor.execute(TEXT_COLUMNS)
         for table, column in cursor.fetchall():
             cursor.execute(f'SELECT 1 FROM "{table}" WHERE strpos("{column}"::text, %s) > 0 LIMIT 1', [role])
             if cursor.fetchone():
@@ -82,83 +80,88 @@ def tables_with(role: str) -> set[str]:
     return found
 
 
-def forget() -> None:
-    roles.forget(roles=[LEAVER, "user:never-had-any"], actor=ACTOR)
+def delete_roles() -> None:
+    roles.delete(roles=[OLD_ROLE, "user:never-had-any"], actor=ACTOR)
 
 
 def rename() -> None:
-    roles.rename(role=LEAVER, to=HEIR, actor=ACTOR)
+    roles.rename(role=OLD_ROLE, to=NEW_ROLE, actor=ACTOR)
 
 
-@pytest.mark.parametrize("leave", [forget, rename])
-def test_nothing_of_a_role_waits_for_the_next_one_of_its_name(leave: Callable[[], None]) -> None:
-    issued = tokens.issue_token(role=LEAVER, actor=ACTOR)
+@pytest.mark.parametrize("change", [delete_roles, rename])
+def test_old_role_name_keeps_no_access(change: Callable[[], None]) -> None:
+    issued = tokens.issue_token(role=OLD_ROLE, actor=ACTOR)
     others = tokens.issue_token(role=OTHER, actor=ACTOR)
-    assert tables_with(LEAVER) == {
+    assert tables_with(OLD_ROLE) == {
         "scalable_grant",
         "scalable_tenant",
         "scalable_idempotentrequest",
-        *OUTLIVES,
+        *HISTORY_TABLES,
     }
-    before = has(OTHER)
-    leave()
-    assert tables_with(LEAVER) == OUTLIVES
-    assert has(LEAVER) == {}
+    before = read_permissions(OTHER)
+    change()
+    assert tables_with(OLD_ROLE) == HISTORY_TABLES
+    assert read_permissions(OLD_ROLE) == {}
     with pytest.raises(Unauthenticated, match="revoked"):
         authorization.authenticate(token=issued.token)
-    assert has(OTHER) == before
+    assert read_permissions(OTHER) == before
     assert authorization.authenticate(token=others.token).role == OTHER
 
 
-def test_a_new_name_has_what_the_former_one_had_beside_its_own() -> None:
-    had = has(LEAVER)
+def test_rename_merges_permissions() -> None:
+    before = read_permissions(OLD_ROLE)
     rename()
-    assert has(HEIR) == {**had, TOPIC: {Permission.PRODUCE, Permission.CONSUME}}
-    assert tenants.get_tenant(tenant="acme").admin_roles == tuple(sorted((HEIR, OTHER)))
-    assert authorization.may(subject=Subject(HEIR), permission=Permission.ADMIN, scope=Scope("bolt"))
+    assert read_permissions(NEW_ROLE) == {**before, TOPIC: {Permission.PRODUCE, Permission.CONSUME}}
+    assert tenants.get_tenant(tenant="acme").admin_roles == tuple(sorted((NEW_ROLE, OTHER)))
+    assert authorization.has_permission(
+        subject=Subject(NEW_ROLE), permission=Permission.ADMIN, scope=Scope("bolt")
+    )
 
 
-@pytest.mark.parametrize("leave", [forget, rename])
-def test_each_change_is_in_the_audit(leave: Callable[[], None]) -> None:
-    issued = tokens.issue_token(role=LEAVER, actor=ACTOR)
+@pytest.mark.parametrize("change", [delete_roles, rename])
+def test_every_change_is_audited(change: Callable[[], None]) -> None:
+    issued = tokens.issue_token(role=OLD_ROLE, actor=ACTOR)
     last = AuditEvent.objects.latest("pk").pk
-    leave()
+    change()
     events = AuditEvent.objects.filter(pk__gt=last, actor=ACTOR).values_list("action", "target")
-    places = ["public", "public/default", "public/default/not made yet", "acme/shop"]
+    scopes = ["public", "public/default", "public/default/future topic", "acme/shop"]
     expected = [
         ("tenant.update", "acme"),
         ("tenant.update", "bolt"),
         ("token.revoke", f"tokens/{issued.token_id}"),
     ]
-    expected += [("grant.remove", f"{place}/permissions/{LEAVER}") for place in places]
-    if leave is rename:
-        expected += [("grant.set", f"{place}/permissions/{HEIR}") for place in places]
+    expected += [("grant.remove", f"{scope}/permissions/{OLD_ROLE}") for scope in scopes]
+    if change is rename:
+        expected += [("grant.set", f"{scope}/permissions/{NEW_ROLE}") for scope in scopes]
     assert sorted(events) == sorted(expected)
 
 
-def test_a_name_that_no_role_can_have_changes_nothing() -> None:
-    had = has(LEAVER)
+def test_invalid_new_name_changes_nothing() -> None:
+    before = read_permissions(OLD_ROLE)
     with pytest.raises(InvalidName):
-        roles.rename(role=LEAVER, to="a/b", actor=ACTOR)
-    assert has(LEAVER) == had
+        roles.rename(role=OLD_ROLE, to="a/b", actor=ACTOR)
+    assert read_permissions(OLD_ROLE) == before
 
 
-def test_answers_are_given_again_to_whoever_got_them_and_not_to_the_next_of_the_name() -> None:
+def test_stored_responses_follow_a_rename() -> None:
     rename()
-    assert [kept(HEIR, key) for key in ("first", "both")] == [who(LEAVER), who(HEIR)]
-    assert kept(LEAVER, "first") is None
-    roles.forget(roles=[HEIR], actor=ACTOR)
-    assert [kept(HEIR, key) for key in ("first", "both")] == [None, None]
-    assert kept(OTHER, "first") == who(OTHER)
+    assert [stored_response(NEW_ROLE, key) for key in ("first", "both")] == [
+        response_body(OLD_ROLE),
+        response_body(NEW_ROLE),
+    ]
+    assert stored_response(OLD_ROLE, "first") is None
+    roles.delete(roles=[NEW_ROLE], actor=ACTOR)
+    assert [stored_response(NEW_ROLE, key) for key in ("first", "both")] == [None, None]
+    assert stored_response(OTHER, "first") == response_body(OTHER)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_is_taken_during_a_rename_stays_in_work() -> None:
+def test_key_reserved_during_rename_stays_reserved() -> None:
     taken: list[int] = []
 
     def take() -> int:
         try:
-            row_id = idempotency.begin(role=LEAVER, key=f"late {len(taken)}", fingerprint="a late request")
+            row_id = idempotency.begin(role=OLD_ROLE, key=f"late {len(taken)}", fingerprint="a late request")
             assert isinstance(row_id, int)
             return row_id
         finally:
@@ -180,6 +183,6 @@ def test_a_key_that_is_taken_during_a_rename_stays_in_work() -> None:
 
 
 @pytest.mark.parametrize("role", [" reader", "reader ", "\u00a0reader"])
-def test_a_role_that_looks_like_another_one_gets_no_token(db: None, role: str) -> None:
+def test_token_is_denied_for_role_with_surrounding_whitespace(db: None, role: str) -> None:
     with pytest.raises(InvalidName):
         tokens.issue_token(role=role, actor="admin")

@@ -1,4 +1,4 @@
-"""What the autoscaler asked for in vain: not asked for again at once, ever later; others have their turn."""
+"""The autoscaler backs off after its operations fail or are aborted."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -20,12 +20,12 @@ from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     HOT,
     due_in_seconds,
-    let_time_come,
+    mark_due,
     operations,
     report,
-    ruled,
     rules,
     subscribe,
+    topic_with_policy,
 )
 from tests.support.topology import ACTOR, drive
 
@@ -36,12 +36,10 @@ FIRST_WAITS = {Outcome.FAILED: 60, Outcome.ABORTED: 600}
 
 
 def abort(operation: OperationRecord) -> None:
-    """Let an operator end it."""
     operation_requests.abort_operation(name=operation.topic, operation_id=operation.operation_id, actor=ACTOR)
 
 
 def fail(operation: OperationRecord) -> None:
-    """Let its driver find out that it is hopeless."""
     lease = rows.take_lease(operation.operation_id, runner="test", seconds=60)
     assert lease is not None
     rows.fail(lease, {"code": "internal"})
@@ -51,58 +49,57 @@ ENDS = {Outcome.FAILED: fail, Outcome.ABORTED: abort}
 
 
 def hot(name: str = "hot", *, segments: int = 1) -> TopicRecord:
-    """Make a topic whose first segment is to be split."""
-    topic = ruled(name, segments=segments, minSegments=segments, **CONTINUOUS)
+    """Create a topic whose first segment needs a split."""
+    topic = topic_with_policy(name, segments=segments, minSegments=segments, **CONTINUOUS)
     report(topic, {key: HOT if key == 0 else COLD for key in range(segments)})
     return topic
 
 
-def crowded() -> TopicRecord:
-    """Make a topic with more consumers than segments."""
-    topic = ruled("crowded", **CONTINUOUS)
+def short_of_segments() -> TopicRecord:
+    """Create a topic with more consumers than segments."""
+    topic = topic_with_policy("crowded", **CONTINUOUS)
     subscribe(topic, "group", consumers=2)
     return topic
 
 
 def cold() -> TopicRecord:
-    """Make a topic that is to be merged."""
-    topic = ruled("cold", segments=2, **CONTINUOUS)
+    """Create a topic that needs a merge."""
+    topic = topic_with_policy("cold", segments=2, **CONTINUOUS)
     report(topic, {0: COLD, 1: COLD})
     return topic
 
 
 def short_of_buckets() -> TopicRecord:
-    """Make a topic whose consumers need more entry buckets."""
-    topic = ruled("short", maxSegments=1, profile="pulsar-5.0", **CONTINUOUS)
+    """Create a topic that needs more entry buckets."""
+    topic = topic_with_policy("short", maxSegments=1, profile="pulsar-5.0", **CONTINUOUS)
     subscribe(topic, "group", consumers=9)
     Subscription.objects.filter(topic_id=topic.incarnation).update(key_shared=True)
     return topic
 
 
 def unfinished(topic: TopicRecord) -> OperationRecord:
-    """Evaluate, and give the one operation that came of it."""
-    let_time_come(topic)
+    """Evaluate the topic and return the resulting operation."""
+    mark_due(topic)
     evaluate_due_topics()
     (operation,) = operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True)
     return operation
 
 
 def tick(topic: TopicRecord, times: int = 5) -> None:
-    """Let so many intervals pass."""
     for _ in range(times):
-        let_time_come(topic)
+        mark_due(topic)
         evaluate_due_topics()
 
 
-def let_pass(topic: TopicRecord, seconds: float) -> None:
-    """Let everything that ended have ended so much earlier."""
+def backdate(topic: TopicRecord, seconds: float) -> None:
+    """Backdate the topic's finished operations."""
     ended = Operation.objects.filter(topic_id=topic.incarnation).exclude(outcome=None)
     ended.update(finished_at=F("finished_at") - timedelta(seconds=seconds))
 
 
 @pytest.mark.parametrize("outcome", ENDS, ids=str)
-@pytest.mark.parametrize("make", [hot, crowded, cold, short_of_buckets])
-def test_what_came_to_nothing_is_asked_for_again_only_later(
+@pytest.mark.parametrize("make", [hot, short_of_segments, cold, short_of_buckets])
+def test_unsuccessful_operation_is_retried_with_backoff(
     make: Callable[[], TopicRecord], outcome: Outcome
 ) -> None:
     topic, wait = make(), FIRST_WAITS[outcome]
@@ -111,30 +108,30 @@ def test_what_came_to_nothing_is_asked_for_again_only_later(
         tick(topic)
         assert len(operations(topic)) == tries
         assert rules(topic)[0] == f"OPERATION_{outcome}"
-        assert wait - 30 < due_in_seconds(topic) <= wait, "it is looked at when the wait is over"
-        let_pass(topic, wait - 30)
+        assert wait - 30 < due_in_seconds(topic) <= wait, "the topic must be due when the backoff ends"
+        backdate(topic, wait - 30)
         tick(topic)
         assert len(operations(topic)) == tries
-        let_pass(topic, 31)
+        backdate(topic, 31)
         wait *= 2
 
 
 @pytest.mark.parametrize("outcome", ENDS, ids=str)
-def test_the_guard_tells_what_ended_how_often_and_until_when(outcome: Outcome) -> None:
+def test_guard_reports_outcome_and_retry_time(outcome: Outcome) -> None:
     topic = hot()
     ENDS[outcome](unfinished(topic))
     tick(topic, 1)
-    told = autoscaler.list_decisions(name=topic.name, limit=1)[0]
-    (guard,) = told.explanation["heldBy"]
+    decision = autoscaler.list_decisions(name=topic.name, limit=1)[0]
+    (guard,) = decision.explanation["heldBy"]
     assert (guard["guard"], guard["segmentIds"]) == (f"OPERATION_{outcome}", [0])
     assert guard["threshold"] == FIRST_WAITS[outcome]
-    assert guard["nextEligibleAtMs"] > told.at_ms
-    assert told.explanation["nextEligibleAtMs"] == guard["nextEligibleAtMs"]
+    assert guard["nextEligibleAtMs"] > decision.at_ms
+    assert decision.explanation["nextEligibleAtMs"] == guard["nextEligibleAtMs"]
 
 
 @pytest.mark.parametrize("outcome", ENDS, ids=str)
-def test_it_has_the_topic_looked_at_in_its_rhythm_alone(outcome: Outcome) -> None:
-    topic = ruled(autoScaleIntervalSeconds=3_600)
+def test_unsuccessful_operation_does_not_bypass_the_interval(outcome: Outcome) -> None:
+    topic = topic_with_policy(autoScaleIntervalSeconds=3_600)
     report(topic, {0: HOT})
     ENDS[outcome](unfinished(topic))
     assert evaluate_due_topics() == []
@@ -144,8 +141,8 @@ def test_it_has_the_topic_looked_at_in_its_rhythm_alone(outcome: Outcome) -> Non
     assert evaluate_due_topics() == [topic.incarnation]
 
 
-def test_another_segment_has_its_turn() -> None:
-    topic = ruled(segments=3, minSegments=3, **CONTINUOUS)
+def test_backoff_does_not_block_splitting_another_segment() -> None:
+    topic = topic_with_policy(segments=3, minSegments=3, **CONTINUOUS)
     report(topic, {0: {**HOT, "msgRateIn": 50_000.0}, 1: COLD, 2: HOT})
     first = unfinished(topic)
     assert first.plan.parent_ids == (0,)
@@ -155,29 +152,29 @@ def test_another_segment_has_its_turn() -> None:
     assert drive(second).outcome is Outcome.SUCCEEDED
 
 
-def test_other_neighbours_are_merged() -> None:
-    topic = ruled(segments=4, **CONTINUOUS)
+def test_backoff_does_not_block_merging_other_segments() -> None:
+    topic = topic_with_policy(segments=4, **CONTINUOUS)
     report(topic, dict.fromkeys(range(4), COLD))
     first = unfinished(topic)
     fail(first)
     assert set(unfinished(topic).plan.parent_ids).isdisjoint(first.plan.parent_ids)
 
 
-def test_the_consumers_get_another_segment() -> None:
-    topic = ruled(segments=2, **CONTINUOUS)
+def test_consumer_rule_picks_another_segment() -> None:
+    topic = topic_with_policy(segments=2, **CONTINUOUS)
     subscribe(topic, "group", consumers=3)
     first = unfinished(topic)
     fail(first)
     assert unfinished(topic).plan.parent_ids != first.plan.parent_ids
 
 
-def test_what_somebody_else_asked_for_holds_nothing_back() -> None:
+def test_manual_operation_causes_no_backoff() -> None:
     topic = hot()
     abort(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     assert unfinished(topic).actor == "autoscaler"
 
 
-def test_waits_grow_up_to_an_hour() -> None:
+def test_backoff_is_capped_at_one_hour() -> None:
     waits = [FailureBackoff(Outcome.FAILED, count, 0).wait_seconds for count in range(1, 2_000)]
     assert waits[:7] == [60, 120, 240, 480, 960, 1_920, 3_600]
     assert set(waits[6:]) == {3_600}

@@ -1,4 +1,4 @@
-"""The autoscaler around the decision: who is due, what it is told, what it does and writes down."""
+"""The autoscaler requests operations and records its decisions."""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -24,8 +24,8 @@ from scalable.services.load import reports as load_reports
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.services.consumer_group import leader_of
-from tests.support.topology import ACTOR, drive, layout_of, make_topic
+from tests.support.services.consumer_group import elect_leader
+from tests.support.topology import ACTOR, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 
@@ -34,15 +34,15 @@ COLD = {"msgRateIn": 0.0, "bytesRateIn": 0.0, "msgRateOut": 0.0, "bytesRateOut":
 HOT = {**COLD, "msgRateIn": 10_001.0}
 
 
-def ruled(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicRecord:
-    """Make a topic with a policy of its own."""
+def topic_with_policy(name: str = "scaled", *, segments: int = 1, **policy: object) -> TopicRecord:
+    """Create a topic with a policy override. Cooldowns are disabled by default."""
     topic = make_topic(name, segments=segments)
     topics.set_auto_scale_policy(name=topic.name, override={**EAGER, **policy}, actor=ACTOR)
     return topics.get_topic(name=topic.name)
 
 
 def report(topic: TopicRecord, rates: Mapping[int, Mapping[str, float]]) -> None:
-    """Let the load pipeline report rates by segment, as of now."""
+    """Report the current rates of each segment."""
     entries = [
         {
             "topic": str(topic.name),
@@ -57,71 +57,69 @@ def report(topic: TopicRecord, rates: Mapping[int, Mapping[str, float]]) -> None
 
 
 def new_group(topic: TopicRecord) -> tuple[Leader, int]:
-    """Make a STREAM subscription and give the topic's leader with the subscription's id."""
+    """Create a STREAM subscription. Return the topic's leader and the subscription id."""
     found = controller.find_or_create(name=topic.name, subscription="group")
-    return leader_of(topic), found.subscription_id
+    return elect_leader(topic), found.subscription_id
 
 
 def subscribe(topic: TopicRecord, name: str, *, kind: str = "STREAM", consumers: int = 0) -> None:
-    """Make a subscription with registered consumers."""
     now = timezone.now()
     row = Subscription.objects.create(topic_id=topic.incarnation, name=name, type=kind, created_at=now)
     for number in range(consumers):
         ConsumerRegistration.objects.create(subscription=row, name=f"consumer {number}", created_at=now)
 
 
-def let_time_come(*views: TopicRecord) -> None:
-    """Make the evaluations of these topics due."""
-    keys = [topic.incarnation for topic in views]
+def mark_due(*records: TopicRecord) -> None:
+    keys = [topic.incarnation for topic in records]
     Evaluation.objects.filter(pk__in=keys).update(due_at="2000-01-01T00:00:00Z")
 
 
 def due_in_seconds(topic: TopicRecord) -> float:
-    """Give in how many seconds a topic is evaluated next; less than none: it is due."""
+    """Return the seconds until the next evaluation, negative if it is overdue."""
     due_at = Evaluation.objects.get(pk=topic.incarnation).due_at
     return (due_at - timezone.now()).total_seconds()
 
 
 def rules(topic: TopicRecord) -> list[str]:
-    """Give the rules of the journal, newest first."""
+    """Return the rule of each recorded decision, newest first."""
     return [row.rule for row in autoscaler.list_decisions(name=topic.name, limit=99)]
 
 
 def operations(topic: TopicRecord) -> list[tuple[str, str, tuple[int, ...]]]:
-    """Give (actor, reason, parents) of a topic's operations, newest first."""
+    """Return (actor, reason, parent ids) for each operation, newest first."""
     found = operation_requests.list_operations(name=topic.name, limit=99)
     return [(operation.actor, operation.reason, operation.plan.parent_ids) for operation in found]
 
 
-def test_a_hot_segment_is_split_through_the_common_way_in() -> None:
-    topic = ruled(segments=2)
+def test_hot_segment_is_split() -> None:
+    topic = topic_with_policy(segments=2)
     report(topic, {0: COLD, 1: HOT})
     decision = evaluate_topic(incarnation=topic.incarnation)
     assert decision is not None
     assert operations(topic) == [("autoscaler", "msgRateIn", (1,))]
-    kept = autoscaler.list_decisions(name=topic.name, limit=9)
+    decisions = autoscaler.list_decisions(name=topic.name, limit=9)
     (operation,) = operation_requests.list_operations(name=topic.name, limit=9)
-    assert [(row.action, row.rule, row.segment_ids, row.operation_id) for row in kept] == [
+    assert [(row.action, row.rule, row.segment_ids, row.operation_id) for row in decisions] == [
         ("SPLIT", "msgRateIn", (1,), operation.operation_id)
     ]
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
-def test_cold_neighbours_are_merged_down_to_the_minimum() -> None:
-    topic = ruled(segments=4, minSegments=2)
+def test_cold_segments_merge_down_to_the_minimum() -> None:
+    topic = topic_with_policy(segments=4, minSegments=2)
     report(topic, dict.fromkeys(range(4), COLD))
     for _ in range(4):
         evaluate_topic(incarnation=topic.incarnation)
         for operation in operation_requests.list_operations(name=topic.name, limit=1, unfinished_only=True):
             drive(operation)
-        report(topic, {segment.segment_id: COLD for segment in layout_of(topic).active})
-    assert len(layout_of(topic).active) == 2
+        report(topic, {segment.segment_id: COLD for segment in read_layout(topic).active})
+    assert len(read_layout(topic).active) == 2
     assert {(actor, reason) for actor, reason, _ in operations(topic)} == {("autoscaler", "cold")}
     assert autoscaler.list_decisions(name=topic.name, limit=1)[0].rule == "MIN_SEGMENTS"
 
 
-def test_more_stream_consumers_than_segments_split_the_busiest_though_loads_are_unknown() -> None:
-    topic = ruled(segments=2)
+def test_surplus_consumers_cause_a_split_without_load_data() -> None:
+    topic = topic_with_policy(segments=2)
     subscribe(topic, "stream", consumers=3)
     subscribe(topic, "queue", kind="QUEUE", consumers=9)
     evaluate_topic(incarnation=topic.incarnation)
@@ -129,14 +127,14 @@ def test_more_stream_consumers_than_segments_split_the_busiest_though_loads_are_
 
 
 def test_queue_consumers_do_not_count() -> None:
-    topic = ruled()
+    topic = topic_with_policy()
     subscribe(topic, "queue", kind="QUEUE", consumers=9)
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic) == []
 
 
-def test_nothing_is_decided_while_an_operation_is_in_flight() -> None:
-    topic = ruled(segments=2)
+def test_running_operation_blocks_scaling() -> None:
+    topic = topic_with_policy(segments=2)
     report(topic, {0: HOT, 1: HOT})
     manual = operation_requests.request_split(name=topic.name, segment_id=1, actor=ACTOR)
     evaluate_topic(incarnation=topic.incarnation)
@@ -148,23 +146,23 @@ def test_nothing_is_decided_while_an_operation_is_in_flight() -> None:
 
 
 @pytest.mark.parametrize("merge", [False, True])
-def test_cooldowns_count_from_manual_operations_and_survive_in_the_rows(merge: bool) -> None:
-    topic = ruled(segments=4, splitCooldownSeconds=60, mergeCooldownSeconds=60, minSegments=1)
+def test_manual_operation_starts_the_cooldown(merge: bool) -> None:
+    topic = topic_with_policy(segments=4, splitCooldownSeconds=60, mergeCooldownSeconds=60, minSegments=1)
     name = topic.name
     if merge:
         drive(operation_requests.request_merge(name=name, segment_ids=[0, 1], actor=ACTOR))
     else:
         drive(operation_requests.request_split(name=name, segment_id=0, actor=ACTOR))
     rates = COLD if merge else HOT
-    report(topic, {segment.segment_id: rates for segment in layout_of(topic).active})
+    report(topic, {segment.segment_id: rates for segment in read_layout(topic).active})
     evaluate_topic(incarnation=topic.incarnation)
     expected = "MERGE_COOLDOWN" if merge else "SPLIT_COOLDOWN"
     assert autoscaler.list_decisions(name=name, limit=1)[0].rule == expected
     assert len(operations(topic)) == 1
 
 
-def test_a_failed_operation_burns_no_cooldown() -> None:
-    topic = ruled(splitCooldownSeconds=60)
+def test_aborted_operation_starts_no_cooldown() -> None:
+    topic = topic_with_policy(splitCooldownSeconds=60)
     operation = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     operation_requests.abort_operation(name=topic.name, operation_id=operation.operation_id, actor=ACTOR)
     report(topic, {0: HOT})
@@ -172,8 +170,8 @@ def test_a_failed_operation_burns_no_cooldown() -> None:
     assert operations(topic)[0][0] == "autoscaler"
 
 
-def test_the_journal_keeps_a_decision_only_when_it_says_something_new() -> None:
-    topic = ruled(enabled=False)
+def test_unchanged_decision_is_not_recorded() -> None:
+    topic = topic_with_policy(enabled=False)
     revision = topics.get_topic(name=topic.name).revision
     for _ in range(3):
         evaluate_topic(incarnation=topic.incarnation)
@@ -187,8 +185,8 @@ def test_the_journal_keeps_a_decision_only_when_it_says_something_new() -> None:
     ]
 
 
-def test_the_journal_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scalable.metadata.autoscale.decisions.KEPT_DECISIONS", 5)
+def test_decision_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scalable.metadata.autoscale.decisions.MAX_DECISIONS_PER_TOPIC", 5)
     topic = make_topic("flapping")
     for number in range(12):
         override = {"enabled": bool(number % 2)}
@@ -197,7 +195,7 @@ def test_the_journal_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(autoscaler.list_decisions(name=topic.name, limit=99)) == 5
 
 
-def test_system_topics_are_left_alone() -> None:
+def test_system_topics_are_not_scaled() -> None:
     samples = topics.get_topic(name=TopicName("system", "load", "samples"))
     subscribe(samples, "many", consumers=5)
     assert not Evaluation.objects.filter(pk=samples.incarnation).exists()
@@ -209,35 +207,35 @@ def test_system_topics_are_left_alone() -> None:
 @pytest.mark.parametrize(
     "broken", [{"maxSegments": "many"}, {"autoScaleIntervalSeconds": "often"}, "gibberish"]
 )
-def test_a_topic_that_cannot_be_evaluated_holds_up_no_other(broken: object) -> None:
-    first, ill, last = (ruled(name) for name in ("first", "ill", "last"))
+def test_failing_topic_does_not_block_others(broken: object) -> None:
+    first, failing, last = (topic_with_policy(name) for name in ("first", "ill", "last"))
     for topic in (first, last):
         report(topic, {0: HOT})
-    Topic.objects.filter(pk=ill.incarnation).update(auto_scale_policy=broken)
+    Topic.objects.filter(pk=failing.incarnation).update(auto_scale_policy=broken)
     for _ in range(2):
-        let_time_come(first, ill, last)
+        mark_due(first, failing, last)
         assert set(evaluate_due_topics()) == {first.incarnation, last.incarnation}
-    assert Evaluation.objects.get(pk=ill.incarnation).failures == 2
-    assert due_in_seconds(ill) > 0
+    assert Evaluation.objects.get(pk=failing.incarnation).failures == 2
+    assert due_in_seconds(failing) > 0
     assert [operations(topic)[0][1] for topic in (first, last)] == ["msgRateIn", "msgRateIn"]
-    topics.set_auto_scale_policy(name=ill.name, override=EAGER, actor=ACTOR)
-    report(ill, {0: HOT})
+    topics.set_auto_scale_policy(name=failing.name, override=EAGER, actor=ACTOR)
+    report(failing, {0: HOT})
     evaluate_due_topics()
-    assert operations(ill)[0][1] == "msgRateIn", "the next tick evaluates it again"
+    assert operations(failing)[0][1] == "msgRateIn", "the next tick evaluates it again"
 
 
-def test_a_topic_that_is_deleted_before_its_evaluation_is_no_error(caplog: pytest.LogCaptureFixture) -> None:
-    """The task about a group of consumers that changed is still queued when the topic goes."""
+def test_evaluating_a_deleted_topic_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    """An evaluation task can still be queued when its topic is deleted."""
     topic = make_topic("gone")
-    evaluations.mark(topic.incarnation)
-    assert evaluations.due_now(topic.incarnation)
+    evaluations.schedule(topic.incarnation)
+    assert evaluations.is_due(topic.incarnation)
     topics.delete_topic(name=topic.name, actor=ACTOR)
     assert not autoscaler.evaluate_if_due(incarnation=topic.incarnation)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_a_contradictory_policy_holds_everything_still_and_says_so() -> None:
-    topic = ruled()
+def test_invalid_policy_blocks_scaling_and_is_reported() -> None:
+    topic = topic_with_policy()
     Topic.objects.filter(pk=topic.incarnation).update(auto_scale_policy={"minSegments": 99})
     report(topic, {0: HOT})
     evaluate_topic(incarnation=topic.incarnation)
@@ -246,10 +244,10 @@ def test_a_contradictory_policy_holds_everything_still_and_says_so() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_locked_topic_is_passed_over_until_the_next_tick(second_connection: Callable[[str], None]) -> None:
-    busy, free = ruled("busy"), ruled("free")
+def test_locked_topic_is_skipped_until_the_next_tick(second_connection: Callable[[str], None]) -> None:
+    busy, free = topic_with_policy("busy"), topic_with_policy("free")
     evaluate_due_topics()
-    let_time_come(busy, free)
+    mark_due(busy, free)
     second_connection(f"SELECT FROM scalable_topic WHERE id = {busy.incarnation} FOR UPDATE")
     assert evaluate_due_topics() == [free.incarnation]
     second_connection("ROLLBACK")

@@ -1,4 +1,4 @@
-"""What was merged and soon split again, as decisions read it from the database, pruned or not."""
+"""The autoscaler does not repeat a merge that was recently reverted."""
 
 from collections.abc import Sequence
 from datetime import timedelta
@@ -17,14 +17,14 @@ from scalable.services.topics.lifecycle import TopicRecord, get_topic
 from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     due_in_seconds,
-    let_time_come,
+    mark_due,
     report,
-    ruled,
     rules,
+    topic_with_policy,
 )
-from tests.integration.services.load.test_history import read, read_views, told
+from tests.integration.services.load.test_history import preview, read, read_snapshots
 from tests.support.services.aged_topics import split
-from tests.support.topology import ACTOR, drive, layout_of
+from tests.support.topology import ACTOR, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -32,21 +32,20 @@ REPEAT: dict[str, Any] = {"mergeRepeatSeconds": 3_600, "mergeCooldownSeconds": 0
 
 
 def merge(topic: TopicRecord, segment_ids: Sequence[int]) -> None:
-    """Merge by hand."""
     drive(operation_requests.request_merge(name=topic.name, segment_ids=segment_ids, actor=ACTOR))
 
 
-def parted(name: str = "parted", **policy: Any) -> TopicRecord:
-    """A topic whose segments 0 and 1 were merged into 2, which was split into 3 and 4 at once."""
-    topic = ruled(name, segments=2, **{**REPEAT, **policy})
+def reverted_merge(name: str = "parted", **policy: Any) -> TopicRecord:
+    """Create a topic, merge segments 0 and 1 into 2, then split 2 into 3 and 4."""
+    topic = topic_with_policy(name, segments=2, **{**REPEAT, **policy})
     merge(topic, [0, 1])
     split(topic, 2)
     report(topic, {3: COLD, 4: COLD})
     return topic
 
 
-def let_pass(topic: TopicRecord, seconds: float) -> None:
-    """Let all that happened to a topic have happened so much earlier."""
+def backdate(topic: TopicRecord, seconds: float) -> None:
+    """Backdate the topic's layout history."""
     by = timedelta(seconds=seconds)
     for model in (Segment, PrunedSegment):
         rows = model.objects.filter(topic_id=topic.incarnation)
@@ -56,64 +55,67 @@ def let_pass(topic: TopicRecord, seconds: float) -> None:
     topics.update(last_split_at=F("last_split_at") - by, last_merge_at=F("last_merge_at") - by)
 
 
-@pytest.mark.parametrize("goes", [(), (0, 1), (0, 1, 2)], ids=["nothing", "grandparents", "all"])
-def test_what_was_merged_in_vain_waits_also_when_its_ancestors_were_pruned(goes: tuple[int, ...]) -> None:
-    topic = parted()
-    if goes:
-        _prune(topic, goes)
-    assert set(layout_of(topic).segments) == {0, 1, 2, 3, 4} - {*goes}
+@pytest.mark.parametrize("pruned_ids", [(), (0, 1), (0, 1, 2)], ids=["nothing", "grandparents", "all"])
+def test_reverted_merge_is_detected_after_pruning(pruned_ids: tuple[int, ...]) -> None:
+    topic = reverted_merge()
+    if pruned_ids:
+        _prune(topic, pruned_ids)
+    assert set(read_layout(topic).segments) == {0, 1, 2, 3, 4} - {*pruned_ids}
     assert read(topic).merged_for_ms.keys() == {3, 4}
-    decision, guards = told(topic)
+    decision, guards = preview(topic)
     assert decision.action is None
     guard = guards["RECENT_MERGE_REVERTED"]
     assert (guard.segment_ids, guard.threshold) == ((3, 4), 3_600)
-    let_time_come(topic)
+    mark_due(topic)
     evaluate_due_topics()
     assert rules(topic) == ["RECENT_MERGE_REVERTED"]
     assert 3_500 < due_in_seconds(topic) <= 3_600
-    let_pass(topic, 3_601)
+    backdate(topic, 3_601)
     assert read(topic).merged_for_ms == {}
-    decision, _ = told(topic)
+    decision, _ = preview(topic)
     assert decision.action is not None
     assert decision.action.segment_ids == (3, 4)
 
 
-def _prune(topic: TopicRecord, goes: tuple[int, ...]) -> None:
-    """Prune these and no others: what else could go is held by a retention meanwhile."""
-    Segment.objects.filter(topic_id=topic.incarnation, segment_id__in=goes).update(
+def _prune(topic: TopicRecord, pruned_ids: tuple[int, ...]) -> None:
+    """Prune exactly these segments. A retention period protects the others."""
+    Segment.objects.filter(topic_id=topic.incarnation, segment_id__in=pruned_ids).update(
         sealed_at=F("sealed_at") - timedelta(seconds=100)
     )
-    kept = () if 2 in goes else (2,)
+    kept = () if 2 in pruned_ids else (2,)
     Topic.objects.filter(pk=topic.incarnation).update(retention_seconds=50 if kept else None)
-    assert sorted(retention.prune_topic(incarnation=topic.incarnation)) == sorted(goes)
+    assert sorted(retention.prune_topic(incarnation=topic.incarnation)) == sorted(pruned_ids)
 
 
-def test_what_held_for_long_is_merged_again_at_once() -> None:
-    topic = ruled(segments=2, **REPEAT)
+def test_long_lived_merge_can_be_repeated_immediately() -> None:
+    topic = topic_with_policy(segments=2, **REPEAT)
     merge(topic, [0, 1])
-    let_pass(topic, 3_601)
+    backdate(topic, 3_601)
     split(topic, 2)
     report(topic, {3: COLD, 4: COLD})
     assert read(topic).merged_for_ms == {}
-    assert told(topic)[0].action is not None
+    assert preview(topic)[0].action is not None
 
 
-def test_what_is_read_of_a_topic_does_not_depend_on_the_others_and_takes_as_many_statements() -> None:
-    topics = [parted(f"topic {number}", mergeRepeatSeconds=10 * number) for number in range(4)]
+def test_batch_read_matches_single_read_in_result_and_query_count() -> None:
+    topics = [reverted_merge(f"topic {number}", mergeRepeatSeconds=10 * number) for number in range(4)]
     for number, topic in enumerate(topics):
-        let_pass(topic, 5 * number)
-    views = [get_topic(name=each.name) for each in topics]
-    with CaptureQueriesContext(connection) as of_one:
-        (alone,) = read_views(views[-1:])
-    with CaptureQueriesContext(connection) as of_all:
-        together = read_views(views)
+        backdate(topic, 5 * number)
+    records = [get_topic(name=topic.name) for topic in topics]
+    with CaptureQueriesContext(connection) as single_queries:
+        (alone,) = read_snapshots(records[-1:])
+    with CaptureQueriesContext(connection) as batch_queries:
+        together = read_snapshots(records)
     assert together[-1].merged_for_ms == alone.merged_for_ms
-    assert [set(each.merged_for_ms) for each in together] == [set(), {3, 4}, {3, 4}, {3, 4}]
-    assert len(of_all) == len(of_one)
+    assert [set(snapshot.merged_for_ms) for snapshot in together] == [set(), {3, 4}, {3, 4}, {3, 4}]
+    assert len(batch_queries) == len(single_queries)
 
 
-def test_a_topic_without_the_option_or_without_young_segments_asks_nothing() -> None:
-    for topic in (parted("off", mergeRepeatSeconds=0), ruled("fresh", segments=4, **REPEAT)):
-        with CaptureQueriesContext(connection) as asked:
+def test_history_is_not_queried_unless_needed() -> None:
+    for topic in (
+        reverted_merge("off", mergeRepeatSeconds=0),
+        topic_with_policy("fresh", segments=4, **REPEAT),
+    ):
+        with CaptureQueriesContext(connection) as queries:
             read(topic)
-        assert not [each for each in asked if "prunedsegment" in each["sql"]], topic.name
+        assert not [query for query in queries if "prunedsegment" in query["sql"]], topic.name

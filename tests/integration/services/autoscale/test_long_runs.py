@@ -1,4 +1,4 @@
-"""What goes on for days: scaling does not stop, and what is kept of it does not grow."""
+"""Autoscaling keeps working over simulated days without accumulating rows."""
 
 from collections import Counter
 from itertools import pairwise
@@ -11,21 +11,28 @@ from scalable.models import Decision, Operation, PrunedSegment
 from scalable.models.audit import AuditEvent
 from scalable.services import retention
 from scalable.services.autoscale.evaluate import evaluate_due_topics
-from tests.integration.services.autoscale.test_evaluate import COLD, EAGER, HOT, let_time_come, report, ruled
+from tests.integration.services.autoscale.test_evaluate import (
+    COLD,
+    EAGER,
+    HOT,
+    mark_due,
+    report,
+    topic_with_policy,
+)
 from tests.integration.services.autoscale.test_options import finish
-from tests.support.services.aged_topics import keep
-from tests.support.topology import layout_of
+from tests.support.services.aged_topics import set_retention
+from tests.support.topology import read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-LOOKS_AN_HOUR = 6
-MOST_SEGMENTS = 8
+TICKS_PER_HOUR = 6
+MAX_SEGMENTS = 8
 HISTORIES = {AuditEvent, Decision, Operation, PrunedSegment}
-"""What is kept of each change; their bounds have tests of their own."""
+"""History tables. Other tests cover their limits."""
 
 
 def rows() -> Counter[str]:
-    """Count the rows of each table but the histories."""
+    """Count the rows of every table except the history tables."""
     models = apps.get_app_config("scalable").get_models()
     return Counter(
         {model.__name__: model._default_manager.count() for model in models if model not in HISTORIES}
@@ -33,21 +40,21 @@ def rows() -> Counter[str]:
 
 
 @pytest.mark.slow
-def test_over_two_days_of_random_load_scaling_goes_on_and_nothing_grows() -> None:
+def test_two_days_of_random_load_keep_scaling_with_bounded_state() -> None:
     random = Random(51)
-    topic = ruled("busy", segments=2, **{**EAGER, "maxSegments": MOST_SEGMENTS})
-    keep(topic, 0)
-    before, epochs = rows(), [layout_of(topic).epoch]
+    topic = topic_with_policy("busy", segments=2, **{**EAGER, "maxSegments": MAX_SEGMENTS})
+    set_retention(topic, 0)
+    before, epochs = rows(), [read_layout(topic).epoch]
     for _ in range(48):
-        for _ in range(LOOKS_AN_HOUR):
-            active = layout_of(topic).active
-            report(topic, {each.segment_id: random.choice([COLD, HOT]) for each in active})
-            let_time_come(topic)
+        for _ in range(TICKS_PER_HOUR):
+            active = read_layout(topic).active
+            report(topic, {segment.segment_id: random.choice([COLD, HOT]) for segment in active})
+            mark_due(topic)
             assert evaluate_due_topics() == [topic.incarnation]
             finish(topic)
             retention.prune_topic(incarnation=topic.incarnation)
-        epochs.append(layout_of(topic).epoch)
+        epochs.append(read_layout(topic).epoch)
         grown = rows() - before
         assert grown.keys() <= {"Segment", "SegmentLoad", "LoadWatermark", "Evaluation"}
-        assert max(grown.values()) <= MOST_SEGMENTS
+        assert max(grown.values()) <= MAX_SEGMENTS
     assert all(earlier < later for earlier, later in pairwise(epochs))

@@ -1,4 +1,4 @@
-"""What the autoscaler does beyond one split or merge: wide splits, runs, buckets, flaps, and the dry run."""
+"""Autoscale options: multi-way splits and merges, rebucketing, flap detection and previews."""
 
 from datetime import timedelta
 from typing import Any
@@ -27,23 +27,23 @@ from tests.integration.services.autoscale.test_evaluate import (
     COLD,
     EAGER,
     HOT,
-    let_time_come,
+    mark_due,
     operations,
     report,
-    ruled,
     rules,
     subscribe,
+    topic_with_policy,
 )
-from tests.support.services.aged_topics import FOR_EVER, keep
-from tests.support.topology import ACTOR, drive, layout_of, make_topic, topic_name
+from tests.support.services.aged_topics import FOREVER, set_retention
+from tests.support.topology import ACTOR, drive, make_topic, read_layout, topic_name
 
 pytestmark = pytest.mark.django_db
 
 
 def report_minutes(topic: TopicRecord, parts: dict[int, list[float]], *, minutes: int = 1) -> None:
-    """Let the load pipeline report the last minutes of segments, all alike."""
+    """Report the same load distribution for each of the last `minutes`."""
     this_minute_ms = milliseconds(timezone.now()) // 60_000 * 60_000
-    tiles = [
+    entries = [
         {
             "topic": str(topic.name),
             "incarnation": topic.incarnation,
@@ -55,16 +55,16 @@ def report_minutes(topic: TopicRecord, parts: dict[int, list[float]], *, minutes
         for segment_id, rates in parts.items()
         for back in range(minutes)
     ]
-    load_reports.report_load_history(tiles=tiles)
+    load_reports.report_load_history(entries=entries)
 
 
 def finish(topic: TopicRecord) -> None:
-    """Drive what the autoscaler asked for to its end."""
+    """Run the topic's unfinished operations."""
     for operation in operation_requests.list_operations(name=topic.name, limit=99, unfinished_only=True):
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
-def test_recommended_splits_a_hot_segment_at_once_into_as_many_parts_as_it_needs_with_equal_loads() -> None:
+def test_recommended_profile_splits_into_equally_loaded_parts() -> None:
     topic = make_topic("live", segments=1)
     topics.set_auto_scale_policy(name=topic.name, override={"profile": "recommended"}, actor=ACTOR)
     parts = [1_600.0] * 16 + [100.0] * 16  # the lower half of the range has sixteen times the load
@@ -72,7 +72,7 @@ def test_recommended_splits_a_hot_segment_at_once_into_as_many_parts_as_it_needs
     report(topic, {0: {**COLD, "msgRateIn": sum(parts), "msgRateOut": sum(parts)}})
     assert evaluate_due_topics() == [topic.incarnation]
     finish(topic)
-    active = layout_of(topic).active
+    active = read_layout(topic).active
     assert len(active) > 2
     inside = [sum(rate * _share(segment, part) for part, rate in enumerate(parts)) for segment in active]
     assert max(inside) < 2 * sum(parts) / len(active)
@@ -80,68 +80,68 @@ def test_recommended_splits_a_hot_segment_at_once_into_as_many_parts_as_it_needs
 
 
 def _share(segment: Any, part: int) -> float:
-    """Give how much of a 32nd of the hash space lies in a segment."""
+    """Return the fraction of one of the 32 hash bins that lies in the segment."""
     start, end = part * 2_048, (part + 1) * 2_048
     common = min(segment.hash_range.end + 1, end) - max(segment.hash_range.start, start)
     return float(max(0, common) / 2_048)
 
 
-def test_recommended_is_woken_by_the_minutes_of_load_and_others_are_not() -> None:
-    quiet = ruled("quiet", autoScaleIntervalSeconds=0.1)
-    looking = make_topic("looking", segments=1)
+def test_load_history_triggers_only_policies_that_use_it() -> None:
+    quiet = topic_with_policy("quiet", autoScaleIntervalSeconds=0.1)
+    with_history = make_topic("looking", segments=1)
     override = {"profile": "recommended", "autoScaleIntervalSeconds": 0.1}
-    topics.set_auto_scale_policy(name=looking.name, override=override, actor=ACTOR)
+    topics.set_auto_scale_policy(name=with_history.name, override=override, actor=ACTOR)
     evaluate_due_topics()
     Evaluation.objects.update(not_before="2000-01-01T00:00:00Z")
-    for topic in (quiet, looking):
+    for topic in (quiet, with_history):
         report_minutes(topic, {0: [1.0] * 32})
-    assert evaluate_due_topics() == [looking.incarnation]
+    assert evaluate_due_topics() == [with_history.incarnation]
 
 
-def test_several_actions_are_taken_at_once_and_told_in_one_decision() -> None:
-    topic = ruled(segments=4, maxActionsPerTick=3)
+def test_multiple_actions_share_one_decision() -> None:
+    topic = topic_with_policy(segments=4, maxActionsPerTick=3)
     report(topic, dict.fromkeys(range(4), HOT))
     evaluate_topic(incarnation=topic.incarnation)
     assert len(operations(topic)) == 3
     (entry,) = autoscaler.list_decisions(name=topic.name, limit=9)
-    told = {
+    operation_ids = {
         operation.operation_id for operation in operation_requests.list_operations(name=topic.name, limit=9)
     }
-    assert set(entry.explanation["operationIds"]) == told
+    assert set(entry.explanation["operationIds"]) == operation_ids
     assert len(entry.segment_ids) == 3
     finish(topic)
-    assert len(layout_of(topic).active) == 7
+    assert len(read_layout(topic).active) == 7
     assert Evaluation.objects.get(pk=topic.incarnation).auto_splits == 3
 
 
-def test_an_action_that_is_refused_stops_no_other_and_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    topic = ruled(segments=2, maxActionsPerTick=2)
+def test_rejected_action_is_recorded_and_blocks_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = topic_with_policy(segments=2, maxActionsPerTick=2)
     report(topic, dict.fromkeys(range(2), HOT))
-    asked = operation_requests.request_split
+    original = operation_requests.request_split
 
-    def refuse_the_first(**request: Any) -> Any:
+    def reject_first(**request: Any) -> Any:
         if request["segment_id"] == 0:
             raise SegmentsProtected(topic="test")
-        return asked(**request)
+        return original(**request)
 
-    monkeypatch.setattr(autoscaler, "request_split", refuse_the_first)
+    monkeypatch.setattr(autoscaler, "request_split", reject_first)
     evaluate_topic(incarnation=topic.incarnation)
     assert [parents for _, _, parents in operations(topic)] == [(1,)]
     (entry,) = autoscaler.list_decisions(name=topic.name, limit=9)
     assert [error["code"] for error in entry.explanation["refused"]] == ["segments_protected"]
 
 
-def test_runs_of_cold_neighbours_merge_in_one_operation() -> None:
-    topic = ruled(segments=6, maxMergeSegments=4)
+def test_adjacent_cold_segments_merge_in_one_operation() -> None:
+    topic = topic_with_policy(segments=6, maxMergeSegments=4)
     report(topic, dict.fromkeys(range(6), COLD))
     evaluate_topic(incarnation=topic.incarnation)
     assert len(operations(topic)[0][2]) > 2
     finish(topic)
-    assert len(layout_of(topic).active) < 5
+    assert len(read_layout(topic).active) < 5
 
 
-def test_the_lane_of_entry_buckets_serves_consumers_of_a_cold_topic_without_a_split() -> None:
-    topic = ruled(segments=2, profile="pulsar-5.0", rebucketCooldownSeconds=600)
+def test_cold_key_shared_topic_is_rebucketed_instead_of_split() -> None:
+    topic = topic_with_policy(segments=2, profile="pulsar-5.0", rebucketCooldownSeconds=600)
     report(topic, {key: {**COLD, "msgRateIn": 1.0} for key in range(2)})
     subscribe(topic, "stream", consumers=8)
     Subscription.objects.filter(topic_id=topic.incarnation).update(key_shared=True)
@@ -152,20 +152,20 @@ def test_the_lane_of_entry_buckets_serves_consumers_of_a_cold_topic_without_a_sp
     ] * 2
     assert len(autoscaler.list_decisions(name=topic.name, limit=9)[0].explanation["operationIds"]) == 2
     finish(topic)
-    assert [len(segment.entry_bucket_splits) + 1 for segment in layout_of(topic).active] == [4, 4]
+    assert [len(segment.entry_bucket_splits) + 1 for segment in read_layout(topic).active] == [4, 4]
     assert topics.get_topic(name=topic.name).last_rebucket_at_ms is not None
     assert Evaluation.objects.get(pk=topic.incarnation).auto_rebuckets == 2
 
 
-def test_checkpoint_groups_count_as_stream_subscriptions_do() -> None:
-    topic = ruled()
+def test_checkpoint_consumers_count_like_stream_consumers() -> None:
+    topic = topic_with_policy()
     subscribe(topic, "group", kind="CHECKPOINT", consumers=2)
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic) == [("autoscaler", "consumer-count", (0,))]
 
 
-def test_a_deleted_subscription_counts_no_longer() -> None:
-    topic = ruled(maxSegments=1)
+def test_deleted_subscription_no_longer_counts() -> None:
+    topic = topic_with_policy(maxSegments=1)
     subscribe(topic, "stream", consumers=2)
     evaluate_topic(incarnation=topic.incarnation)
     assert rules(topic)[0] == "MAX_SEGMENTS"
@@ -176,9 +176,9 @@ def test_a_deleted_subscription_counts_no_longer() -> None:
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("read_to_the_end", [False, True])
-def test_a_merge_that_undoes_a_split_is_a_flap_for_an_hour(read_to_the_end: bool) -> None:
-    topic = ruled(segments=1)
-    keep(topic, 0 if read_to_the_end else FOR_EVER)
+def test_reverting_a_recent_change_counts_as_a_flap(read_to_the_end: bool) -> None:
+    topic = topic_with_policy(segments=1)
+    set_retention(topic, 0 if read_to_the_end else FOREVER)
     drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     assert bool(retention.prune_topic(incarnation=topic.incarnation)) == read_to_the_end
     report(topic, {1: COLD, 2: COLD})
@@ -186,7 +186,7 @@ def test_a_merge_that_undoes_a_split_is_a_flap_for_an_hour(read_to_the_end: bool
     assert operations(topic)[0][1] == "cold"
     finish(topic)
     assert bool(retention.prune_topic(incarnation=topic.incarnation)) == read_to_the_end
-    (child,) = [segment.segment_id for segment in layout_of(topic).active]
+    (child,) = [segment.segment_id for segment in read_layout(topic).active]
     report(topic, {child: HOT})
     evaluate_topic(incarnation=topic.incarnation)
     counted = Evaluation.objects.get(pk=topic.incarnation)
@@ -194,22 +194,22 @@ def test_a_merge_that_undoes_a_split_is_a_flap_for_an_hour(read_to_the_end: bool
     assert autoscaler.list_decisions(name=topic.name, limit=1)[0].explanation["flaps"] == 1
 
 
-def test_an_old_split_may_be_merged_without_being_a_flap() -> None:
-    topic = ruled(segments=1)
+def test_merging_an_old_split_is_not_a_flap() -> None:
+    topic = topic_with_policy(segments=1)
     drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     Segment.objects.filter(topic_id=topic.incarnation).update(created_at=timezone.now() - timedelta(hours=2))
     report(topic, {1: COLD, 2: COLD})
-    with CaptureQueriesContext(connection) as asked:
+    with CaptureQueriesContext(connection) as queries:
         evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic)[0][1] == "cold"
     assert Evaluation.objects.get(pk=topic.incarnation).flaps == 0
-    assert not any("&&" in each["sql"] for each in asked), (
-        "the history of parents is asked for the young alone"
+    assert not any("&&" in query["sql"] for query in queries), (
+        "parents must be queried only for recent segments"
     )
 
 
-def test_the_dry_run_tells_what_would_be_done_and_does_nothing() -> None:
-    topic = ruled(segments=1)
+def test_preview_changes_nothing() -> None:
+    topic = topic_with_policy(segments=1)
     report(topic, {0: HOT})
     before = topics.get_topic(name=topic.name)
     decision, effective = preview_decision(name=topic.name)
@@ -225,7 +225,7 @@ def test_the_dry_run_tells_what_would_be_done_and_does_nothing() -> None:
     assert autoscaler.list_decisions(name=topic.name, limit=9) == []
 
 
-def test_the_dry_run_refuses_what_a_policy_refuses() -> None:
+def test_preview_rejects_invalid_input() -> None:
     topic = make_topic("asked")
     with pytest.raises(PolicyInvalid, match="minSegments"):
         preview_decision(name=topic.name, override={"minSegments": 9, "maxSegments": 8})
@@ -237,22 +237,22 @@ def test_the_dry_run_refuses_what_a_policy_refuses() -> None:
         preview_decision(name=topic_name("nobody"))
 
 
-def test_the_journal_is_read_page_by_page() -> None:
+def test_decisions_are_paginated() -> None:
     topic = make_topic("flapping")
     for number in range(7):
         override = {"enabled": bool(number % 2)}
         topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
         evaluate_topic(incarnation=topic.incarnation)
-    whole = autoscaler.list_decisions(name=topic.name, limit=99)
+    decisions = autoscaler.list_decisions(name=topic.name, limit=99)
     pages, before = [], None
     while page := autoscaler.list_decisions(name=topic.name, limit=3, before=before):
         pages += page
         before = page[-1].decision_id
-    assert pages == whole
-    assert len(whole) == 7
+    assert pages == decisions
+    assert len(decisions) == 7
 
 
-def test_what_becomes_invalid_by_inheritance_holds_still_visibly_and_heals() -> None:
+def test_inherited_conflict_blocks_scaling_until_resolved() -> None:
     topic = make_topic("heir", segments=2)
     topics.set_auto_scale_policy(name=topic.name, override={**EAGER, "minSegments": 8}, actor=ACTOR)
     subscribe(topic, "stream", consumers=9)
@@ -270,49 +270,51 @@ def test_what_becomes_invalid_by_inheritance_holds_still_visibly_and_heals() -> 
 
 
 @pytest.mark.parametrize("bound", ["min", "max"])
-def test_at_its_bounds_a_topic_still_goes_the_other_way(bound: str) -> None:
+def test_topic_at_a_limit_scales_in_the_other_direction(bound: str) -> None:
     if bound == "min":
-        topic = ruled(segments=2, minSegments=2)
+        topic = topic_with_policy(segments=2, minSegments=2)
         report(topic, {0: HOT, 1: COLD})
         expected = "msgRateIn"
     else:
-        topic = ruled(segments=2, maxSegments=2)
+        topic = topic_with_policy(segments=2, maxSegments=2)
         report(topic, {0: COLD, 1: COLD})
         expected = "cold"
     evaluate_topic(incarnation=topic.incarnation)
     assert operations(topic)[0][1] == expected
 
 
-def test_policy_and_properties_outlive_splits_merges_and_a_change_beside_them() -> None:
+def test_layout_changes_preserve_policy_and_properties() -> None:
     topic = make_topic("kept", segments=2, colour="red")
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
     split = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     topics.set_properties(name=topic.name, properties={"colour": "blue"}, actor=ACTOR)
     drive(split)
     merge = operation_requests.request_merge(
-        name=topic.name, segment_ids=[segment.segment_id for segment in layout_of(topic).active], actor=ACTOR
+        name=topic.name,
+        segment_ids=[segment.segment_id for segment in read_layout(topic).active],
+        actor=ACTOR,
     )
     drive(merge)
     kept = topics.get_topic(name=topic.name)
     assert (kept.properties, kept.auto_scale_policy) == ({"colour": "blue"}, {"maxSegments": 9})
 
 
-def test_a_load_that_swings_about_its_threshold_is_no_reason_to_flap() -> None:
+def test_load_oscillating_around_threshold_does_not_flap() -> None:
     topic = make_topic("swinging", segments=1)
     override = {"splitCooldownSeconds": 0, "mergeCooldownSeconds": 0}
     topics.set_auto_scale_policy(name=topic.name, override=override, actor=ACTOR)
     for swing in range(10):
         total = 10_000.0 * (0.8 if swing % 2 else 1.2)
-        active = layout_of(topic).active
-        report(topic, {each.segment_id: {**COLD, "msgRateIn": total / len(active)} for each in active})
-        let_time_come(topic)
+        active = read_layout(topic).active
+        report(topic, {segment.segment_id: {**COLD, "msgRateIn": total / len(active)} for segment in active})
+        mark_due(topic)
         evaluate_due_topics()
         finish(topic)
     assert len(operations(topic)) == 1
     assert Evaluation.objects.get(pk=topic.incarnation).flaps == 0
 
 
-def test_the_settings_of_the_installation_rule_where_nothing_else_does(settings: Any) -> None:
+def test_server_defaults_apply_without_overrides(settings: Any) -> None:
     settings.SCALABLE_POLICY_DEFAULTS = {"maxSegments": 1}
     topic = make_topic("default", segments=1)
     report(topic, {0: HOT})
@@ -321,7 +323,7 @@ def test_the_settings_of_the_installation_rule_where_nothing_else_does(settings:
     assert topics.effective_policy(name=topic.name).policy.max_segments == 1
 
 
-def test_the_settings_say_which_change_is_written(settings: Any) -> None:
+def test_load_change_threshold_is_configurable(settings: Any) -> None:
     settings.SCALABLE_LOAD_CHANGE_THRESHOLD = 0.5
     topic = make_topic("wobbling", segments=1)
     report(topic, {0: {**COLD, "msgRateIn": 100.0}})
@@ -331,12 +333,12 @@ def test_the_settings_say_which_change_is_written(settings: Any) -> None:
     assert load_reports.topic_loads(name=topic.name).loads[0].rates.msg_rate_in == 151
 
 
-def test_one_failure_to_read_is_made_up_for_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    topic = ruled(segments=1)
+def test_transient_read_failure_is_retried_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = topic_with_policy(segments=1)
     report(topic, {0: HOT})
     read = snapshot.read_inputs
 
-    def fail_once(*given: Any, **named: Any) -> Any:
+    def fail_once(*args: Any, **kwargs: Any) -> Any:
         monkeypatch.setattr(autoscaler, "read_inputs", read)
         raise RuntimeError("the loads cannot be read")
 

@@ -1,4 +1,4 @@
-"""What consumers own after seeks, where keys are shared, and as statistics show it."""
+"""Assignments under batched changes, seeks, key sharing and failover."""
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -28,14 +28,14 @@ FOUR_BUCKETS = [(0x0000, 0x3FFF), (0x4000, 0x7FFF), (0x8000, 0xBFFF), (0xC000, 0
 
 
 def split(topic: TopicRecord) -> None:
-    """Split segment 0 into 1 and 2, or into the next two."""
+    """Split segment 0."""
     drive(request(OperationKind.SPLIT, topic))
 
 
-# Crowds.
+# Batched changes.
 
 
-def test_those_who_register_together_are_settled_once() -> None:
+def test_batch_registration_rebalances_once() -> None:
     group = Group(make_topic(segments=8))
     before = group.subscription.generation
     names = [f"c{number}" for number in range(8)]
@@ -46,7 +46,7 @@ def test_those_who_register_together_are_settled_once() -> None:
     assert group.subscription.generation == before + 1
 
 
-def test_those_who_leave_together_are_settled_once() -> None:
+def test_batch_removal_ignores_unknown_consumers() -> None:
     group = Group(make_topic(segments=4))
     group.join("a", "b")
     controller.remove_consumers(
@@ -56,14 +56,14 @@ def test_those_who_leave_together_are_settled_once() -> None:
     assert set(group.owners().values()) == {"b"}
 
 
-def test_of_releases_that_come_together_each_is_judged_for_itself() -> None:
+def test_batched_releases_are_validated_individually() -> None:
     group = Group(make_topic(segments=4))
     group.join("a")
     group.join("b")
     first, second = group.releasing("a")
     version = group.subscription.generation
     held = {segment_id: group.generation(segment_id) for segment_id in (first, second)}
-    refusals = assignment.release_segments(
+    errors = assignment.release_segments(
         leader=group.leader,
         subscription_id=group.subscription_id,
         releases=[
@@ -75,7 +75,7 @@ def test_of_releases_that_come_together_each_is_judged_for_itself() -> None:
             Release("a", second, held[second]),
         ],
     )
-    assert [type(refusal) for refusal in refusals] == [
+    assert [type(error) for error in errors] == [
         type(None),
         GenerationSuperseded,
         SegmentNotOwned,
@@ -89,7 +89,7 @@ def test_of_releases_that_come_together_each_is_judged_for_itself() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_who_is_told_waits_for_nobody_who_changes() -> None:
+def test_reading_assignments_does_not_wait_for_writers() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
 
@@ -99,11 +99,11 @@ def test_who_is_told_waits_for_nobody_who_changes() -> None:
         finally:
             connections.close_all()
 
-    with ThreadPoolExecutor(1) as elsewhere, transaction.atomic():
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
         metadata.lock(group.subscription_id)
-        controller.require(group.leader)
+        controller.require_leader(group.leader)
         group.join("b")
-        seen = elsewhere.submit(view).result(timeout=60)
+        seen = pool.submit(view).result(timeout=60)
     assert (len(seen.segments), seen.releasing) == (2, ())
     assert group.view("a").generation == seen.generation + 1
 
@@ -111,7 +111,7 @@ def test_who_is_told_waits_for_nobody_who_changes() -> None:
 # Seeks.
 
 
-def test_a_seek_back_withdraws_what_came_after() -> None:
+def test_backward_seek_revokes_descendants() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "b")
@@ -131,7 +131,7 @@ def test_a_seek_back_withdraws_what_came_after() -> None:
     assert all(group.generation(segment_id) > before[segment_id] for segment_id in before)
 
 
-def test_a_seek_leaves_the_owner_and_refuses_what_was_delivered_before() -> None:
+def test_seek_keeps_owner_and_rejects_old_generation() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -149,7 +149,7 @@ def test_a_seek_leaves_the_owner_and_refuses_what_was_delivered_before() -> None
         group.release("a", 0, generation=before)
 
 
-def test_a_seek_to_the_end_of_a_sealed_segment_opens_its_children() -> None:
+def test_seek_to_end_of_sealed_segment_unblocks_children() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -159,7 +159,7 @@ def test_a_seek_to_the_end_of_a_sealed_segment_opens_its_children() -> None:
     assert group.owners() == {1: "a", 2: "a"}
 
 
-def test_a_seek_without_consumers_still_refuses_late_acknowledgements() -> None:
+def test_seek_without_consumers_rejects_late_acks() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -171,7 +171,7 @@ def test_a_seek_without_consumers_still_refuses_late_acknowledgements() -> None:
         group.acknowledge(0, 1, generation=generation)
 
 
-def test_a_seek_during_a_hand_over_keeps_it_going() -> None:
+def test_handover_survives_a_seek() -> None:
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a", "b")
@@ -182,10 +182,10 @@ def test_a_seek_during_a_hand_over_keeps_it_going() -> None:
     assert set(group.owned("b")) == {moving}
 
 
-# Keys shared.
+# Key sharing.
 
 
-def test_vector_77_entry_buckets_are_shared_by_as_many_consumers_as_there_are() -> None:
+def test_buckets_are_spread_over_consumers() -> None:
     group = Group(make_topic(segments=1), key_shared=True)
     group.join("c1")
     alone = group.view("c1")
@@ -196,14 +196,14 @@ def test_vector_77_entry_buckets_are_shared_by_as_many_consumers_as_there_are() 
     for name in ("c1", "c2"):
         view = group.view(name)
         assert len(view.segments) == 2
-        assert [(one.start, one.end) for one in view.shared[0]] == FOUR_BUCKETS
+        assert [(span.start, span.end) for span in view.shared[0]] == FOUR_BUCKETS
     group.join("c3", "c4", "c5")
     group.release_all("c1")
     group.release_all("c2")
     assert sorted(len(group.view(f"c{number}").segments) for number in range(1, 6)) == [0, 1, 1, 1, 1]
 
 
-def test_a_bucket_moves_only_when_its_own_messages_are_acknowledged() -> None:
+def test_buckets_are_handed_over_independently() -> None:
     group = Group(make_topic(segments=1), key_shared=True)
     group.join("a")
     before = group.units("a")
@@ -219,7 +219,7 @@ def test_a_bucket_moves_only_when_its_own_messages_are_acknowledged() -> None:
         group.release("b", 0, bucket=second.bucket)
 
 
-def test_a_shared_segment_is_drained_when_all_its_buckets_are() -> None:
+def test_segment_is_drained_when_all_buckets_are() -> None:
     topic = make_topic(segments=1)
     group = Group(topic, key_shared=True)
     group.join("a", "b")
@@ -233,7 +233,7 @@ def test_a_shared_segment_is_drained_when_all_its_buckets_are() -> None:
     assert set(group.owners()) == {1, 2}
 
 
-def test_a_childs_bucket_goes_to_who_read_it_in_the_parent() -> None:
+def test_child_bucket_stays_with_parent_bucket_owner() -> None:
     topic = make_topic(segments=1)
     group = Group(topic, key_shared=True)
     group.join("a", "b")
@@ -246,7 +246,7 @@ def test_a_childs_bucket_goes_to_who_read_it_in_the_parent() -> None:
     assert kept == len(after) == 8
 
 
-def test_a_seek_of_a_shared_segment_touches_all_its_buckets() -> None:
+def test_seek_fences_every_bucket() -> None:
     topic = make_topic(segments=1)
     group = Group(topic, key_shared=True)
     group.join("a", "b")
@@ -258,7 +258,7 @@ def test_a_seek_of_a_shared_segment_touches_all_its_buckets() -> None:
 
 
 @pytest.mark.parametrize("key_shared", [True, False])
-def test_whether_keys_are_shared_is_decided_once(key_shared: bool) -> None:
+def test_key_sharing_cannot_change(key_shared: bool) -> None:
     topic = make_topic(segments=1)
     Group(topic, key_shared=key_shared).join("a")
     with pytest.raises(KeySharingMismatch) as caught:
@@ -269,7 +269,7 @@ def test_whether_keys_are_shared_is_decided_once(key_shared: bool) -> None:
 # Statistics.
 
 
-def test_statistics_tell_who_owns_what_and_what_waits_for_what() -> None:
+def test_stats_show_owners_and_blocked_segments() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "b")
@@ -285,7 +285,7 @@ def test_statistics_tell_who_owns_what_and_what_waits_for_what() -> None:
     assert membership(subscription_id=group.subscription_id).waits == {}
 
 
-def test_who_is_to_get_a_segment_does_not_stand_by() -> None:
+def test_next_owner_is_not_on_standby() -> None:
     group = Group(make_topic(segments=2))
     for consumer in "abc":
         group.join(consumer)
@@ -294,11 +294,11 @@ def test_who_is_to_get_a_segment_does_not_stand_by() -> None:
     group.leave("b")
     chosen = group.view("c")
     assert (chosen.segments, chosen.standby) == ((), False)
-    assert chosen.told != surplus.told
-    assert chosen.generation > surplus.generation, "or the consumer would ignore what it is told"
+    assert chosen.fingerprint != surplus.fingerprint
+    assert chosen.generation > surplus.generation, "the consumer ignores an unchanged generation"
 
 
-def test_statistics_of_a_queue_show_nothing_that_waits() -> None:
+def test_queue_has_no_blocked_segments() -> None:
     topic = make_topic(segments=1)
     append(topic, 0, "unread")
     queue = controller.find_or_create(name=topic.name, subscription="q", kind=SubscriptionType.QUEUE)
@@ -306,7 +306,7 @@ def test_statistics_of_a_queue_show_nothing_that_waits() -> None:
     assert membership(subscription_id=queue.subscription_id).waits == {}
 
 
-def test_statistics_name_no_leader_while_none_lives() -> None:
+def test_stats_omit_a_dead_leader() -> None:
     group = Group(make_topic(segments=2))
     group.join("a", "b")
     controller.remove_node(node_id=group.leader.node_id)
@@ -320,17 +320,17 @@ def test_statistics_name_no_leader_while_none_lives() -> None:
 # Without a leader.
 
 
-def test_consumers_go_on_acknowledging_and_segments_open_while_nobody_leads() -> None:
+def test_consumption_continues_without_a_leader() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "b")
     append(topic, 0, "only")
     controller.remove_node(node_id=group.leader.node_id)
     split(topic)
-    right = subscriptions.reading_right(
+    start = subscriptions.verify_ownership(
         subscription=group.subscription, consumer="a", segment_id=0, generation=group.generation(0)
     )
-    assert right.position == 0
+    assert start.position == 0
     group.drain(0)
     assert sorted(group.owners()) == [1, 2]
     Topic.objects.get(pk=topic.incarnation).lease.delete()
@@ -339,7 +339,7 @@ def test_consumers_go_on_acknowledging_and_segments_open_while_nobody_leads() ->
     assert get_storage().cursor(group.key(1), subscription="s").position == 1  # type: ignore[union-attr]
 
 
-def test_a_failover_leaves_the_generations_of_segments_as_they_are() -> None:
+def test_failover_preserves_generations() -> None:
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a")

@@ -1,4 +1,4 @@
-"""Random steps through the services: rows and cursors always name one owner, and only it may acknowledge."""
+"""After any sequence of steps, each segment has one owner and only that owner can acknowledge."""
 
 from collections import Counter
 from random import Random
@@ -7,22 +7,22 @@ import pytest
 from pytest_django import Settings
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
-from scalable.domain.subscriptions.assignment import BucketKey, assignable, units_of
+from scalable.domain.subscriptions.assignment import BucketKey, assignable, assignment_units
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.models import Assignment
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import reconcile
 from tests.support.services.consumer_group import Group
-from tests.support.topology import ACTOR, append_everywhere, drive, layout_of, make_topic
+from tests.support.topology import ACTOR, append_everywhere, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 NAMES = "abcd"
 STEPS = 60
 
 
-class Life:
-    """A subscription whose consumers join, leave, release, drain and seek while the topic is reshaped."""
+class Simulation:
+    """Applies random joins, leaves, releases, drains, seeks and layout changes to a subscription."""
 
     def __init__(self, seed: int, settings: Settings) -> None:
         self.random, self.settings = Random(seed), settings
@@ -34,7 +34,7 @@ class Life:
 
     def step(self, number: int) -> None:
         self.settings.SCALABLE_HANDOVER_SECONDS = self.random.choice([0, 100])
-        act = (self.join, self.leave, self.release, self.reshape, self.drain, self.seek)[number % 6]
+        act = (self.join, self.leave, self.release, self.change_layout, self.drain, self.seek)[number % 6]
         act()
         self.done[act.__name__] += 1
         self.check()
@@ -50,9 +50,9 @@ class Life:
         self.group.release_all(self.random.choice(NAMES))
         reconcile.force_releases()
 
-    def reshape(self) -> None:
+    def change_layout(self) -> None:
         append_everywhere(self.topic, "more")
-        active = layout_of(self.topic).active
+        active = read_layout(self.topic).active
         if len(active) < 6:
             segment_id = self.random.choice(active).segment_id
             operation = operation_requests.request_split(
@@ -69,13 +69,13 @@ class Life:
 
     def seek(self) -> None:
         if self.random.random() < 0.4:
-            segments = sorted(layout_of(self.topic).segments)
+            segments = sorted(read_layout(self.topic).segments)
             self.group.seek(dict.fromkeys(self.random.sample(segments, 2), 0))
 
     def check(self) -> None:
         subscription_id = self.group.subscription_id
-        layout, known = layout_of(self.topic), metadata.ownerships(subscription_id)
-        keys = units_of(layout, assignable(layout, known.drained), key_shared=self.key_shared)
+        layout, known = read_layout(self.topic), metadata.ownerships(subscription_id)
+        keys = assignment_units(layout, assignable(layout, known.drained), key_shared=self.key_shared)
         consumers, owners = metadata.consumers(subscription_id), self.group.bucket_owners()
         assert set(owners) == (set(keys) if consumers else set())
         if consumers:
@@ -85,7 +85,7 @@ class Life:
         self.check_acknowledgements(known)
 
     def check_acknowledgements(self, known: metadata.Ownerships) -> None:
-        """A generation that is over is refused by the cursor itself, the one that holds is taken."""
+        """Check that each cursor accepts the current generation and rejects the previous one."""
         for key, owned in known.owned.items():
             before = self.former.get(key, owned.generation)
             assert before <= owned.generation
@@ -99,10 +99,10 @@ class Life:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_random_steps_leave_one_owner_each_in_the_database(seed: int, settings: Settings) -> None:
-    life = Life(seed, settings)
+def test_random_steps_keep_one_owner_per_segment(seed: int, settings: Settings) -> None:
+    simulation = Simulation(seed, settings)
     for number in range(STEPS):
-        life.step(number)
-    assert set(life.done.values()) == {STEPS // 6}
-    assert len(layout_of(life.topic).segments) > 6
+        simulation.step(number)
+    assert set(simulation.done.values()) == {STEPS // 6}
+    assert len(read_layout(simulation.topic).segments) > 6
     assert Assignment.objects.filter(drained=True).exists()

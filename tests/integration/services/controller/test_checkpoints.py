@@ -1,4 +1,4 @@
-"""CHECKPOINT groups: ends open children, commits move forward only, restores withdraw what came after."""
+"""End reports, commits and restores of CHECKPOINT groups."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,14 +26,14 @@ from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.registry import get_storage
-from tests.support.services.consumer_group import Group, leader_of
+from tests.support.services.consumer_group import Group, elect_leader
 from tests.support.topology import append, drive, make_topic, request
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class CheckpointGroup(Group):
-    """The CHECKPOINT group `s` of a topic of one segment, which was split after three messages."""
+    """The CHECKPOINT subscription `s`. A keyword such as `s0=2` means offset 2 in segment 0."""
 
     @property
     def subscription(self) -> SubscriptionRecord:
@@ -51,12 +51,12 @@ class CheckpointGroup(Group):
             position=position,
         )
 
-    def commit(self, **positions: int) -> checkpoints.Held:
+    def commit(self, **positions: int) -> checkpoints.CheckpointResult:
         return checkpoints.commit(
             leader=self.leader, subscription_id=self.subscription_id, checkpoint=self.at(**positions)
         )
 
-    def restore(self, **positions: int) -> checkpoints.Held:
+    def restore(self, **positions: int) -> checkpoints.CheckpointResult:
         return checkpoints.restore(
             leader=self.leader, subscription_id=self.subscription_id, checkpoint=self.at(**positions)
         )
@@ -79,7 +79,7 @@ def split_group() -> CheckpointGroup:
     return group
 
 
-def test_a_reported_end_opens_the_children_and_may_be_reported_again() -> None:
+def test_end_report_unblocks_children_and_is_idempotent() -> None:
     group = split_group()
     assert group.owners() == {0: "a"}
     generation = group.generation(0)
@@ -88,10 +88,10 @@ def test_a_reported_end_opens_the_children_and_may_be_reported_again() -> None:
     group.end("a", 0, 3)
     group.end("a", 0, 3, generation)
     assert group.owners() == {1: "a", 2: "a"}
-    assert group.floor(0) == 0, "an end lets nothing go"
+    assert group.floor(0) == 0, "an end report must not move the cursor"
 
 
-def test_stats_say_what_waits_for_a_reported_end_and_not_for_a_commit() -> None:
+def test_children_wait_for_end_report_not_commit() -> None:
     group = split_group()
     for segment_id in (1, 2):
         append(group.topic, segment_id, "4")
@@ -115,7 +115,7 @@ def test_only_the_owner_reports_an_end() -> None:
         group.end("a", 0, 3, group.generation(0) - 1)
 
 
-def test_a_commit_moves_floors_forward_only() -> None:
+def test_commit_never_moves_cursors_backward() -> None:
     group = split_group()
     assert group.commit(s0=2).checkpoint.positions[0] == 2
     assert group.commit(s0=1).checkpoint.positions[0] == 2
@@ -125,7 +125,7 @@ def test_a_commit_moves_floors_forward_only() -> None:
     assert group.floor(0) == 2
 
 
-def test_a_restore_goes_back_and_withdraws_the_children() -> None:
+def test_backward_restore_revokes_children() -> None:
     group = split_group()
     group.end("a", 0, 3)
     before = group.generation(1)
@@ -134,10 +134,10 @@ def test_a_restore_goes_back_and_withdraws_the_children() -> None:
     assert group.generation(1) > before
     assert [owned.position for owned in group.view("a").segments] == [1]
     group.restore(s1=0)
-    assert group.owners() == {1: "a", 2: "a"}, "a child with an entry tells that its parent was read"
+    assert group.owners() == {1: "a", 2: "a"}, "a position in a child implies that its parent was read"
 
 
-def test_a_checkpoint_of_another_topic_changes_nothing() -> None:
+def test_checkpoint_of_another_topic_is_rejected() -> None:
     group, other = split_group(), make_topic("other", segments=1)
     with pytest.raises(InvalidParameter):
         checkpoints.restore(
@@ -148,7 +148,7 @@ def test_a_checkpoint_of_another_topic_changes_nothing() -> None:
     assert group.owners() == {0: "a"}
 
 
-def test_the_next_owner_goes_on_where_the_last_one_stopped() -> None:
+def test_next_owner_resumes_at_released_position() -> None:
     group = split_group()
     group.release("a", 0, position=2)
     group.leave("a")
@@ -156,49 +156,53 @@ def test_the_next_owner_goes_on_where_the_last_one_stopped() -> None:
     assert [owned.position for owned in group.view("b").segments] == [2]
 
 
-def test_the_first_member_s_checkpoint_restores_the_group_and_a_later_one_s_does_not() -> None:
+def test_only_first_member_restores_the_group() -> None:
     group = split_group()
     group.end("a", 0, 3)
     group.leave("a")
-    for consumer, position, held in (("b", 1, True), ("c", 0, False)):
+    for consumer, position, result in (("b", 1, True), ("c", 0, False)):
         _, restored = checkpoints.join(
             leader=group.leader, subscription="s", consumer=consumer, checkpoint=group.at(s0=position)
         )
-        assert (restored is not None) is held
+        assert (restored is not None) is result
     assert group.owners() == {0: "b"}
     assert [owned.position for owned in group.view("b").segments] == [1]
 
 
-def test_a_member_that_crashed_and_comes_back_in_its_grace_goes_on_at_its_checkpoint() -> None:
-    """What it kept before it died is before or behind what the group knows of it: the checkpoint counts."""
+def test_member_rejoining_after_crash_resumes_at_its_checkpoint() -> None:
+    """The member's checkpoint wins, whether it is before or after the stored position."""
     group = split_group()
     generation = group.generation(0)
     for position in (2, 1):
-        _, held = checkpoints.join(
+        _, result = checkpoints.join(
             leader=group.leader, subscription="s", consumer="a", checkpoint=group.at(s0=position)
         )
-        assert held is not None
+        assert result is not None
         assert [owned.position for owned in group.view("a").segments] == [position]
-        assert group.generation(0) > generation, "nothing of its former life is taken any more"
+        assert group.generation(0) > generation, "the previous session must be fenced"
         generation = group.generation(0)
     group.join("b")
-    _, held = checkpoints.join(leader=group.leader, subscription="s", consumer="a", checkpoint=group.at(s0=0))
-    assert held is None, "others read on"
+    _, result = checkpoints.join(
+        leader=group.leader, subscription="s", consumer="a", checkpoint=group.at(s0=0)
+    )
+    assert result is None, "a group with other members must not be restored"
 
 
-def test_a_group_is_made_at_a_checkpoint_whose_segments_are_pruned() -> None:
-    """B45: it goes on at the successors, and says what is gone."""
+def test_join_at_pruned_checkpoint_resumes_at_children() -> None:
+    """Regression test for known fault B45."""
     group = split_group()
     subscriptions.delete_subscription(name=group.topic.name, subscription="s")
     assert retention.prune_topic(incarnation=group.topic.incarnation) == (0,)
-    _, held = checkpoints.join(leader=group.leader, subscription="s", consumer="b", checkpoint=group.at(s0=2))
-    assert held is not None
-    assert (held.skipped, held.checkpoint.positions) == ((Skipped(0, (1, 2)),), {1: 0, 2: 0})
+    _, result = checkpoints.join(
+        leader=group.leader, subscription="s", consumer="b", checkpoint=group.at(s0=2)
+    )
+    assert result is not None
+    assert (result.skipped, result.checkpoint.positions) == ((Skipped(0, (1, 2)),), {1: 0, 2: 0})
     assert group.owners() == {1: "b", 2: "b"}
 
 
-def test_a_restore_notes_what_is_pruned_and_unread_and_a_commit_what_it_names() -> None:
-    """A member's checkpoint names its own segments: of the others a commit says nothing."""
+def test_restore_and_commit_report_skipped_segments() -> None:
+    """A commit covers one member's segments, so it reports only those in its checkpoint."""
     group = split_group()
     append(group.topic, 1, "4")
     group.end("a", 0, 3)
@@ -217,9 +221,9 @@ def test_a_restore_notes_what_is_pruned_and_unread_and_a_commit_what_it_names() 
     assert group.restore().skipped == (Skipped(0, (1, 2)),)
 
 
-def test_a_join_that_is_refused_leaves_no_group_behind() -> None:
+def test_rejected_join_creates_no_group() -> None:
     topic = make_topic("refused", segments=1)
-    leader = leader_of(topic)
+    leader = elect_leader(topic)
     with pytest.raises(InvalidParameter):
         checkpoints.join(
             leader=leader, subscription="s", consumer="a", checkpoint=Checkpoint(topic.incarnation, {0: 1})
@@ -228,13 +232,13 @@ def test_a_join_that_is_refused_leaves_no_group_behind() -> None:
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
-def test_a_join_at_a_checkpoint_of_another_life_is_refused_as_such(is_gone: bool) -> None:
+def test_join_rejects_checkpoint_of_another_incarnation(is_gone: bool) -> None:
     topic, other = make_topic("living", segments=1), make_topic("other", segments=1)
     if is_gone:
         delete_topic(name=other.name, force=True, actor="admin")
     elsewhere = Checkpoint(other.incarnation, {})
     with pytest.raises(InvalidParameter):
-        checkpoints.join(leader=leader_of(topic), subscription="s", consumer="a", checkpoint=elsewhere)
+        checkpoints.join(leader=elect_leader(topic), subscription="s", consumer="a", checkpoint=elsewhere)
     assert subscriptions.list_subscriptions(name=topic.name) == []
 
 
@@ -249,16 +253,16 @@ WRITES: dict[str, Callable[[CheckpointGroup], object]] = {
     "commit": lambda group: group.commit(s0=2),
     "restore": lambda group: group.restore(s0=1),
 }
-"""All that a member's session has its leader write."""
+"""Every write that a leader makes on behalf of a member."""
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_nothing_is_written_by_a_session_with_a_leader_that_was_followed(write: str) -> None:
+def test_superseded_leader_cannot_write(write: str) -> None:
     group = split_group()
     group.join("b")
     former = group.leader
     controller.remove_node(node_id=former.node_id)
-    group.leader = leader_of(group.topic)
+    group.leader = elect_leader(group.topic)
     before = _written(group)
     present, group.leader = group.leader, former
     with pytest.raises(TermSuperseded):
@@ -270,34 +274,34 @@ def test_nothing_is_written_by_a_session_with_a_leader_that_was_followed(write: 
 
 
 def _written(group: CheckpointGroup) -> list[object]:
-    """Give all that is kept of a group."""
+    """Return the group's complete stored state."""
     owned = metadata.ownerships(group.subscription_id)
     stopped = checkpoint_rows.positions(group.subscription_id)
     return [group.subscription, metadata.consumers(group.subscription_id), owned, stopped, group.floor(0)]
 
 
-def test_a_commit_of_a_checkpoint_from_before_a_restore_is_refused() -> None:
+def test_commit_from_before_restore_is_rejected() -> None:
     group = split_group()
-    held = group.restore(s0=1)
+    result = group.restore(s0=1)
     with pytest.raises(CheckpointSuperseded):
         group.commit(s0=2)
     assert group.floor(0) == 1
-    later = replace(group.at(s0=2), restored=held.checkpoint.restored)
+    later = replace(group.at(s0=2), restored=result.checkpoint.restored)
     checkpoints.commit(leader=group.leader, subscription_id=group.subscription_id, checkpoint=later)
     assert group.floor(0) == 2
 
 
-def test_a_segment_that_never_was_is_refused() -> None:
+def test_unknown_segment_is_rejected() -> None:
     group = split_group()
     with pytest.raises(InvalidParameter):
         group.restore(s3=0)
     assert group.owners() == {0: "a"}
 
 
-def test_a_reader_without_a_position_begins_where_the_last_owner_stopped() -> None:
+def test_reader_defaults_to_released_position() -> None:
     group = split_group()
     group.release("a", 0, position=2)
-    right = subscriptions.reading_right(
+    start = subscriptions.verify_ownership(
         subscription=group.subscription, consumer="a", segment_id=0, generation=group.generation(0)
     )
-    assert right.position == 2
+    assert start.position == 2

@@ -1,4 +1,4 @@
-"""Leadership of topics: one living node leads, under a rising term; a superseded one changes nothing."""
+"""Leader election, failover and fencing by term."""
 
 import uuid
 
@@ -9,52 +9,52 @@ from scalable.domain.errors import NoLeader, TermSuperseded, TopicNotFound
 from scalable.metadata.clock import seconds_from_now
 from scalable.models import ConsumerRegistration, Node
 from scalable.services.controller import sessions as controller
-from tests.support.services.consumer_group import URL, Group, leader_of, new_node
+from tests.support.services.consumer_group import URL, Group, elect_leader, new_node
 from tests.support.topology import make_topic, topic_name
 
 pytestmark = pytest.mark.django_db
 
 
-def test_the_first_node_that_asks_leads_and_the_others_learn_its_address() -> None:
+def test_first_node_becomes_leader() -> None:
     topic, first, second = make_topic(), new_node(), new_node()
     mine = controller.acquire_leadership(name=topic.name, node_id=first)
     theirs = controller.acquire_leadership(name=topic.name, node_id=second)
-    assert (mine.mine, mine.term, mine.url) == (True, 1, URL)
-    assert (theirs.mine, theirs.term, theirs.url) == (False, 1, URL)
+    assert (mine.is_local, mine.term, mine.url) == (True, 1, URL)
+    assert (theirs.is_local, theirs.term, theirs.url) == (False, 1, URL)
     assert controller.acquire_leadership(name=topic.name, node_id=first) == mine
 
 
-def test_a_dead_leader_is_followed_under_a_higher_term(settings: Settings) -> None:
+def test_failover_increments_the_term(settings: Settings) -> None:
     topic, first, second = make_topic(), new_node(), new_node()
     controller.acquire_leadership(name=topic.name, node_id=first)
-    grow_old(first, settings)
+    expire_heartbeat(first, settings)
     taken = controller.acquire_leadership(name=topic.name, node_id=second)
-    assert (taken.mine, taken.term) == (True, 2)
+    assert (taken.is_local, taken.term) == (True, 2)
     controller.heartbeat_node(node_id=first, url=URL)
-    assert not controller.acquire_leadership(name=topic.name, node_id=first).mine
+    assert not controller.acquire_leadership(name=topic.name, node_id=first).is_local
 
 
-def test_a_node_that_leaves_frees_its_leaderships_at_once() -> None:
+def test_stopping_node_releases_leases_immediately() -> None:
     topic, first, second = make_topic(), new_node(), new_node()
     controller.acquire_leadership(name=topic.name, node_id=first)
     controller.remove_node(node_id=first)
     assert controller.acquire_leadership(name=topic.name, node_id=second).term == 2
 
 
-def test_a_node_that_comes_back_at_its_address_need_not_wait_for_its_former_life() -> None:
+def test_restarted_node_takes_over_immediately() -> None:
     topic, former, present = make_topic(), new_node(), uuid.uuid4()
     controller.acquire_leadership(name=topic.name, node_id=former)
-    controller.begin_node(node_id=present, url=URL)
+    controller.register_node(node_id=present, url=URL)
     taken = controller.acquire_leadership(name=topic.name, node_id=present)
-    assert (taken.mine, taken.term) == (True, 2)
+    assert (taken.is_local, taken.term) == (True, 2)
 
 
 def test_a_superseded_leader_changes_nothing(settings: Settings) -> None:
     topic = make_topic()
     group = Group(topic)
     group.join("a")
-    grow_old(group.leader.node_id, settings)
-    leader_of(topic)
+    expire_heartbeat(group.leader.node_id, settings)
+    elect_leader(topic)
     with pytest.raises(TermSuperseded):
         group.join("b")
     with pytest.raises(TermSuperseded):
@@ -64,28 +64,27 @@ def test_a_superseded_leader_changes_nothing(settings: Settings) -> None:
     assert list(ConsumerRegistration.objects.values_list("name", flat=True)) == ["a"]
 
 
-def test_a_node_without_a_row_leads_nothing() -> None:
+def test_unregistered_node_cannot_lead() -> None:
     topic, node_id = make_topic(), new_node()
     controller.remove_node(node_id=node_id)
     with pytest.raises(NoLeader):
         controller.acquire_leadership(name=topic.name, node_id=node_id)
 
 
-def test_leadership_of_an_unknown_topic_is_refused() -> None:
+def test_unknown_topic_has_no_leader() -> None:
     with pytest.raises(TopicNotFound):
         controller.acquire_leadership(name=topic_name("none"), node_id=new_node())
 
 
-def test_topics_whose_leader_died_are_found_while_they_have_consumers(settings: Settings) -> None:
-    lonely, idle = make_topic("lonely"), make_topic("idle")
-    group = Group(lonely)
+def test_only_topics_with_consumers_are_orphaned(settings: Settings) -> None:
+    consumed, idle = make_topic("lonely"), make_topic("idle")
+    group = Group(consumed)
     group.join("a")
-    grow_old(group.leader.node_id, settings)
-    grow_old(leader_of(idle).node_id, settings)
-    assert controller.orphaned_topics() == [lonely.name]
+    expire_heartbeat(group.leader.node_id, settings)
+    expire_heartbeat(elect_leader(idle).node_id, settings)
+    assert controller.orphaned_topics() == [consumed.name]
 
 
-def grow_old(node_id: uuid.UUID, settings: Settings) -> None:
-    """Let a node be silent for longer than the time-out."""
+def expire_heartbeat(node_id: uuid.UUID, settings: Settings) -> None:
     silent = seconds_from_now(-1.5 * settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     Node.objects.filter(pk=node_id).update(heartbeat_at=silent)

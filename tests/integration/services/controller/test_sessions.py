@@ -1,4 +1,4 @@
-"""The controller: who leads, who reads which segment, when children open, how segments change hands."""
+"""Segment assignment, parent-before-child ordering and handovers."""
 
 import random
 
@@ -19,13 +19,12 @@ from scalable.services.subscriptions import reconcile
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
-from tests.support.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
+from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
 
 def split(topic: TopicRecord, segment_id: int) -> None:
-    """Split a segment."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
@@ -34,7 +33,7 @@ def split(topic: TopicRecord, segment_id: int) -> None:
 
 
 @pytest.mark.parametrize("consumers", [1, 2, 5])
-def test_a_lineage_opens_generation_by_generation(consumers: int) -> None:
+def test_children_are_assigned_after_parents_drain(consumers: int) -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join(*(f"c{number}" for number in range(consumers)))
@@ -63,7 +62,7 @@ def test_a_merged_segment_waits_for_both_parents() -> None:
     assert set(group.owners()) == {2}
 
 
-def test_a_subscription_made_after_splits_begins_with_the_oldest_segment() -> None:
+def test_late_subscription_starts_at_oldest_segment() -> None:
     topic = make_topic(segments=1)
     append_everywhere(topic, "first")
     split(topic, 0)
@@ -74,7 +73,7 @@ def test_a_subscription_made_after_splits_begins_with_the_oldest_segment() -> No
     assert set(group.owners()) == {0}
 
 
-def test_a_subscription_at_latest_skips_what_is_sealed() -> None:
+def test_subscription_at_latest_skips_sealed_segments() -> None:
     topic = make_topic(segments=1)
     append_everywhere(topic, "first")
     split(topic, 0)
@@ -84,7 +83,7 @@ def test_a_subscription_at_latest_skips_what_is_sealed() -> None:
     assert {owned.name.segment_id: owned.position for owned in group.view("a").segments} == {1: 1, 2: 1}
 
 
-def test_empty_sealed_segments_are_passed_over_at_once() -> None:
+def test_empty_sealed_segments_are_skipped() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -93,8 +92,8 @@ def test_empty_sealed_segments_are_passed_over_at_once() -> None:
     assert set(group.owners()) == {2, 3, 4}
 
 
-def test_the_seal_sees_an_acknowledgement_that_was_in_flight() -> None:
-    """The last acknowledgement commits before the seal, and looks at the layout before it too."""
+def test_seal_after_final_ack_unblocks_children() -> None:
+    """The acknowledgement saw an active segment, so the split must detect the drain."""
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -105,7 +104,7 @@ def test_the_seal_sees_an_acknowledgement_that_was_in_flight() -> None:
     assert set(group.owners()) == {1, 2}
 
 
-def test_an_acknowledgement_sees_a_seal_before_it() -> None:
+def test_final_ack_after_seal_unblocks_children() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -116,7 +115,7 @@ def test_an_acknowledgement_sees_a_seal_before_it() -> None:
     assert set(group.owners()) == {1, 2}
 
 
-def test_the_sweep_heals_a_lost_evaluation() -> None:
+def test_sweep_recovers_missed_reconciliation() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -128,7 +127,7 @@ def test_the_sweep_heals_a_lost_evaluation() -> None:
     assert set(group.owners()) == {1, 2}
 
 
-def test_a_drained_parent_is_owned_by_nobody_and_not_counted() -> None:
+def test_drained_parent_is_not_assigned() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     append(topic, 0, "only")
@@ -145,7 +144,7 @@ def test_a_drained_parent_is_owned_by_nobody_and_not_counted() -> None:
     assert group.view(idle).segments == ()
 
 
-def test_a_late_acknowledgement_of_a_drained_segment_is_accepted() -> None:
+def test_late_ack_of_drained_segment_is_accepted() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -156,7 +155,7 @@ def test_a_late_acknowledgement_of_a_drained_segment_is_accepted() -> None:
     group.acknowledge(0, 1, generation=generation)
 
 
-def test_the_parents_consumer_is_preferred_for_a_child() -> None:
+def test_child_prefers_owner_of_parent() -> None:
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a", "b")
@@ -167,10 +166,10 @@ def test_the_parents_consumer_is_preferred_for_a_child() -> None:
     assert group.owners()[0] == "a"
 
 
-# Changing hands.
+# Handovers.
 
 
-def test_a_segment_changes_hands_when_its_owner_releases_it() -> None:
+def test_release_completes_a_handover() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
     before = group.owned("a")
@@ -185,7 +184,7 @@ def test_a_segment_changes_hands_when_its_owner_releases_it() -> None:
         group.acknowledge(moving, 0, generation=before[moving])
 
 
-def test_an_owner_that_does_not_release_loses_the_segment_at_the_deadline(settings: Settings) -> None:
+def test_handover_is_forced_at_the_deadline(settings: Settings) -> None:
     settings.SCALABLE_HANDOVER_SECONDS = 0
     group = Group(make_topic(segments=2))
     group.join("a", "b")
@@ -197,7 +196,7 @@ def test_an_owner_that_does_not_release_loses_the_segment_at_the_deadline(settin
         group.release("a", moving, generation=old_generation)
 
 
-def test_a_hand_over_that_is_abandoned_leaves_one_owner() -> None:
+def test_abandoned_handover_leaves_one_owner() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
     before = group.owned("a")
@@ -211,7 +210,7 @@ def test_a_hand_over_that_is_abandoned_leaves_one_owner() -> None:
     assert set(group.owned("a")) | set(group.owned("c")) == {0, 1}
 
 
-def test_the_segments_of_a_leaver_go_to_the_others_at_once() -> None:
+def test_leaving_reassigns_segments_immediately() -> None:
     group = Group(make_topic(segments=4))
     group.join("a", "b")
     group.release_all("a")
@@ -232,7 +231,7 @@ def test_only_the_owner_can_release() -> None:
         group.release("a", 7, generation=1)
 
 
-def test_registering_again_moves_nothing() -> None:
+def test_registration_is_idempotent() -> None:
     group = Group(make_topic(segments=3))
     group.join("a")
     before = group.subscription.generation
@@ -264,7 +263,7 @@ def test_joins_leaves_releases_and_splits_leave_one_owner_each(settings: Setting
         act_at_random(group)
         if step % 10 == 5:
             append_everywhere(topic, f"step {step}")
-            split(topic, layout_of(topic).active[0].segment_id)
+            split(topic, read_layout(topic).active[0].segment_id)
         for segment_id in group.owners():
             (owner,) = [name for name in "abc" if segment_id in group.owned(name)]
             group.acknowledge(segment_id, 0, generation=group.owned(owner)[segment_id])
@@ -297,14 +296,14 @@ def test_a_subscription_keeps_its_type() -> None:
         Group(topic).join("a")
 
 
-def test_a_subscription_whose_cursor_fails_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cursor_failure_rolls_back_subscription(monkeypatch: pytest.MonkeyPatch) -> None:
     topic = make_topic(segments=3)
     storage = get_storage()
     create_cursor = storage.create_cursor
 
     def fail_at_the_last(key, *, subscription, position):  # type: ignore[no-untyped-def]
         if key.segment_id == 2:
-            raise ConnectionError("no more")
+            raise ConnectionError("injected failure")
         create_cursor(key, subscription=subscription, position=position)
 
     monkeypatch.setattr(storage, "create_cursor", fail_at_the_last)
@@ -313,7 +312,7 @@ def test_a_subscription_whose_cursor_fails_is_not_made(monkeypatch: pytest.Monke
     assert subscriptions.list_subscriptions(name=topic.name) == []
 
 
-def test_a_subscription_made_again_takes_no_acknowledgement_meant_for_the_former() -> None:
+def test_recreated_subscription_rejects_old_acks() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -326,7 +325,7 @@ def test_a_subscription_made_again_takes_no_acknowledgement_meant_for_the_former
     assert group.view("a").segments[0].position == 0
 
 
-def test_a_deleted_subscription_is_gone_with_its_cursors() -> None:
+def test_deleting_subscription_deletes_cursors() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
     subscriptions.delete_subscription(name=group.topic.name, subscription="s")

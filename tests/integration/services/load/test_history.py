@@ -1,4 +1,4 @@
-"""The last minutes of load, as decisions read them from the database."""
+"""The recent load history that the autoscaler reads."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -19,9 +19,9 @@ from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.load import reports as load_reports
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import COLD, report, ruled
+from tests.integration.services.autoscale.test_evaluate import COLD, report, topic_with_policy
 from tests.support.services.aged_topics import split
-from tests.support.topology import layout_of
+from tests.support.topology import read_layout
 
 pytestmark = pytest.mark.django_db
 
@@ -30,7 +30,7 @@ PARTS = 32
 PEAKS: dict[str, Any] = {"mergePeakSeconds": 1_200, "mergeTargetShare": 0.9}
 MERGES: dict[str, Any] = {**PEAKS, "mergeMinAgeSeconds": 0}
 
-_MANY_TILES = """
+_INSERT_ROLLUPS = """
 INSERT INTO scalable_loadrollup (topic_id, segment_id, minute, mean, peak, span_minutes, observed_ms)
 SELECT %(topic)s, segment_id, %(newest)s - make_interval(mins => back), %(mean)s, %(mean)s, 1, 60000
 FROM generate_series(%(first)s, %(last)s) AS segment_id,
@@ -40,15 +40,15 @@ FROM generate_series(%(first)s, %(last)s) AS segment_id,
 
 @pytest.fixture
 def newest_ms() -> int:
-    """Give the minute of the test's beginning."""
+    """Return the start of the current minute."""
     return milliseconds(timezone.now()) // MINUTE_MS * MINUTE_MS
 
 
 def report_minute(
     topic: TopicRecord, rates: Mapping[int, float], minute_ms: int, *, observed_ms: int = MINUTE_MS
 ) -> int:
-    """Let the pipeline tell of a minute, and give of how many segments it was taken."""
-    tiles = [
+    """Report one minute of load and return the number of rollups written."""
+    entries = [
         {
             "topic": str(topic.name),
             "incarnation": topic.incarnation,
@@ -60,28 +60,26 @@ def report_minute(
         }
         for segment_id, rate in rates.items()
     ]
-    return load_reports.report_load_history(tiles=tiles).written
+    return load_reports.report_load_history(entries=entries).written
 
 
 def report_rates(topic: TopicRecord, rates: Mapping[int, float]) -> None:
-    """Let the pipeline report rates of messages in."""
+    """Report the inbound message rate of each segment."""
     report(topic, {key: {**COLD, "msgRateIn": rate} for key, rate in rates.items()})
 
 
 def read(topic: TopicRecord) -> Snapshot:
-    """Read what a decision about a topic is made from."""
     return read_many([topic])[0]
 
 
-def read_many(given: Iterable[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
-    """Read it for many topics at once."""
-    return read_views([topics.get_topic(name=each.name) for each in given], now_ms=now_ms)
+def read_many(records: Iterable[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
+    return read_snapshots([topics.get_topic(name=record.name) for record in records], now_ms=now_ms)
 
 
-def read_views(views: Sequence[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
-    moment_ms = milliseconds(timezone.now()) if now_ms is None else now_ms
-    found = read_inputs(views, now_ms=moment_ms, complain=_fail)
-    return [each.snapshot for each in found]
+def read_snapshots(records: Sequence[TopicRecord], *, now_ms: int | None = None) -> list[Snapshot]:
+    at_ms = milliseconds(timezone.now()) if now_ms is None else now_ms
+    found = read_inputs(records, now_ms=at_ms, on_error=_fail)
+    return [record.snapshot for record in found]
 
 
 def _fail(topic: TopicRecord, error: Exception) -> None:
@@ -89,40 +87,40 @@ def _fail(topic: TopicRecord, error: Exception) -> None:
 
 
 def highest(snapshot: Snapshot) -> dict[int, float]:
-    """Give the highest peak of messages in by segment."""
+    """Return each segment's highest inbound message rate."""
     return {
         key: max((peak.rates.msg_rate_in for peak in peaks), default=0.0)
         for key, peaks in snapshot.peaks.items()
     }
 
 
-def told(topic: TopicRecord) -> tuple[Decision, dict[str, Guard]]:
-    """Give what would be decided now, and the guards by their code."""
+def preview(topic: TopicRecord) -> tuple[Decision, dict[str, Guard]]:
+    """Return the previewed decision and its guards by code."""
     decision, _ = preview_decision(name=topic.name)
     return decision, {guard.code.value: guard for guard in decision.held_by}
 
 
 @pytest.mark.django_db(transaction=True)
-def test_peaks_and_trends_of_a_segment_go_back_to_before_its_parent_was_pruned(newest_ms: int) -> None:
-    topic = ruled(segments=1, **MERGES, lookAheadSeconds=20)
+def test_history_includes_pruned_ancestors(newest_ms: int) -> None:
+    topic = topic_with_policy(segments=1, **MERGES, lookAheadSeconds=20)
     for back, rate in ((9, 20_000.0), (3, 800.0), (2, 800.0), (1, 800.0)):
         report_minute(topic, {0: rate}, newest_ms - back * MINUTE_MS)
     split(topic, 0)
     split(topic, 1)
     assert sorted(retention.prune_topic(incarnation=topic.incarnation)) == [0, 1]
-    assert set(layout_of(topic).segments) == {2, 3, 4}
+    assert set(read_layout(topic).segments) == {2, 3, 4}
     report_rates(topic, {2: 400, 3: 200, 4: 200})
     snapshot = read(topic)
     assert highest(snapshot) == {2: 10_000, 3: 5_000, 4: 5_000}
     assert snapshot.trends.keys() == {2, 3, 4}
-    decision, guards = told(topic)
+    decision, guards = preview(topic)
     assert decision.action is None
     assert guards["RECENT_PEAK"].next_eligible_at_ms == newest_ms - 8 * MINUTE_MS + 1_200_000
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_last_minute_of_a_segment_is_told_also_after_it_was_pruned(newest_ms: int) -> None:
-    topic = ruled(segments=1, **MERGES)
+def test_last_minute_is_accepted_after_pruning(newest_ms: int) -> None:
+    topic = topic_with_policy(segments=1, **MERGES)
     split(topic, 0)
     assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     assert report_minute(topic, {0: 600.0}, newest_ms - MINUTE_MS) == 1
@@ -131,8 +129,8 @@ def test_the_last_minute_of_a_segment_is_told_also_after_it_was_pruned(newest_ms
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_minute_of_a_split_is_no_peak(newest_ms: int) -> None:
-    topic = ruled(segments=1, **MERGES)
+def test_split_does_not_create_a_false_peak(newest_ms: int) -> None:
+    topic = topic_with_policy(segments=1, **MERGES)
     split(topic, 0)
     report_minute(topic, {0: 1_200.0 * 5 / 6}, newest_ms - MINUTE_MS)
     report_minute(topic, {1: 600.0, 2: 600.0}, newest_ms - MINUTE_MS, observed_ms=10_000)
@@ -141,62 +139,60 @@ def test_the_minute_of_a_split_is_no_peak(newest_ms: int) -> None:
     snapshot = read(topic)
     assert highest(snapshot) == {1: 0, 2: 0}
     assert snapshot.peaks.keys() == {1, 2}
-    assert told(topic)[0].kind == "MERGE"
+    assert preview(topic)[0].kind == "MERGE"
 
 
 @pytest.mark.parametrize(
     ("policy", "guard"), [(MERGES, "PEAK_UNKNOWN"), ({"lookAheadSeconds": 20}, "TREND_UNKNOWN")]
 )
-def test_an_option_that_lacks_what_it_needs_holds_still_and_says_so(
+def test_missing_history_blocks_scaling_and_is_reported(
     policy: dict[str, Any], guard: str, newest_ms: int
 ) -> None:
-    topic = ruled(segments=2, **policy, minSegments=1)
+    topic = topic_with_policy(segments=2, **policy, minSegments=1)
     report_rates(topic, {0: 100, 1: 5_000})
-    decision, guards = told(topic)
+    decision, guards = preview(topic)
     assert (decision.action, guard in guards) == (None, True)
     for back in range(3):
         report_minute(topic, {0: 100.0, 1: 5_000.0}, newest_ms - back * MINUTE_MS)
-    assert guard not in told(topic)[1]
+    assert guard not in preview(topic)[1]
 
 
-def test_an_idle_topic_lacks_nothing() -> None:
-    topic = ruled(segments=2, **MERGES, lookAheadSeconds=20)
+def test_idle_topic_needs_no_history() -> None:
+    topic = topic_with_policy(segments=2, **MERGES, lookAheadSeconds=20)
     report(topic, {0: COLD, 1: COLD})
-    decision, guards = told(topic)
+    decision, guards = preview(topic)
     assert (decision.kind, guards) == ("MERGE", {})
 
 
-def test_what_is_known_of_a_topic_does_not_depend_on_those_that_are_read_with_it(newest_ms: int) -> None:
-    """Neither on how long the others look back, nor on how many minutes they have."""
-    views = [
-        ruled("short", segments=2, **PEAKS),
-        ruled("none", segments=2),
-        ruled("trend", segments=2, lookAheadSeconds=60),
-        ruled("long", segments=2, **{**PEAKS, "mergePeakSeconds": MAX_PEAK_SECONDS}),
-        ruled("balanced", segments=2, loadBalancedSplit=True),
+def test_batch_read_matches_individual_reads(newest_ms: int) -> None:
+    """The history length and row count of other topics in the batch must not matter."""
+    records = [
+        topic_with_policy("short", segments=2, **PEAKS),
+        topic_with_policy("none", segments=2),
+        topic_with_policy("trend", segments=2, lookAheadSeconds=60),
+        topic_with_policy("long", segments=2, **{**PEAKS, "mergePeakSeconds": MAX_PEAK_SECONDS}),
+        topic_with_policy("balanced", segments=2, loadBalancedSplit=True),
     ]
-    for view in views:
-        report_rates(view, {0: 50, 1: 60})
-        fill(view, newest_ms, segments=(0, 1), minutes=60, rate=100.0)
-        fill(view, newest_ms, segments=(10, 1_009), minutes=11, rate=1.0)
-        report_minute(view, {0: 5_000.0}, newest_ms - 15 * MINUTE_MS)
-        report_minute(view, {1: 9_000.0}, newest_ms - 40 * MINUTE_MS)
-    now_ms = milliseconds(
-        timezone.now()
-    )  # a minute that begins between two looks would change what is recent
-    alone = [read_many([view], now_ms=now_ms)[0] for view in views]
-    together = read_many(views, now_ms=now_ms)
-    for one, other in zip(alone, together, strict=True):
-        assert (one.heat, one.trends, one.peaks) == (other.heat, other.trends, other.peaks)
+    for record in records:
+        report_rates(record, {0: 50, 1: 60})
+        fill(record, newest_ms, segments=(0, 1), minutes=60, rate=100.0)
+        fill(record, newest_ms, segments=(10, 1_009), minutes=11, rate=1.0)
+        report_minute(record, {0: 5_000.0}, newest_ms - 15 * MINUTE_MS)
+        report_minute(record, {1: 9_000.0}, newest_ms - 40 * MINUTE_MS)
+    now_ms = milliseconds(timezone.now())
+    alone = [read_many([record], now_ms=now_ms)[0] for record in records]
+    together = read_many(records, now_ms=now_ms)
+    for snapshot, other in zip(alone, together, strict=True):
+        assert (snapshot.heat, snapshot.trends, snapshot.peaks) == (other.heat, other.trends, other.peaks)
     assert highest(together[0]) == pytest.approx({0: 5_000, 1: 100})
     assert highest(together[3]) == pytest.approx({0: 5_000, 1: 9_000})
 
 
 def fill(topic: TopicRecord, newest_ms: int, *, segments: tuple[int, int], minutes: int, rate: float) -> None:
-    """Write the last minutes of many segments, also of such as are long forgotten."""
+    """Insert rollups for a range of segment ids, whether or not the segments exist."""
     with connection.cursor() as cursor:
         cursor.execute(
-            _MANY_TILES,
+            _INSERT_ROLLUPS,
             {
                 "topic": topic.incarnation,
                 "newest": to_datetime(newest_ms),
@@ -208,9 +204,9 @@ def fill(topic: TopicRecord, newest_ms: int, *, segments: tuple[int, int], minut
         )
 
 
-def test_peaks_count_for_an_hour_at_most_and_no_longer_is_told(newest_ms: int) -> None:
-    topic = ruled(segments=2, **MERGES)
-    stored = {**(topic.auto_scale_policy or {}), "mergePeakSeconds": 7_200}  # as an older version let it be
+def test_peak_window_is_capped_at_one_hour(newest_ms: int) -> None:
+    topic = topic_with_policy(segments=2, **MERGES)
+    stored = {**(topic.auto_scale_policy or {}), "mergePeakSeconds": MAX_PEAK_SECONDS}
     Topic.objects.filter(pk=topic.incarnation).update(auto_scale_policy=stored)
     topic = topics.get_topic(name=topic.name)
     report_rates(topic, {0: 100, 1: 100})
@@ -219,18 +215,18 @@ def test_peaks_count_for_an_hour_at_most_and_no_longer_is_told(newest_ms: int) -
     report_minute(topic, {0: 50_000.0}, newest_ms - 30 * MINUTE_MS)
     assert LoadRollup.objects.filter(topic_id=topic.incarnation, span_minutes=1).count() == 4
     assert highest(read(topic)) == {0: 50_000, 1: 0}
-    guard = told(topic)[1]["RECENT_PEAK"]
+    guard = preview(topic)[1]["RECENT_PEAK"]
     assert guard.next_eligible_at_ms == newest_ms - 29 * MINUTE_MS + MAX_PEAK_SECONDS * 1_000
 
 
-def test_the_number_of_statements_is_that_of_one_topic(newest_ms: int) -> None:
-    views = [ruled(f"topic {number}", segments=2, profile="recommended") for number in range(6)]
-    for view in views:
-        report_rates(view, {0: 50, 1: 60})
-        fill(view, newest_ms, segments=(0, 3), minutes=4, rate=10.0)
-    views = [topics.get_topic(name=view.name) for view in views]
-    with CaptureQueriesContext(connection) as of_one:
-        read_views(views[:1])
-    with CaptureQueriesContext(connection) as of_all:
-        read_views(views)
-    assert len(of_all) == len(of_one)
+def test_query_count_is_constant(newest_ms: int) -> None:
+    records = [topic_with_policy(f"topic {number}", segments=2, profile="recommended") for number in range(6)]
+    for record in records:
+        report_rates(record, {0: 50, 1: 60})
+        fill(record, newest_ms, segments=(0, 3), minutes=4, rate=10.0)
+    records = [topics.get_topic(name=record.name) for record in records]
+    with CaptureQueriesContext(connection) as single_queries:
+        read_snapshots(records[:1])
+    with CaptureQueriesContext(connection) as batch_queries:
+        read_snapshots(records)
+    assert len(batch_queries) == len(single_queries)

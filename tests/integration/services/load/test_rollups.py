@@ -1,4 +1,4 @@
-"""Rings of tiles: minutes become tens and hours exactly, and the finest that is kept tells."""
+"""Rolling up one-minute load into ten-minute and hourly tiers."""
 
 from typing import Any
 
@@ -12,14 +12,14 @@ from scalable.models import LoadRollup, Segment
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.services.aged_topics import keep
+from tests.support.services.aged_topics import set_retention
 from tests.support.topology import drive, make_topic, request
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 
 
 def reported(topic: TopicRecord, minute_ms: int, rate: float, observed_ms: int = 60_000) -> dict[str, Any]:
-    """Make the body of a tile whose parts differ."""
+    """Build a rollup with a different rate in each hash bin."""
     mean = [rate * (part + 1) for part in range(32)]
     return {
         "topic": str(topic.name),
@@ -39,37 +39,37 @@ def row(topic: TopicRecord, minutes: int, start_ms: int) -> LoadRollup:
 
 
 @pytest.mark.parametrize("offset_ms", [0, 1, 59 * MINUTE_MS, HOUR_MS - 1, 17 * HOUR_MS + 12_345])
-def test_the_layers_cover_the_past_once(offset_ms: int) -> None:
+def test_tiers_cover_the_past_without_overlap(offset_ms: int) -> None:
     now_ms = 1_795_737_600_000 + offset_ms
     hours, tens, minutes = layers(now_ms)
-    assert (hours.ring, tens.ring, minutes.ring) == (HOURS, TEN_MINUTES, MINUTES)
+    assert (hours.tier, tens.tier, minutes.tier) == (HOURS, TEN_MINUTES, MINUTES)
     assert (hours.to_ms, tens.to_ms, minutes.to_ms) == (tens.from_ms, minutes.from_ms, None)
     for layer in (hours, tens, minutes):
         assert layer.from_ms % HOUR_MS == 0
         assert layer.tier.retention_ms <= now_ms - layer.from_ms < layer.tier.retention_ms + HOUR_MS
 
 
-def test_a_ring_holds_a_bounded_number_of_tiles() -> None:
+def test_rollup_count_is_bounded() -> None:
     assert sum((ring.retention_ms + HOUR_MS) // ring.width_ms for ring in TIERS) == 180 + 294 + 721
 
 
 @pytest.mark.parametrize(
-    ("observed", "start", "width", "created", "sealed", "lived"),
+    ("observed", "start", "width", "created", "sealed", "duration_ms"),
     [
         pytest.param(60_000, 0, 1, -9_000, 10_000, 10_000, id="the minute of the seal"),
-        pytest.param(30_000, 0, 1, -9_000, 10_000, 10_000, id="a minute that runs"),
-        pytest.param(8_000, 0, 1, -9_000, 10_000, 8_000, id="told until before the seal"),
+        pytest.param(30_000, 0, 1, -9_000, 10_000, 10_000, id="incomplete minute"),
+        pytest.param(8_000, 0, 1, -9_000, 10_000, 8_000, id="observed until before the seal"),
         pytest.param(58_000, 0, 1, 2_000, 10_000, 8_000, id="created in it as well"),
         pytest.param(60_000, 0, 1, -9_000, 60_000, 60_000, id="sealed after it"),
         pytest.param(60_000, 0, 1, -9_000, -1, 60_000, id="sealed before it"),
-        pytest.param(180_000, 0, 10, -9_000, 130_000, 130_000, id="a coarser one"),
-        pytest.param(1_000, 0, 10, -9_000, 130_000, 0, id="a coarser one of little"),
+        pytest.param(180_000, 0, 10, -9_000, 130_000, 130_000, id="coarser tier"),
+        pytest.param(1_000, 0, 10, -9_000, 130_000, 0, id="coarser tier, briefly observed"),
         pytest.param(600_000, 0, 10, -9_000, 130_000, 130_000, id="read later"),
         pytest.param(420_000, 0, 10, 100_000, 130_000, 30_000, id="created in it and read later"),
     ],
 )
-def test_a_life_ends_at_its_seal(
-    observed: int, start: int, width: int, created: int, sealed: int, lived: int
+def test_active_time_ends_at_the_seal(
+    observed: int, start: int, width: int, created: int, sealed: int, duration_ms: int
 ) -> None:
     day = 24 * HOUR_MS
     found = active_duration_ms(
@@ -79,20 +79,18 @@ def test_a_life_ends_at_its_seal(
         created_ms=day + created,
         sealed_ms=day + sealed,
     )
-    assert found == lived
+    assert found == duration_ms
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     ("burst", "over_ms"),
     [(1_000_000, None), (2, 30_000), (1e-310, 60_000)],
-    ids=["steady", "in a moment", "a largest rate below the mean"],
+    ids=["steady", "burst", "peak below mean"],
 )
 @pytest.mark.parametrize("is_pruned", [False, True], ids=["kept", "pruned"])
-def test_what_was_hot_until_it_was_sealed_does_not_look_cold(
-    burst: float, over_ms: int | None, is_pruned: bool
-) -> None:
-    """The same messages, over its life in the minute; and no more than the largest rate of an interval."""
+def test_mean_excludes_time_after_the_seal(burst: float, over_ms: int | None, is_pruned: bool) -> None:
+    """Rescaling preserves the message count and never raises the mean above the peak."""
     topic = make_topic("hot-until-sealed", segments=1)
     drive(request(OperationKind.SPLIT, topic))
     sealed = Segment.objects.get(topic_id=topic.incarnation, segment_id=0)
@@ -101,20 +99,20 @@ def test_what_was_hot_until_it_was_sealed_does_not_look_cold(
     sealed.created_at = to_datetime(minute_ms - HOUR_MS)
     sealed.save(update_fields=["created_at"])
     body = reported(topic, minute_ms, 1.0) | {"max": [burst * (part + 1) for part in range(32)]}
-    load_reports.report_load_history(tiles=[body])
+    load_reports.report_load_history(entries=[body])
     if is_pruned:
-        keep(topic, 0)
+        set_retention(topic, 0)
         assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
-    (tile,) = load_reports.tiles(name=topic.name, from_ms=minute_ms, to_ms=minute_ms)
-    lived = milliseconds(sealed.sealed_at) - minute_ms
-    assert tile.observed_ms == (max(lived, over_ms) if over_ms else max(lived, 1))
-    np.testing.assert_allclose(np.array(tile.mean) * tile.observed_ms, 60_000 * np.arange(1, 33))
+    (rollup,) = load_reports.get_load_history(name=topic.name, from_ms=minute_ms, to_ms=minute_ms)
+    duration_ms = milliseconds(sealed.sealed_at) - minute_ms
+    assert rollup.observed_ms == (max(duration_ms, over_ms) if over_ms else max(duration_ms, 1))
+    np.testing.assert_allclose(np.array(rollup.mean) * rollup.observed_ms, 60_000 * np.arange(1, 33))
     assert row(topic, 1, minute_ms).observed_ms == 60_000, "the autoscaler reads what was reported"
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
-    ("told", "kept"),
+    ("observations", "expected_ms"),
     [
         ([60_000, 12_000], 60_000),
         ([12_000, 60_000], 60_000),
@@ -122,22 +120,20 @@ def test_what_was_hot_until_it_was_sealed_does_not_look_cold(
         ([5_000, 30_000, 60_000, 60_000, 1, 59_999], 60_000),
     ],
 )
-def test_of_a_minute_what_was_observed_for_longest_stays_and_then_the_newest(
-    told: list[int], kept: int
-) -> None:
+def test_longest_observation_wins_then_newest(observations: list[int], expected_ms: int) -> None:
     topic = make_topic("replaced", segments=1)
     minute_ms = (milliseconds(database_now()) // HOUR_MS - 1) * HOUR_MS
-    for rate, observed_ms in enumerate(told, start=1):
-        load_reports.report_load_history(tiles=[reported(topic, minute_ms, rate, observed_ms)])
-    newest = max(rate for rate, observed_ms in enumerate(told, start=1) if observed_ms == kept)
+    for rate, observed_ms in enumerate(observations, start=1):
+        load_reports.report_load_history(entries=[reported(topic, minute_ms, rate, observed_ms)])
+    newest = max(rate for rate, observed_ms in enumerate(observations, start=1) if observed_ms == expected_ms)
     for span in (1, 10, 60):
         found = row(topic, span, minute_ms)
-        assert (found.observed_ms, found.mean[0]) == (kept, newest)
+        assert (found.observed_ms, found.mean[0]) == (expected_ms, newest)
 
 
 @pytest.mark.django_db(transaction=True)
 class TestRollUp:
-    def test_minutes_become_tens_and_hours_exactly_in_whatever_order(self) -> None:
+    def test_rollups_are_exact_in_any_report_order(self) -> None:
         topic = make_topic("rolled", segments=1)
         hour_ms = (milliseconds(database_now()) // HOUR_MS - 1) * HOUR_MS
         rates = [1.0 + number * number % 7 for number in range(60)]
@@ -145,11 +141,11 @@ class TestRollUp:
         bodies = [
             reported(topic, hour_ms + number * MINUTE_MS, rates[number], observed[number])
             for number in range(60)
-            if number not in (25, 26)  # minutes without samples have no tile
+            if number not in (25, 26)  # Minutes without samples have no rollup.
         ]
         wrong = reported(topic, hour_ms, 99.0, observed[0])
         for part in (bodies[40:], bodies[:10], bodies[5:45], [wrong], bodies[:1]):
-            load_reports.report_load_history(tiles=part)
+            load_reports.report_load_history(entries=part)
         known = [number for number in range(60) if number not in (25, 26)]
         for minutes in (10, 60):
             for start in range(0, 60, minutes):
@@ -161,58 +157,58 @@ class TestRollUp:
                 np.testing.assert_allclose(found.mean, mean * np.arange(1, 33))
                 np.testing.assert_allclose(found.peak, 2 * max(rates[n] for n in inside) * np.arange(1, 33))
 
-    def test_the_running_minute_waits_until_it_is_over(self) -> None:
+    def test_incomplete_minute_is_not_rolled_up(self) -> None:
         topic = make_topic("running", segments=1)
         running_ms = milliseconds(database_now()) // MINUTE_MS * MINUTE_MS
-        load_reports.report_load_history(tiles=[reported(topic, running_ms + MINUTE_MS, 1.0, 59_999)])
+        load_reports.report_load_history(entries=[reported(topic, running_ms + MINUTE_MS, 1.0, 59_999)])
         assert set(LoadRollup.objects.values_list("span_minutes", flat=True)) == {1}
 
     @pytest.mark.parametrize("ahead_minutes", [1, 2, 10])
-    def test_a_pipeline_whose_clock_is_ahead_leaves_no_minute_out(self, ahead_minutes: int) -> None:
+    def test_fast_pipeline_clock_loses_no_minutes(self, ahead_minutes: int) -> None:
         topic = make_topic("ahead", segments=1)
         start_ms = (milliseconds(database_now()) // MINUTE_MS + ahead_minutes) * MINUTE_MS
         minutes = range(start_ms, start_ms + 3 * MINUTE_MS, MINUTE_MS)
         for minute_ms in minutes:
-            load_reports.report_load_history(tiles=[reported(topic, minute_ms, 1.0)])
+            load_reports.report_load_history(entries=[reported(topic, minute_ms, 1.0)])
         for span in (10, 60):
             found = LoadRollup.objects.filter(topic_id=topic.incarnation, span_minutes=span)
-            assert sum(tile.observed_ms for tile in found) == 3 * MINUTE_MS
+            assert sum(rollup.observed_ms for rollup in found) == 3 * MINUTE_MS
 
     @pytest.mark.parametrize("hours_ago", [0, 1])
-    def test_a_minute_that_was_told_while_it_ran_is_rolled_up_with_the_next(self, hours_ago: int) -> None:
-        topic = make_topic("told-early", segments=1)
+    def test_incomplete_minute_is_rolled_up_with_the_next(self, hours_ago: int) -> None:
+        topic = make_topic("reported-early", segments=1)
         now_ms = milliseconds(database_now())
         last_ms = (now_ms // HOUR_MS - hours_ago) * HOUR_MS
-        first_ms = last_ms - MINUTE_MS  # of another hour
-        mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
-        LoadRollup.objects.create(**mine, span_minutes=1, minute=to_datetime(first_ms), observed_ms=20_000)
-        load_reports.report_load_history(tiles=[reported(topic, last_ms, 1.0)])
+        first_ms = last_ms - MINUTE_MS  # In the previous hour.
+        fields = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
+        LoadRollup.objects.create(**fields, span_minutes=1, minute=to_datetime(first_ms), observed_ms=20_000)
+        load_reports.report_load_history(entries=[reported(topic, last_ms, 1.0)])
         assert row(topic, 60, last_ms - HOUR_MS).observed_ms == 20_000
 
-    def test_a_minute_after_the_end_of_its_ring_takes_nothing_from_what_is_older(self) -> None:
+    def test_oldest_minute_does_not_overwrite_earlier_rollups(self) -> None:
         topic = make_topic("oldest", segments=1)
         first_ms = MINUTES.start_ms(milliseconds(database_now()))
-        mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
+        fields = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
         for span, start_ms in ((1, first_ms - MINUTE_MS), (10, first_ms - 10 * MINUTE_MS)):
             LoadRollup.objects.create(
-                **mine, span_minutes=span, minute=to_datetime(start_ms), observed_ms=60_000
+                **fields, span_minutes=span, minute=to_datetime(start_ms), observed_ms=60_000
             )
         LoadRollup.objects.filter(span_minutes=10).update(observed_ms=600_000)
-        load_reports.report_load_history(tiles=[reported(topic, first_ms, 1.0)])
+        load_reports.report_load_history(entries=[reported(topic, first_ms, 1.0)])
         assert row(topic, 10, first_ms - 10 * MINUTE_MS).observed_ms == 600_000
 
-    def test_each_moment_is_told_by_the_finest_ring_that_has_it(self) -> None:
+    def test_query_uses_finest_available_tier(self) -> None:
         topic = make_topic("layered", segments=1)
         now_ms = milliseconds(database_now())
         day_ms = now_ms // HOUR_MS * HOUR_MS - 24 * HOUR_MS
         week_ms = day_ms - 6 * 24 * HOUR_MS
-        mine = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
+        fields = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
         for start_ms in (week_ms, day_ms):
             for span in (1, 10, 60):
-                LoadRollup.objects.create(**mine, span_minutes=span, minute=to_datetime(start_ms))
+                LoadRollup.objects.create(**fields, span_minutes=span, minute=to_datetime(start_ms))
         hour_ms = (now_ms // HOUR_MS - 1) * HOUR_MS
-        load_reports.report_load_history(tiles=[reported(topic, hour_ms, 1.0)])
-        found = load_reports.tiles(name=topic.name, from_ms=0, to_ms=now_ms)
-        assert [(tile.minute_ms, tile.span_minutes) for tile in found] == [
+        load_reports.report_load_history(entries=[reported(topic, hour_ms, 1.0)])
+        found = load_reports.get_load_history(name=topic.name, from_ms=0, to_ms=now_ms)
+        assert [(rollup.minute_ms, rollup.span_minutes) for rollup in found] == [
             *((week_ms, 60), (day_ms, 10), (hour_ms, 1)),
         ]

@@ -1,4 +1,4 @@
-"""Batches whose checksums are right and whose body is not: stored, counted, never in the way."""
+"""A batch with valid checksums and a corrupt body is stored and counted, and blocks nothing."""
 
 import struct
 
@@ -13,15 +13,15 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
-from tests.support.topology import append, drive, layout_of, make_topic, request
+from tests.support.topology import append, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 CRC = struct.Struct(">I")
 MESSAGES = 3
 
 
-def unreadable() -> bytes:
-    """Make a batch of a single sub-block that says nothing, with checksums as they should be."""
+def corrupt_batch() -> bytes:
+    """Build an undecodable batch with valid checksums."""
     good = encode_batch([Record(None, b"lost", number, 0) for number in range(MESSAGES)], published_at_ms=0)
     size = decode_header(good).size
     body = b"\xff" * (len(good) - size)
@@ -33,25 +33,25 @@ def unreadable() -> bytes:
     return batch
 
 
-def topic_with_one(storage: SegmentStorage, segment_id: int, topic: TopicRecord) -> SegmentKey:
-    """Append it between two messages that can be read."""
+def append_corrupt_batch(storage: SegmentStorage, segment_id: int, topic: TopicRecord) -> SegmentKey:
+    """Append a corrupt batch between two valid messages."""
     key = SegmentKey(topic.incarnation, segment_id)
-    append(topic, segment_id, "before", storage)
-    storage.append(key, [unreadable()], producer=None)
-    append(topic, segment_id, "behind", storage)
+    append(topic, segment_id, "before")
+    storage.append(key, [corrupt_batch()], producer=None)
+    append(topic, segment_id, "behind")
     return key
 
 
 def peeked(topic: TopicRecord) -> list[str]:
     found = peek.peek(name=topic.name, subscription="s", count=100)
     assert not found.complete
-    return [each.value.decode() for each in found.messages]
+    return [message.value.decode() for message in found.messages]
 
 
-def test_a_look_passes_over_it_and_a_skip_counts_it(storage: SegmentStorage) -> None:
+def test_peek_omits_corrupt_batch_and_skip_counts_it(storage: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     create(topic)
-    topic_with_one(storage, 0, topic)
+    append_corrupt_batch(storage, 0, topic)
     assert backlog(topic) == {0: MESSAGES + 2}
     assert peeked(topic) == ["before", "behind"]
     seek.skip(name=topic.name, subscription="s", count=2)
@@ -59,13 +59,13 @@ def test_a_look_passes_over_it_and_a_skip_counts_it(storage: SegmentStorage) -> 
     assert peeked(topic) == ["behind"]
 
 
-def test_entry_buckets_count_it_until_the_last_of_them_has_acknowledged_it(storage: SegmentStorage) -> None:
+def test_corrupt_batch_counts_until_every_bucket_acks_it(storage: SegmentStorage) -> None:
     topic = make_topic(segments=1)
     drive(request(OperationKind.REBUCKET, topic))
-    (segment,) = layout_of(topic).active
+    (segment,) = read_layout(topic).active
     create(topic, key_shared=True)
-    key = topic_with_one(storage, segment.segment_id, topic)
-    names = [cursor_name("s", each) for each in bucket_ranges(segment.entry_bucket_splits)]
+    key = append_corrupt_batch(storage, segment.segment_id, topic)
+    names = [cursor_name("s", span) for span in bucket_ranges(segment.entry_bucket_splits)]
     for name in names[1:]:
         storage.acknowledge(key, subscription=name, generation=0, position=MESSAGES + 2)
     assert MESSAGES <= backlog(topic)[segment.segment_id] <= MESSAGES + 2

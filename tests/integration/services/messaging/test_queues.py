@@ -1,4 +1,4 @@
-"""Consumers of a QUEUE subscription: what they claim, settle and give back, whatever the layout does."""
+"""Claiming, acknowledging and releasing the messages of a QUEUE subscription."""
 
 import time
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.storage import get_backlog, get_cursor_incarnation
-from tests.support.topology import ACTOR, append, append_everywhere, drive, layout_of, make_topic, request
+from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
@@ -38,13 +38,12 @@ HOUR_SECONDS = 3_600.0
 MIB = 1024 * 1024
 
 
-def queue_of(topic: TopicRecord, name: str = "q") -> SubscriptionRecord:
-    """Make a QUEUE subscription at earliest."""
+def create_queue(topic: TopicRecord, name: str = "q") -> SubscriptionRecord:
     return subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.QUEUE)
 
 
 class Worker:
-    """One consumer of a topic's segments."""
+    """A queue consumer that calls the services directly."""
 
     def __init__(self, topic: TopicRecord, subscription: SubscriptionRecord, name: str = "a") -> None:
         self.topic, self.subscription, self.name = topic, subscription, name
@@ -52,7 +51,6 @@ class Worker:
     def claim(
         self, segment_id: int = 0, *, count: int = 1_000, lease_seconds: float = HOUR_SECONDS
     ) -> ClaimResult:
-        """Claim messages of a segment."""
         return queues.claim(
             topic=self.topic.name,
             subscription=self.subscription,
@@ -65,24 +63,24 @@ class Worker:
         )
 
     def acknowledge(self, *offsets: int, segment_id: int = 0, incarnation: int | None = None) -> None:
-        """Acknowledge single messages, in the cursor's present life if nothing else is said."""
+        """Acknowledge offsets. The incarnation defaults to the cursor's current one."""
         queues.acknowledge(
             subscription=self.subscription,
             segment_id=segment_id,
-            incarnation=self.life_of(segment_id) if incarnation is None else incarnation,
+            incarnation=self.read_incarnation(segment_id) if incarnation is None else incarnation,
             ranges=[(offset, offset + 1) for offset in offsets],
         )
 
-    def life_of(self, segment_id: int) -> int:
-        """Give the incarnation of a segment's cursor; 0 when there is none."""
+    def read_incarnation(self, segment_id: int) -> int:
+        """Return the cursor's incarnation, or 0 if the store is missing."""
         with suppress(SegmentStoreMissing):
             key = SegmentKey(self.topic.incarnation, segment_id)
             return get_cursor_incarnation(get_storage(), key, self.subscription.name)
         return 0
 
-    def give_back(self, *offsets: int, **options: float | bool) -> None:
-        """Give single messages back, or all."""
-        queues.give_back(
+    def release(self, *offsets: int, **options: float | bool) -> None:
+        """Release these offsets, or all claims if none are passed."""
+        queues.release(
             subscription=self.subscription,
             segment_id=0,
             session=f"session of {self.name}",
@@ -91,41 +89,38 @@ class Worker:
         )
 
 
-def places(result: ClaimResult) -> list[tuple[ClaimedBatch, int]]:
-    """Name the claimed messages by batch and offset."""
+def claimed_messages(result: ClaimResult) -> list[tuple[ClaimedBatch, int]]:
+    """Return (batch, offset) for each claimed message."""
     return [
         (batch, offset)
         for batch in result.batches
-        for each in batch.ranges
-        for offset in range(each.first, each.end)
+        for span in batch.ranges
+        for offset in range(span.first, span.end)
     ]
 
 
 def offsets(result: ClaimResult) -> list[int]:
-    """Name the claimed messages."""
-    return [offset for _, offset in places(result)]
+    return [offset for _, offset in claimed_messages(result)]
 
 
 def values(result: ClaimResult) -> set[str]:
-    """Read the claimed messages."""
     return {
         decode_batch(batch.payload)[offset - batch.base_offset].value.decode()
-        for batch, offset in places(result)
+        for batch, offset in claimed_messages(result)
     }
 
 
 @contextmanager
-def noticing() -> Iterator[list[events.Event]]:
-    """Hear what is announced."""
-    heard: list[events.Event] = []
-    events.listen(heard.append)
+def capture_events() -> Iterator[list[events.Event]]:
+    published: list[events.Event] = []
+    events.add_listener(published.append)
     try:
-        yield heard
+        yield published
     finally:
-        events.silence(heard.append)
+        events.remove_listener(published.append)
 
 
-def test_a_new_subscription_gets_every_kept_segment_exactly_once() -> None:
+def test_new_subscription_receives_retained_messages_once() -> None:
     topic = make_topic(segments=1)
     subscriptions.create_subscription(name=topic.name, subscription="keeps", kind=SubscriptionType.STREAM)
     expected = {"before"}
@@ -134,35 +129,35 @@ def test_a_new_subscription_gets_every_kept_segment_exactly_once() -> None:
     expected |= append_everywhere(topic, "after one split")
     drive(operation_requests.request_split(name=topic.name, segment_id=1, actor=ACTOR))
     expected |= append_everywhere(topic, "after two splits")
-    worker = Worker(topic, queue_of(topic))
-    claimed = [worker.claim(segment_id) for segment_id in sorted(layout_of(topic).segments)]
+    worker = Worker(topic, create_queue(topic))
+    claimed = [worker.claim(segment_id) for segment_id in sorted(read_layout(topic).segments)]
     found = [value for result in claimed for value in values(result)]
     assert (len(found), set(found)) == (len(expected), expected)
-    assert all(not worker.claim(segment_id).batches for segment_id in layout_of(topic).segments)
+    assert all(not worker.claim(segment_id).batches for segment_id in read_layout(topic).segments)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_acknowledgement_in_a_segment_is_done_when_it_is_pruned_and_refused_when_it_never_was() -> None:
+def test_ack_is_ignored_for_pruned_and_rejected_for_unknown_segment() -> None:
     topic = make_topic(segments=1)
-    worker = Worker(topic, queue_of(topic))
+    worker = Worker(topic, create_queue(topic))
     append(topic, 0, "only")
     worker.claim()
     drive(request(OperationKind.SPLIT, topic))
     worker.acknowledge(0)
     assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     worker.acknowledge(0)
-    never_was = layout_of(topic).next_segment_id
-    for segment_id in (never_was, 99, 2**31, 2**63 - 1):
+    unused_id = read_layout(topic).next_segment_id
+    for segment_id in (unused_id, 99, 2**31, 2**63 - 1):
         with pytest.raises(SegmentNotFound):
             worker.acknowledge(0, segment_id=segment_id)
     with pytest.raises(PositionInvalid):
-        worker.acknowledge(0, segment_id=never_was - 1)
+        worker.acknowledge(0, segment_id=unused_id - 1)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned() -> None:
+def test_delayed_message_blocks_pruning() -> None:
     topic = make_topic(segments=1)
-    worker = Worker(topic, queue_of(topic))
+    worker = Worker(topic, create_queue(topic))
     due_ms = time.time_ns() // 1_000_000 + 1_500
     late = encode_batch([Record(None, b"late")], published_at_ms=0, deliver_at_ms=due_ms)
     get_storage().append(SegmentKey(topic.incarnation, 0), [late], producer=None)
@@ -182,34 +177,34 @@ def test_a_delayed_message_keeps_its_sealed_segment_from_being_pruned() -> None:
     worker.acknowledge(0)
     assert worker.claim().drained
     assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
-    # Whoever comes late finds nothing to do, and no fault of its own.
+    # Late acknowledgements and releases are not errors.
     worker.acknowledge(0)
-    worker.give_back()
+    worker.release()
     with pytest.raises(SegmentNotFound):
         worker.claim()
 
 
 def test_delivered_is_not_acknowledged() -> None:
     topic = make_topic(segments=1)
-    subscription = queue_of(topic)
+    subscription = create_queue(topic)
     for number in range(100):
         append(topic, 0, str(number))
     drive(request(OperationKind.SPLIT, topic))
-    dies, heir = Worker(topic, subscription, "dies"), Worker(topic, subscription, "heir")
-    assert offsets(dies.claim()) == list(range(100))
-    dies.acknowledge(*range(0, 100, 2))
+    first, second = Worker(topic, subscription, "dies"), Worker(topic, subscription, "heir")
+    assert offsets(first.claim()) == list(range(100))
+    first.acknowledge(*range(0, 100, 2))
     key = SegmentKey(topic.incarnation, 0)
     assert get_backlog(get_storage(), key, subscription="q") == 50
-    assert not heir.claim().batches
-    dies.give_back()
-    assert sorted(offsets(heir.claim())) == list(range(1, 100, 2))
-    dies.acknowledge(1)
+    assert not second.claim().batches
+    first.release()
+    assert sorted(offsets(second.claim())) == list(range(1, 100, 2))
+    first.acknowledge(1)
     assert get_backlog(get_storage(), key, subscription="q") == 49
 
 
-def test_one_unacknowledged_message_stops_nothing_behind_it() -> None:
+def test_unacked_message_does_not_block_later_ones() -> None:
     topic = make_topic(segments=1)
-    worker = Worker(topic, queue_of(topic))
+    worker = Worker(topic, create_queue(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
     key = SegmentKey(topic.incarnation, 0)
     for _ in range(3):
@@ -227,9 +222,9 @@ def test_one_unacknowledged_message_stops_nothing_behind_it() -> None:
     assert get_backlog(get_storage(), key, subscription="q") == 0
 
 
-def test_nothing_is_acknowledged_far_above_what_was_delivered() -> None:
+def test_ack_far_beyond_delivery_is_rejected() -> None:
     topic = make_topic(segments=1)
-    worker = Worker(topic, queue_of(topic))
+    worker = Worker(topic, create_queue(topic))
     batches = [encode_batch([Record(None, b"x")], published_at_ms=0)] * 1_000
     for _ in range(2):
         get_storage().append(SegmentKey(topic.incarnation, 0), batches, producer=None)
@@ -239,9 +234,9 @@ def test_nothing_is_acknowledged_far_above_what_was_delivered() -> None:
     assert get_backlog(get_storage(), SegmentKey(topic.incarnation, 0), subscription="q") == 2_000
 
 
-def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements() -> None:
+def test_backward_seek_redelivers_and_rejects_old_acks() -> None:
     topic = make_topic(segments=1)
-    subscription = queue_of(topic)
+    subscription = create_queue(topic)
     worker = Worker(topic, subscription)
     for number in range(3):
         append(topic, 0, str(number))
@@ -260,19 +255,19 @@ def test_a_seek_back_delivers_again_and_voids_earlier_acknowledgements() -> None
     assert worker.claim().drained
 
 
-@pytest.mark.parametrize("what", ["topic", "subscription"])
-def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(what: str) -> None:
+@pytest.mark.parametrize("recreated", ["topic", "subscription"])
+def test_recreated_topic_or_subscription_rejects_old_acks(recreated: str) -> None:
     topic = make_topic(segments=2)
     append_everywhere(topic, "former")
-    former = Worker(topic, queue_of(topic))
+    former = Worker(topic, create_queue(topic))
     claimed = [former.claim(segment_id).incarnation for segment_id in (0, 1)]
-    if what == "topic":
+    if recreated == "topic":
         topics.delete_topic(name=topic.name, actor=ACTOR)
         topic = make_topic(segments=2)
         append_everywhere(topic, "later")
     else:
         subscriptions.delete_subscription(name=topic.name, subscription="q")
-    worker = Worker(topic, queue_of(topic))
+    worker = Worker(topic, create_queue(topic))
     for segment_id in (0, 1):
         for incarnation in claimed:
             with pytest.raises(CursorReset):
@@ -281,43 +276,43 @@ def test_a_name_that_was_made_anew_takes_no_acknowledgement_of_its_former_life(w
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_is_given_back_wakes_the_others() -> None:
+def test_release_notifies_other_consumers() -> None:
     topic = make_topic(segments=1)
-    subscription = queue_of(topic)
+    subscription = create_queue(topic)
     worker = Worker(topic, subscription)
     append(topic, 0, "x")
     worker.claim()
-    with noticing() as heard:
-        worker.give_back(0, delay_seconds=0.0)
-        queues.announce_drained(subscription=subscription, segment_id=0)
-    assert heard == [events.QueueChanged(subscription.subscription_id, 0)] * 2
+    with capture_events() as published:
+        worker.release(0, delay_seconds=0.0)
+        queues.publish_drained(subscription=subscription, segment_id=0)
+    assert published == [events.QueueChanged(subscription.subscription_id, 0)] * 2
 
 
 @pytest.mark.django_db(transaction=True)
-def test_nobody_is_woken_when_nothing_comes_back() -> None:
+def test_empty_release_publishes_no_event() -> None:
     topic = make_topic(segments=1)
-    subscription = queue_of(topic)
+    subscription = create_queue(topic)
     worker, idle = Worker(topic, subscription), Worker(topic, subscription, "idle")
     append(topic, 0, "x")
     worker.claim()
     worker.acknowledge(0)
-    with noticing() as heard:
-        idle.give_back()
-        worker.give_back()
-        worker.give_back(0)
-    assert heard == []
+    with capture_events() as published:
+        idle.release()
+        worker.release()
+        worker.release(0)
+    assert published == []
 
 
-def test_what_is_gone_is_named() -> None:
+def test_error_identifies_the_missing_resource() -> None:
     topic = make_topic(segments=1)
-    subscription = queue_of(topic)
+    subscription = create_queue(topic)
     worker = Worker(topic, subscription)
     with pytest.raises(SegmentNotFound):
         worker.claim(7)
     subscriptions.delete_subscription(name=topic.name, subscription="q")
     with pytest.raises(SubscriptionNotFound):
         worker.claim()
-    queue_of(topic)  # a later subscription of the name is another one
+    create_queue(topic)  # Recreating the name does not restore the old subscription.
     with pytest.raises(SubscriptionNotFound):
         queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[])
     topics.delete_topic(name=topic.name, actor=ACTOR)
@@ -325,12 +320,12 @@ def test_what_is_gone_is_named() -> None:
         worker.claim()
     with pytest.raises(TopicDeleted):
         queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0])
-    worker.give_back()
+    worker.release()
 
 
-def test_a_message_that_is_never_due_waits_for_ever_and_in_nobodys_way() -> None:
+def test_indefinitely_delayed_message_blocks_nothing() -> None:
     topic = make_topic(segments=1)
-    worker = Worker(topic, queue_of(topic))
+    worker = Worker(topic, create_queue(topic))
     never = encode_batch([Record(None, b"never")], published_at_ms=0, deliver_at_ms=2**63 - 1)
     get_storage().append(SegmentKey(topic.incarnation, 0), [never], producer=None)
     append(topic, 0, "prompt")

@@ -1,4 +1,4 @@
-"""Messages in and out: what is refused, by which name, and what a refusal tells."""
+"""Appending, reading and acknowledging messages, and the errors that they raise."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -31,13 +31,11 @@ pytestmark = pytest.mark.django_db
 
 
 def batch(first_sequence: int = 0, count: int = 1) -> bytes:
-    """An encoded keyless batch."""
     records = [Record(None, b"value", first_sequence + index, 0) for index in range(count)]
     return encode_batch(records, published_at_ms=0)
 
 
 def append(topic: TopicRecord, segment_id: int, *batches: bytes, producer: str = "p") -> list[AppendResult]:
-    """Append as a producer."""
     return streams.append(
         name=topic.name,
         incarnation=topic.incarnation,
@@ -48,73 +46,72 @@ def append(topic: TopicRecord, segment_id: int, *batches: bytes, producer: str =
 
 
 @pytest.fixture
-def notices() -> Iterator[list[Event]]:
-    """What is announced during the test."""
-    heard: list[Event] = []
-    events.listen(heard.append)
-    yield heard
-    events.silence(heard.append)
+def received() -> Iterator[list[Event]]:
+    """Collect the events published during the test."""
+    published: list[Event] = []
+    events.add_listener(published.append)
+    yield published
+    events.remove_listener(published.append)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_append_is_announced_once_and_a_repeat_not_at_all(notices: list[Event]) -> None:
+def test_append_publishes_one_event_and_duplicate_none(received: list[Event]) -> None:
     topic = make_topic(segments=1)
-    notices.clear()
+    received.clear()
     assert append(topic, 0, batch(0, 2), batch(2)) == [AppendResult(0, False), AppendResult(2, False)]
-    assert notices == [SegmentAppended(topic.incarnation, 0)]
+    assert received == [SegmentAppended(topic.incarnation, 0)]
     assert append(topic, 0, batch(2)) == [AppendResult(2, True)]
-    assert notices == [SegmentAppended(topic.incarnation, 0)]
+    assert received == [SegmentAppended(topic.incarnation, 0)]
 
 
-def test_a_sealed_segment_names_the_epoch_of_its_children() -> None:
+def test_terminated_error_has_epoch_of_children() -> None:
     topic = make_topic(segments=2)
     drive(request(OperationKind.SPLIT, topic))
-    with pytest.raises(SegmentTerminated) as refused:
+    with pytest.raises(SegmentTerminated) as caught:
         append(topic, 0, batch())
-    assert refused.value.epoch == topics.get_topic(name=topic.name).epoch == 1
+    assert caught.value.epoch == topics.get_topic(name=topic.name).epoch == 1
 
 
-def refusal(topic: TopicRecord, segment_id: int) -> SegmentTerminated:
-    """Why a segment takes no batch."""
-    with pytest.raises(SegmentTerminated) as refused:
+def append_error(topic: TopicRecord, segment_id: int) -> SegmentTerminated:
+    """Append to a sealed segment and return the error."""
+    with pytest.raises(SegmentTerminated) as caught:
         append(topic, segment_id, batch())
-    return refused.value
+    return caught.value
 
 
-def named(error: SegmentTerminated) -> list[tuple[int, str]]:
-    """The successors that a refusal names, with their states."""
-    return [(each["segmentId"], each["state"]) for each in error.successors]
+def successors(error: SegmentTerminated) -> list[tuple[int, str]]:
+    return [(segment["segmentId"], segment["state"]) for segment in error.successors]
 
 
-def test_a_sealed_segment_names_all_that_came_of_it() -> None:
+def test_terminated_error_lists_all_descendants() -> None:
     topic = make_topic(segments=2)
     drive(operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR))
-    assert named(refusal(topic, 1)) == [(2, "ACTIVE")]
+    assert successors(append_error(topic, 1)) == [(2, "ACTIVE")]
     drive(operation_requests.request_split(name=topic.name, segment_id=2, actor=ACTOR))
-    error = refusal(topic, 1)
-    assert (error.epoch, named(error)) == (2, [(2, "SEALED"), (3, "ACTIVE"), (4, "ACTIVE")])
-    assert named(refusal(topic, 2)) == [(3, "ACTIVE"), (4, "ACTIVE")]
+    error = append_error(topic, 1)
+    assert (error.epoch, successors(error)) == (2, [(2, "SEALED"), (3, "ACTIVE"), (4, "ACTIVE")])
+    assert successors(append_error(topic, 2)) == [(3, "ACTIVE"), (4, "ACTIVE")]
 
 
-@pytest.mark.parametrize(("more", "told"), [(0, streams.MAX_SUCCESSORS), (1, 0)])
-def test_a_refusal_names_successors_up_to_its_bound_and_no_crowd(more: int, told: int) -> None:
+@pytest.mark.parametrize(("more", "expected"), [(0, streams.MAX_SUCCESSORS), (1, 0)])
+def test_successors_are_omitted_above_the_limit(more: int, expected: int) -> None:
     topic = make_topic(segments=1)
     parts = FULL_RANGE.parts(streams.MAX_SUCCESSORS + more)
     boundaries = [part.start for part in parts][1:]
     drive(operation_requests.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor=ACTOR))
-    error = refusal(topic, 0)
-    assert (error.epoch, len(error.successors)) == (1, told)
+    error = append_error(topic, 0)
+    assert (error.epoch, len(error.successors)) == (1, expected)
 
 
-def test_a_segment_that_is_terminated_before_its_layout_names_the_next_epoch() -> None:
+def test_terminated_active_segment_reports_next_epoch() -> None:
     topic = make_topic(segments=1)
     get_storage().terminate(Group(topic).key(0))
-    with pytest.raises(SegmentTerminated) as refused:
+    with pytest.raises(SegmentTerminated) as caught:
         append(topic, 0, batch())
-    assert (refused.value.epoch, refused.value.successors) == (topic.epoch + 1, [])
+    assert (caught.value.epoch, caught.value.successors) == (topic.epoch + 1, [])
 
 
-def test_what_is_not_there_is_named() -> None:
+def test_error_identifies_the_missing_resource() -> None:
     topic = make_topic(segments=1)
     with pytest.raises(SegmentNotFound):
         append(topic, 9, batch())
@@ -131,20 +128,20 @@ def test_what_is_not_there_is_named() -> None:
         )
 
 
-def test_messages_of_a_former_topic_are_not_read_from_its_successor() -> None:
+def test_read_rejects_old_incarnation() -> None:
     former = make_topic(segments=1)
     topics.delete_topic(name=former.name, actor=ACTOR)
     topic = make_topic(segments=1)
     append(topic, 0, batch())
-    wanted = partial(
+    read = partial(
         streams.read_by_name, name=topic.name, segment_id=0, offset=0, max_bytes=10_000, max_batches=9
     )
-    assert len(wanted().batches) == len(wanted(incarnation=topic.incarnation).batches) == 1
+    assert len(read().batches) == len(read(incarnation=topic.incarnation).batches) == 1
     with pytest.raises(TopicDeleted):
-        wanted(incarnation=former.incarnation)
+        read(incarnation=former.incarnation)
 
 
-def test_a_topic_made_again_takes_nothing_meant_for_the_former() -> None:
+def test_append_rejects_old_incarnation() -> None:
     former = make_topic(segments=1)
     topics.delete_topic(name=former.name, actor=ACTOR)
     make_topic(segments=1)
@@ -152,7 +149,7 @@ def test_a_topic_made_again_takes_nothing_meant_for_the_former() -> None:
         append(former, 0, batch())
 
 
-def test_a_producer_learns_its_highest_sequence_across_segments() -> None:
+def test_producer_state_has_highest_sequence_across_segments() -> None:
     topic = make_topic(segments=2)
     append(topic, 0, batch(4))
     append(topic, 1, batch(9))
@@ -161,7 +158,7 @@ def test_a_producer_learns_its_highest_sequence_across_segments() -> None:
     assert streams.producer_state(name=topic.name, producer=None).incarnation == topic.incarnation
 
 
-def test_positions_tell_where_each_segment_ends() -> None:
+def test_positions_include_every_segment() -> None:
     topic = make_topic(segments=2)
     append(topic, 0, batch(count=3))
     drive(request(OperationKind.SPLIT, topic))
@@ -179,7 +176,7 @@ def test_positions_tell_where_each_segment_ends() -> None:
     assert sorted(body["segments"]) == ["0", "1", "2", "3"]
 
 
-def test_acknowledgements_go_forward_and_never_beyond_the_end() -> None:
+def test_ack_moves_forward_only_and_within_segment() -> None:
     group = Group(make_topic(segments=1))
     group.join("a")
     append(group.topic, 0, batch(count=5))

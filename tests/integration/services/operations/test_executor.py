@@ -1,4 +1,4 @@
-"""The driver: phases are interrupted and repeated, a superseded runner changes nothing, errors are kept."""
+"""Operations that crash, lose their lease or are aborted at every point of every phase."""
 
 from itertools import product
 
@@ -10,69 +10,67 @@ from scalable.domain.subscriptions.cursors import bucket_ranges
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase
 from scalable.metadata.topics.operations import read
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import Moment, drive_operation
+from scalable.services.operations.executor import ProbePoint, drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
-from tests.support.services.interruptions import Crash, assert_sound, crash, expire_lease, interrupted
+from tests.support.services.interruptions import Crash, assert_consistent, crash, expire_lease, interrupted
 from tests.support.topology import (
     ACTOR,
     append_everywhere,
     drive,
-    layout_of,
     make_topic,
+    read_layout,
     request,
 )
 
 pytestmark = pytest.mark.django_db
 
 PHASES = [Phase.COMMITTED, Phase.NOTIFIED]
-POINTS = list(product(OperationKind, PHASES, Moment))
-POINTS_OUTSIDE_TRANSACTIONS = [point for point in POINTS if point[2] is not Moment.AFTER_EFFECT]
-"""Where a runner holds no transaction open, for which others would wait; for the rest see `tests/faults`."""
+POINTS = list(product(OperationKind, PHASES, ProbePoint))
+POINTS_OUTSIDE_TRANSACTIONS = [location for location in POINTS if location[2] is not ProbePoint.AFTER_EFFECT]
+"""The points at which the worker holds no locks. `tests/system/faults` covers the others."""
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_an_operation_walks_its_phases(kind: OperationKind) -> None:
+def test_operation_passes_through_every_phase(kind: OperationKind) -> None:
     topic = make_topic()
     messages = append_everywhere(topic, "before")
-    walked: list[tuple[Phase, Moment]] = []
+    visited: list[tuple[Phase, ProbePoint]] = []
     operation = request(kind, topic)
     drive_operation(
         operation_id=operation.operation_id,
         runner="runner",
-        probe=lambda phase, moment: walked.append((phase, moment)),
+        probe=lambda phase, point: visited.append((phase, point)),
     )
-    assert walked == list(product(PHASES, Moment))
+    assert visited == list(product(PHASES, ProbePoint))
     done = read(operation.operation_id)
     assert (done.phase, done.outcome, done.epoch, done.error) == (Phase.NOTIFIED, Outcome.SUCCEEDED, 1, None)
     assert list(done.to_json()["timings"]) == [Phase.PLANNED, *PHASES]
     assert all(elapsed_ms >= 0 for elapsed_ms in done.timings.values())
-    assert {segment.segment_id for segment in layout_of(topic).active} >= set(operation.plan.child_ids)
-    assert_sound(topic, messages)
+    assert {segment.segment_id for segment in read_layout(topic).active} >= set(operation.plan.child_ids)
+    assert_consistent(topic, messages)
 
 
-@pytest.mark.parametrize(("kind", "phase", "moment"), POINTS)
-def test_a_runner_that_dies_anywhere_is_succeeded_by_another(
-    kind: OperationKind, phase: Phase, moment: Moment
+@pytest.mark.parametrize(("kind", "phase", "point"), POINTS)
+def test_operation_resumes_after_crash_at_any_point(
+    kind: OperationKind, phase: Phase, point: ProbePoint
 ) -> None:
     topic = make_topic()
     messages = append_everywhere(topic, "before")
     operation = request(kind, topic)
     with pytest.raises(Crash):
-        interrupted(operation, phase, moment, crash)
+        interrupted(operation, phase, point, crash)
     assert drive(operation, runner="too early").outcome is None or phase is Phase.NOTIFIED
     expire_lease(operation)
     done = drive(operation, runner="second")
-    assert (done.outcome, layout_of(topic).epoch) == (Outcome.SUCCEEDED, 1)
-    assert_sound(topic, messages)
+    assert (done.outcome, read_layout(topic).epoch) == (Outcome.SUCCEEDED, 1)
+    assert_consistent(topic, messages)
 
 
-@pytest.mark.parametrize(("kind", "phase", "moment"), POINTS_OUTSIDE_TRANSACTIONS)
-def test_a_runner_that_was_overtaken_changes_nothing(
-    kind: OperationKind, phase: Phase, moment: Moment
-) -> None:
+@pytest.mark.parametrize(("kind", "phase", "point"), POINTS_OUTSIDE_TRANSACTIONS)
+def test_superseded_worker_changes_nothing(kind: OperationKind, phase: Phase, point: ProbePoint) -> None:
     topic = make_topic()
     messages = append_everywhere(topic, "before")
     operation = request(kind, topic)
@@ -81,48 +79,44 @@ def test_a_runner_that_was_overtaken_changes_nothing(
     def overtake() -> None:
         expire_lease(operation)
         drive(operation, runner="second")
-        messages.update(append_everywhere(topic, "behind the back of the first"))
+        messages.update(append_everywhere(topic, "after takeover"))
         seen.append(topics.get_topic(name=topic.name))
 
-    interrupted(operation, phase, moment, overtake)
+    interrupted(operation, phase, point, overtake)
     assert topics.get_topic(name=topic.name) == seen[0]
     assert read(operation.operation_id).outcome is Outcome.SUCCEEDED
-    assert_sound(topic, messages)
+    assert_consistent(topic, messages)
 
 
-@pytest.mark.parametrize(("kind", "phase", "moment"), POINTS_OUTSIDE_TRANSACTIONS)
-def test_an_abort_succeeds_until_the_point_of_no_return_and_not_behind_it(
-    kind: OperationKind, phase: Phase, moment: Moment
-) -> None:
+@pytest.mark.parametrize(("kind", "phase", "point"), POINTS_OUTSIDE_TRANSACTIONS)
+def test_abort_succeeds_only_before_the_commit(kind: OperationKind, phase: Phase, point: ProbePoint) -> None:
     topic = make_topic()
     messages = append_everywhere(topic, "before")
     operation = request(kind, topic)
-    refused: list[OperationNotAbortable] = []
+    errors: list[OperationNotAbortable] = []
 
     def abort() -> None:
         try:
             operation_requests.abort_operation(
                 name=topic.name, operation_id=operation.operation_id, actor=ACTOR
             )
-        except OperationNotAbortable as refusal:
-            refused.append(refusal)
+        except OperationNotAbortable as error:
+            errors.append(error)
 
-    interrupted(operation, phase, moment, abort)
-    committed = (Phase.COMMITTED, Moment.AFTER_RECORDING)
-    walk = list(product(PHASES, Moment))
-    behind = walk.index((phase, moment)) >= walk.index(committed)
+    interrupted(operation, phase, point, abort)
+    committed = (Phase.COMMITTED, ProbePoint.AFTER_RECORDING)
+    walk = list(product(PHASES, ProbePoint))
+    is_committed = walk.index((phase, point)) >= walk.index(committed)
     done = read(operation.operation_id)
-    assert (done.outcome, bool(refused)) == (
-        (Outcome.SUCCEEDED, True) if behind else (Outcome.ABORTED, False)
+    assert (done.outcome, bool(errors)) == (
+        (Outcome.SUCCEEDED, True) if is_committed else (Outcome.ABORTED, False)
     )
-    assert layout_of(topic).epoch == int(behind)
-    assert_sound(topic, messages)
+    assert read_layout(topic).epoch == int(is_committed)
+    assert_consistent(topic, messages)
 
 
 @pytest.mark.parametrize("phase", PHASES)
-def test_a_subscription_made_on_the_way_has_a_cursor_in_each_child(
-    storage: SegmentStorage, phase: Phase
-) -> None:
+def test_subscription_created_during_split_has_child_cursors(storage: SegmentStorage, phase: Phase) -> None:
     topic = make_topic()
     _subscribe(topic, "old")
     operation = request(OperationKind.SPLIT, topic)
@@ -131,37 +125,37 @@ def test_a_subscription_made_on_the_way_has_a_cursor_in_each_child(
         subscriptions.delete_subscription(name=topic.name, subscription="old")
         _subscribe(topic, "new")
 
-    interrupted(operation, phase, Moment.BEFORE_EFFECT, change)
-    for segment_id in layout_of(topic).segments:
+    interrupted(operation, phase, ProbePoint.BEFORE_EFFECT, change)
+    for segment_id in read_layout(topic).segments:
         cursors = storage.cursors(SegmentKey(topic.incarnation, segment_id))
         assert [(cursor.subscription, cursor.position) for cursor in cursors] == [("new", 0)]
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_a_key_shared_subscription_has_a_cursor_for_each_entry_bucket(
+def test_key_shared_subscription_has_a_cursor_per_bucket(
     storage: SegmentStorage, kind: OperationKind
 ) -> None:
     topic = make_topic()
     _subscribe(topic, "plain")
     _subscribe(topic, "shared", key_shared=True)
     drive(request(kind, topic))
-    for segment_id, segment in layout_of(topic).segments.items():
+    for segment_id, segment in read_layout(topic).segments.items():
         found = {cursor.subscription for cursor in storage.cursors(SegmentKey(topic.incarnation, segment_id))}
         ranges = bucket_ranges(segment.entry_bucket_splits)
         assert found == {"plain", *(f"shared/{bucket_range.hex}" for bucket_range in ranges)}
 
 
-def test_a_key_shared_subscription_deleted_on_the_way_leaves_no_cursor(storage: SegmentStorage) -> None:
+def test_subscription_deleted_during_rebucket_leaves_no_cursors(storage: SegmentStorage) -> None:
     topic = make_topic()
     _subscribe(topic, "shared", key_shared=True)
     operation = request(OperationKind.REBUCKET, topic)
     interrupted(
         operation,
         Phase.COMMITTED,
-        Moment.BEFORE_EFFECT,
+        ProbePoint.BEFORE_EFFECT,
         lambda: subscriptions.delete_subscription(name=topic.name, subscription="shared"),
     )
-    for segment_id in layout_of(topic).segments:
+    for segment_id in read_layout(topic).segments:
         assert storage.cursors(SegmentKey(topic.incarnation, segment_id)) == []
 
 
@@ -172,7 +166,7 @@ def _subscribe(topic: TopicRecord, name: str, *, key_shared: bool = False) -> No
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_cooldowns_start_when_the_operation_was_asked_for(kind: OperationKind) -> None:
+def test_cooldown_starts_at_request_time(kind: OperationKind) -> None:
     topic = make_topic()
     operation = drive(request(kind, topic))
     after = topics.get_topic(name=topic.name)

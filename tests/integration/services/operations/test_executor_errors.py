@@ -1,4 +1,4 @@
-"""The driver in trouble: errors are kept, attempts bounded before the point of no return, leases renewed."""
+"""Retries, attempt limits and lease renewal of operations."""
 
 from typing import Any
 from unittest.mock import patch
@@ -11,13 +11,13 @@ from scalable.metadata.topics.operations import read
 from scalable.models import Operation, Segment
 from scalable.services.operations import executor, recovery
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import Moment
+from scalable.services.operations.executor import ProbePoint
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
-from tests.support.services.interruptions import Crash, assert_sound, crash, expire_lease, interrupted
+from tests.support.services.interruptions import Crash, assert_consistent, crash, expire_lease, interrupted
 from tests.support.topology import (
     ACTOR,
     append_everywhere,
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.django_db
 
 
 class Unreachable(Exception):
-    """What a data plane outside the metadata database answers at times."""
+    """An injected storage failure."""
 
 
 class FailingStorage(PostgresStorage):
@@ -50,7 +50,7 @@ def _exhaust(operation: OperationRecord) -> OperationRecord:
     return read(operation.operation_id)
 
 
-def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings: Settings) -> None:
+def test_failed_attempt_is_recorded_and_retried_when_due(settings: Settings) -> None:
     storage = FailingStorage()
     with override_storage(storage):
         topic = make_topic()
@@ -60,7 +60,7 @@ def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings:
         assert (failed.outcome, failed.phase, failed.attempts) == (None, Phase.PLANNED, 1)
         assert failed.error is not None
         assert "Unreachable" in failed.error["reason"]
-        assert drive(operation).attempts == 1, "it is not due yet"
+        assert drive(operation).attempts == 1, "the retry must not be due yet"
         assert recovery.sweep_operations() == []
         expire_lease(operation)
         assert recovery.sweep_operations() == [operation.operation_id]
@@ -69,7 +69,7 @@ def test_an_error_is_kept_and_the_operation_tried_again_when_it_is_due(settings:
         assert (done.outcome, done.error, done.attempts) == (Outcome.SUCCEEDED, None, 2)
 
 
-def test_before_the_point_of_no_return_attempts_are_bounded_and_leave_nothing() -> None:
+def test_attempts_are_limited_before_the_commit() -> None:
     storage = FailingStorage()
     with override_storage(storage):
         topic = make_topic()
@@ -81,11 +81,11 @@ def test_before_the_point_of_no_return_attempts_are_bounded_and_leave_nothing() 
         assert failed.error is not None
         storage.broken = False
         assert drive(request(OperationKind.SPLIT, topic)).outcome is Outcome.SUCCEEDED
-        assert_sound(topic, messages)
+        assert_consistent(topic, messages)
 
 
-class UnsealableSegments(PostgresStorage):
-    """The data plane in the metadata database, which seals nothing as long as it is `broken`."""
+class UnsealableStorage(PostgresStorage):
+    """Storage that fails to seal a segment while `broken` is set."""
 
     broken = True
 
@@ -95,8 +95,8 @@ class UnsealableSegments(PostgresStorage):
         return super().terminate(key)
 
 
-def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
-    storage = UnsealableSegments()
+def test_seal_failure_rolls_back_the_commit() -> None:
+    storage = UnsealableStorage()
     with override_storage(storage):
         topic = make_topic()
         messages = append_everywhere(topic, "before")
@@ -108,7 +108,7 @@ def test_what_fails_behind_the_record_takes_the_record_with_it() -> None:
         assert topics.get_topic(name=topic.name).epoch == topic.epoch
         storage.broken = False
         assert drive(request(OperationKind.SPLIT, topic)).outcome is Outcome.SUCCEEDED
-        assert_sound(topic, messages)
+        assert_consistent(topic, messages)
 
 
 def test_committed_operation_is_retried_indefinitely() -> None:
@@ -120,25 +120,25 @@ def test_committed_operation_is_retried_indefinitely() -> None:
     assert (stuck.outcome, stuck.phase) == (None, Phase.COMMITTED)
     expire_lease(operation)
     assert drive(operation).outcome is Outcome.SUCCEEDED
-    assert_sound(topic, messages)
+    assert_consistent(topic, messages)
 
 
-def test_runners_that_die_without_a_word_are_counted_too() -> None:
+def test_crashes_count_as_attempts() -> None:
     topic = make_topic()
     operation = request(OperationKind.SPLIT, topic)
     for _ in range(executor.MAX_ATTEMPTS):
         expire_lease(operation)
         with pytest.raises(Crash):
-            interrupted(operation, Phase.COMMITTED, Moment.AFTER_EFFECT, crash)
+            interrupted(operation, Phase.COMMITTED, ProbePoint.AFTER_EFFECT, crash)
     expire_lease(operation)
     assert drive(operation).outcome is Outcome.FAILED
-    assert_sound(topic, set())
+    assert_consistent(topic, set())
 
 
-def test_a_plan_that_no_longer_fits_fails_and_frees_its_segments() -> None:
+def test_invalid_plan_fails_and_releases_its_segments() -> None:
     topic = make_topic(segments=3)
     operation = request(OperationKind.SPLIT, topic)
-    # Whatever made this: the plan's child has an id that is in use.
+    # Corrupt the layout so that a planned child id is already in use.
     Segment.objects.filter(topic_id=topic.incarnation, segment_id=2).update(
         segment_id=operation.plan.child_ids[0]
     )
@@ -149,37 +149,37 @@ def test_a_plan_that_no_longer_fits_fails_and_frees_its_segments() -> None:
     assert operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True) == []
 
 
-@pytest.mark.parametrize("moment", [Moment.BEFORE_EFFECT, Moment.AFTER_RECORDING])
-def test_a_topic_deleted_by_force_ends_its_operation_quietly(moment: Moment) -> None:
+@pytest.mark.parametrize("point", [ProbePoint.BEFORE_EFFECT, ProbePoint.AFTER_RECORDING])
+def test_forced_topic_deletion_stops_the_operation(point: ProbePoint) -> None:
     topic = make_topic()
     operation = request(OperationKind.SPLIT, topic)
     interrupted(
         operation,
         Phase.COMMITTED,
-        moment,
+        point,
         lambda: topics.delete_topic(name=topic.name, force=True, actor=ACTOR),
     )
     assert store_ids(topic) == set()
 
 
-def test_the_sweep_finds_what_waits_and_nothing_else(settings: Settings) -> None:
+def test_sweep_requeues_only_stalled_operations(settings: Settings) -> None:
     settings.SCALABLE_OPERATION_SWEEP_SECONDS = 60
     finished = drive(request(OperationKind.SPLIT, make_topic("finished")))
     fresh = request(OperationKind.SPLIT, make_topic("fresh"))
-    running, forgotten, expired = (
+    running, stalled, expired = (
         request(OperationKind.SPLIT, make_topic(name)) for name in ("running", "forgotten", "expired")
     )
     for operation in (running, expired):
         with pytest.raises(Crash):
-            interrupted(operation, Phase.COMMITTED, Moment.BEFORE_EFFECT, crash)
+            interrupted(operation, Phase.COMMITTED, ProbePoint.BEFORE_EFFECT, crash)
     expire_lease(expired)
-    Operation.objects.filter(pk=forgotten.operation_id).update(created_at="2000-01-01T00:00:00Z")
-    assert recovery.sweep_operations() == [forgotten.operation_id, expired.operation_id]
+    Operation.objects.filter(pk=stalled.operation_id).update(created_at="2000-01-01T00:00:00Z")
+    assert recovery.sweep_operations() == [stalled.operation_id, expired.operation_id]
     assert finished.outcome is Outcome.SUCCEEDED
     assert read(fresh.operation_id).attempts == 0
 
 
-def test_a_long_effect_renews_its_lease(storage: SegmentStorage, settings: Settings) -> None:
+def test_long_commit_renews_the_lease(storage: SegmentStorage, settings: Settings) -> None:
     settings.SCALABLE_OPERATION_LEASE_SECONDS = 0
     topic = make_topic(segments=1)
     operation = operation_requests.request_split(
@@ -195,4 +195,4 @@ def test_a_long_effect_renews_its_lease(storage: SegmentStorage, settings: Setti
     with patch.object(storage, "inherit_producer_sequences", inherit):
         assert drive(operation).outcome is Outcome.SUCCEEDED
     assert len(expiries) == 20
-    assert expiries == sorted(set(expiries)), "each one later than the one before"
+    assert expiries == sorted(set(expiries)), "each renewal must extend the lease"

@@ -1,4 +1,4 @@
-"""Requests for splits and merges: planned whole, joined, refused, aborted; a refusal changes nothing."""
+"""Requesting, deduplicating, rejecting and aborting layout operations."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -29,12 +29,12 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.support.topology import ACTOR, drive, layout_of, make_topic, request, store_ids, topic_name
+from tests.support.topology import ACTOR, drive, make_topic, read_layout, request, store_ids, topic_name
 
 pytestmark = pytest.mark.django_db
 
 
-def test_a_request_writes_the_full_plan_and_burns_its_ids() -> None:
+def test_request_stores_plan_and_reserves_ids() -> None:
     topic = make_topic(segments=3)
     split = operation_requests.request_split(
         name=topic.name, segment_id=0, boundaries=[256, 512], actor="me", reason="because"
@@ -47,7 +47,7 @@ def test_a_request_writes_the_full_plan_and_burns_its_ids() -> None:
     ]
     assert (merge.plan.parent_ids, merge.plan.child_ids) == ((2, 1), (6,))
     assert (split.actor, split.reason, split.phase, split.outcome) == ("me", "because", Phase.PLANNED, None)
-    layout = layout_of(topic)
+    layout = read_layout(topic)
     assert (layout.epoch, layout.next_segment_id, len(layout.segments)) == (0, 7, 3)
     assert operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True) == [
         merge,
@@ -55,7 +55,7 @@ def test_a_request_writes_the_full_plan_and_burns_its_ids() -> None:
     ]
 
 
-def test_an_equal_request_joins_and_another_is_refused_with_the_id_of_the_first() -> None:
+def test_identical_request_joins_and_conflicting_one_is_rejected() -> None:
     topic = make_topic(segments=3)
     merge = operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor="first")
     joined = operation_requests.request_merge(name=topic.name, segment_ids=[1, 0], actor="second")
@@ -66,13 +66,13 @@ def test_an_equal_request_joins_and_another_is_refused_with_the_id_of_the_first(
         lambda: operation_requests.request_merge(name=topic.name, segment_ids=[0, 1, 2], actor=ACTOR),
     ]
     for attempt in attempts:
-        with pytest.raises(SegmentClaimed) as refusal:
+        with pytest.raises(SegmentClaimed) as caught:
             attempt()
-        assert refusal.value.operation_id == merge.operation_id
+        assert caught.value.operation_id == merge.operation_id
     assert operation_requests.list_operations(name=topic.name, limit=9) == [merge]
 
 
-def test_a_split_at_the_midpoint_equals_one_at_that_boundary_and_no_other() -> None:
+def test_default_split_equals_explicit_midpoint_split() -> None:
     topic = make_topic(segments=1)
     first = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     assert (
@@ -83,15 +83,15 @@ def test_a_split_at_the_midpoint_equals_one_at_that_boundary_and_no_other() -> N
         operation_requests.request_split(name=topic.name, segment_id=0, boundaries=[32767], actor=ACTOR)
 
 
-def test_disjoint_operations_run_side_by_side_and_in_any_order() -> None:
+def test_disjoint_operations_run_in_any_order() -> None:
     topic = make_topic(segments=4)
     first = operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
     second = operation_requests.request_merge(name=topic.name, segment_ids=[2, 3], actor=ACTOR)
     assert [drive(second).epoch, drive(first).epoch] == [1, 2]
-    assert {segment.segment_id for segment in layout_of(topic).active} == {1, *first.plan.child_ids, 6}
+    assert {segment.segment_id for segment in read_layout(topic).active} == {1, *first.plan.child_ids, 6}
 
 
-REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicRecord], object]]] = {
+INVALID_REQUESTS: dict[str, tuple[type[ScalableError], Callable[[TopicRecord], object]]] = {
     "unknown segment": (
         SegmentNotFound,
         lambda t: operation_requests.request_split(name=t.name, segment_id=9, actor=ACTOR),
@@ -134,11 +134,11 @@ REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicRecord], object]]]
         SegmentNotActive,
         lambda t: operation_requests.request_merge(name=t.name, segment_ids=[0, 1], actor=ACTOR),
     ),
-    "an epoch that moved on": (
+    "stale epoch": (
         EpochMismatch,
         lambda t: operation_requests.request_split(name=t.name, segment_id=1, expected_epoch=0, actor=ACTOR),
     ),
-    "a topic of the system": (
+    "system topic": (
         SegmentsProtected,
         lambda t: operation_requests.request_split(
             name=TopicName("system", "load", "samples"), segment_id=0, actor=ACTOR
@@ -151,8 +151,8 @@ REFUSALS: dict[str, tuple[type[ScalableError], Callable[[TopicRecord], object]]]
 }
 
 
-@pytest.mark.parametrize(("error", "attempt"), REFUSALS.values(), ids=REFUSALS.keys())
-def test_a_refused_request_changes_nothing(
+@pytest.mark.parametrize(("error", "attempt"), INVALID_REQUESTS.values(), ids=INVALID_REQUESTS.keys())
+def test_rejected_request_changes_nothing(
     error: type[ScalableError], attempt: Callable[[TopicRecord], object]
 ) -> None:
     topic = make_topic(segments=2)
@@ -164,14 +164,14 @@ def test_a_refused_request_changes_nothing(
     assert operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True) == []
 
 
-def test_the_epoch_that_the_caller_saw_is_accepted() -> None:
+def test_matching_epoch_is_accepted() -> None:
     topic = make_topic()
     operation = operation_requests.request_split(name=topic.name, segment_id=0, expected_epoch=0, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
 @pytest.mark.parametrize("kind", OperationKind)
-def test_an_abort_leaves_a_gap_of_ids_and_frees_the_segments(kind: OperationKind) -> None:
+def test_abort_releases_segments_but_not_ids(kind: OperationKind) -> None:
     topic = make_topic()
     operation = request(kind, topic)
     aborted = operation_requests.abort_operation(
@@ -187,10 +187,10 @@ def test_an_abort_leaves_a_gap_of_ids_and_frees_the_segments(kind: OperationKind
     repeated = request(kind, topic)
     assert set(repeated.plan.child_ids).isdisjoint(operation.plan.child_ids)
     assert drive(repeated).outcome is Outcome.SUCCEEDED
-    assert store_ids(topic) == set(layout_of(topic).segments)
+    assert store_ids(topic) == set(read_layout(topic).segments)
 
 
-def test_what_is_done_cannot_be_aborted() -> None:
+def test_finished_operation_cannot_be_aborted() -> None:
     topic = make_topic()
     operation = drive(request(OperationKind.SPLIT, topic))
     with pytest.raises(OperationNotAbortable):
@@ -217,7 +217,7 @@ def test_an_operation_belongs_to_its_topic() -> None:
     assert drive(operation).outcome is Outcome.SUCCEEDED
 
 
-def test_lists_of_an_unknown_topic_are_refused_and_of_a_quiet_one_empty() -> None:
+def test_lists_distinguish_unknown_topic_from_empty_history() -> None:
     quiet = make_topic("quiet")
     assert operation_requests.list_operations(name=quiet.name, limit=1) == []
     assert autoscaler.list_decisions(name=quiet.name, limit=1) == []
@@ -227,33 +227,33 @@ def test_lists_of_an_unknown_topic_are_refused_and_of_a_quiet_one_empty() -> Non
         autoscaler.list_decisions(name=topic_name("nobody"), limit=1)
 
 
-def test_a_request_is_announced_once_it_is_committed(
+def test_request_event_is_published_after_commit(
     django_capture_on_commit_callbacks: DjangoCaptureOnCommitCallbacks,
 ) -> None:
-    heard: list[Event] = []
+    published: list[Event] = []
     topic = make_topic()
-    events.listen(heard.append)
+    events.add_listener(published.append)
     try:
         with django_capture_on_commit_callbacks(execute=True):
             operation = request(OperationKind.SPLIT, topic)
-            assert heard == []
+            assert published == []
     finally:
-        events.silence(heard.append)
-    assert OperationRequested(operation.operation_id) in heard
+        events.remove_listener(published.append)
+    assert OperationRequested(operation.operation_id) in published
 
 
 @pytest.mark.django_db(transaction=True)
-def test_twenty_equal_requests_at_once_are_one_operation() -> None:
+def test_concurrent_identical_requests_share_one_operation() -> None:
     topic = make_topic()
 
-    def ask(_: int) -> str:
+    def request_merge(_: int) -> str:
         try:
             return request(OperationKind.MERGE, topic).operation_id
         finally:
             connection.close()
 
     with ThreadPoolExecutor(20) as pool:
-        ids = set(pool.map(ask, range(20)))
+        ids = set(pool.map(request_merge, range(20)))
     assert len(ids) == 1
     assert len(operation_requests.list_operations(name=topic.name, limit=99)) == 1
-    assert layout_of(topic).next_segment_id == 3
+    assert read_layout(topic).next_segment_id == 3

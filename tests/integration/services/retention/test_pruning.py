@@ -1,4 +1,4 @@
-"""Sealed segments go when they are old enough and nobody needs them, and not a moment before."""
+"""Sealed segments are pruned only when they are past retention and drained."""
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +18,7 @@ from scalable.services.load import reports as load_reports
 from scalable.services.messaging import streams
 from scalable.services.operations import recovery
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import Moment
+from scalable.services.operations.executor import ProbePoint
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
@@ -26,12 +26,12 @@ from scalable.storage.base import CursorBacklog, SegmentKey, SegmentStorage
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import override_storage
 from tests.support.services.aged_topics import (
-    FOR_EVER,
+    FOREVER,
     acknowledge,
     age,
-    keep,
-    kept,
-    remembered,
+    pruned_history,
+    retained_ids,
+    set_retention,
     split,
     split_topic,
     subscribe,
@@ -50,9 +50,9 @@ def prune(topic: topics.TopicRecord) -> tuple[int, ...]:
 # Age
 
 
-def test_vector_81_a_retention_of_a_minute_counts_from_sealing() -> None:
+def test_retention_counts_from_sealing() -> None:
     topic = split_topic()
-    keep(topic, 60)
+    set_retention(topic, 60)
     load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
     SegmentLoad.objects.create(
         topic_id=topic.incarnation,
@@ -63,40 +63,40 @@ def test_vector_81_a_retention_of_a_minute_counts_from_sealing() -> None:
         bytes_rate_out=1,
         modified_at="2026-01-01T00:00:00Z",
     )
-    assert (prune(topic), kept(topic)) == ((), {0, 1, 2})
+    assert (prune(topic), retained_ids(topic)) == ((), {0, 1, 2})
     age(topic, seconds=61)
-    assert (prune(topic), kept(topic)) == ((0,), {1, 2})
+    assert (prune(topic), retained_ids(topic)) == ((0,), {1, 2})
     assert store_ids(topic) == {1, 2}
     assert not SegmentLoad.objects.filter(topic_id=topic.incarnation).exists()
-    assert remembered(topic) == [(0, [], [1, 2])]
+    assert pruned_history(topic) == [(0, [], [1, 2])]
 
 
-def test_vector_81_a_retention_of_minus_one_is_for_ever() -> None:
+def test_infinite_retention_never_prunes() -> None:
     topic = split_topic()
-    keep(topic, FOR_EVER)
+    set_retention(topic, FOREVER)
     age(topic, seconds=10**8)
-    assert (prune(topic), kept(topic)) == ((), {0, 1, 2})
+    assert (prune(topic), retained_ids(topic)) == ((), {0, 1, 2})
 
 
 @pytest.mark.parametrize("seconds", [None, 0])
-def test_unset_and_zero_let_go_at_once(seconds: int | None) -> None:
+def test_unset_or_zero_retention_prunes_immediately(seconds: int | None) -> None:
     topic = split_topic()
-    keep(topic, seconds)
+    set_retention(topic, seconds)
     assert prune(topic) == (0,)
 
 
 @pytest.mark.parametrize(("own", "pruned"), [(None, ()), (0, (0,))])
-def test_the_namespace_rules_where_the_topic_says_nothing(own: int | None, pruned: tuple[int, ...]) -> None:
-    Namespace.objects.filter(tenant="public", name="default").update(retention_seconds=FOR_EVER)
+def test_topic_inherits_namespace_retention(own: int | None, pruned: tuple[int, ...]) -> None:
+    Namespace.objects.filter(tenant="public", name="default").update(retention_seconds=FOREVER)
     topic = split_topic()
-    keep(topic, own)
+    set_retention(topic, own)
     assert prune(topic) == pruned
 
 
-# Who needs it
+# Subscriptions
 
 
-def test_three_unread_messages_of_one_subscription_hold_a_segment() -> None:
+def test_unacked_messages_block_pruning() -> None:
     topic = split_topic(messages=3)
     subscribe(topic, "done")
     acknowledge(topic, 3, cursor="done")
@@ -108,7 +108,7 @@ def test_three_unread_messages_of_one_subscription_hold_a_segment() -> None:
     assert prune(topic) == (0,)
 
 
-def test_a_deleted_subscription_holds_nothing() -> None:
+def test_deleted_subscription_does_not_block_pruning() -> None:
     topic = split_topic()
     subscribe(topic)
     assert prune(topic) == ()
@@ -116,7 +116,7 @@ def test_a_deleted_subscription_holds_nothing() -> None:
     assert prune(topic) == (0,)
 
 
-def test_every_entry_bucket_holds_its_segment(storage: SegmentStorage) -> None:
+def test_every_bucket_must_be_drained(storage: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, key_shared=True)
     key = SegmentKey(topic.incarnation, 0)
@@ -128,7 +128,7 @@ def test_every_entry_bucket_holds_its_segment(storage: SegmentStorage) -> None:
     assert prune(topic) == (0,)
 
 
-def test_a_hole_of_a_queue_holds_its_segment(storage: SegmentStorage) -> None:
+def test_queue_ack_gap_blocks_pruning(storage: SegmentStorage) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, kind=SubscriptionType.QUEUE)
     key = SegmentKey(topic.incarnation, 0)
@@ -139,9 +139,7 @@ def test_a_hole_of_a_queue_holds_its_segment(storage: SegmentStorage) -> None:
 
 
 @pytest.mark.parametrize(("holds", "before"), [(True, ()), (False, (0,))])
-def test_a_checkpoint_group_holds_by_its_floor_unless_it_was_made_not_to(
-    holds: bool, before: tuple[int, ...]
-) -> None:
+def test_checkpoint_group_blocks_pruning_unless_disabled(holds: bool, before: tuple[int, ...]) -> None:
     topic = split_topic(messages=3)
     subscribe(topic, kind=SubscriptionType.CHECKPOINT, holds_pruning=holds)
     assert prune(topic) == before
@@ -150,29 +148,29 @@ def test_a_checkpoint_group_holds_by_its_floor_unless_it_was_made_not_to(
         assert prune(topic) == (0,)
 
 
-# Which, and in which order
+# Order
 
 
-def test_a_chain_goes_at_once_and_leaves_its_history() -> None:
+def test_chain_is_pruned_at_once_and_recorded() -> None:
     topic = split_topic()
     split(topic, 1)
     split(topic, 3)
     epoch = topics.get_topic(name=topic.name).epoch
     assert prune(topic) == (0, 1, 3)
-    assert remembered(topic) == [(0, [], [1, 2]), (1, [0], [3, 4]), (3, [1], [5, 6])]
+    assert pruned_history(topic) == [(0, [], [1, 2]), (1, [0], [3, 4]), (3, [1], [5, 6])]
     assert topics.get_topic(name=topic.name).epoch == epoch + 3
-    assert store_ids(topic) == kept(topic) == {2, 4, 5, 6}
+    assert store_ids(topic) == retained_ids(topic) == {2, 4, 5, 6}
 
 
-def test_the_parents_of_what_is_pruned_later_are_remembered() -> None:
+def test_history_keeps_previously_pruned_parents() -> None:
     topic = split_topic()
     assert prune(topic) == (0,)
     split(topic, 1)
     assert prune(topic) == (1,)
-    assert remembered(topic) == [(0, [], [1, 2]), (1, [0], [3, 4])]
+    assert pruned_history(topic) == [(0, [], [1, 2]), (1, [0], [3, 4])]
 
 
-def test_a_kept_ancestor_keeps_its_descendants() -> None:
+def test_retained_ancestor_protects_descendants() -> None:
     topic = split_topic(messages=3)
     split(topic, 1)
     subscribe(topic)
@@ -181,36 +179,36 @@ def test_a_kept_ancestor_keeps_its_descendants() -> None:
     assert prune(topic) == (0, 1)
 
 
-def test_a_segment_of_an_unfinished_operation_waits() -> None:
+def test_unfinished_operation_blocks_pruning() -> None:
     topic = make_topic("busy", segments=1)
     operation = request(OperationKind.SPLIT, topic)
     with pytest.raises(Crash):
-        interrupted(operation, Phase.COMMITTED, Moment.AFTER_RECORDING, crash)
-    assert (prune(topic), kept(topic)) == ((), {0, 1, 2})
+        interrupted(operation, Phase.COMMITTED, ProbePoint.AFTER_RECORDING, crash)
+    assert (prune(topic), retained_ids(topic)) == ((), {0, 1, 2})
     expire_lease(operation)
     drive(operation)
     assert prune(topic) == (0,)
 
 
-def test_a_sweep_is_bounded_and_comes_back_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_is_bounded_and_rescheduled_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "PRUNED_PER_SWEEP", 2)
     topic = split_topic()
     split(topic, 1)
     split(topic, 3)
     assert topic.incarnation in pruning.sweep_due_topics()
-    assert kept(topic) == {2, 3, 4, 5, 6}
+    assert retained_ids(topic) == {2, 3, 4, 5, 6}
     assert pruning.sweep_due_topics() == [topic.incarnation]
-    assert kept(topic) == {2, 4, 5, 6}
+    assert retained_ids(topic) == {2, 4, 5, 6}
     assert topic.incarnation not in pruning.sweep_due_topics()
 
 
-def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_topic_does_not_block_others(caplog: pytest.LogCaptureFixture) -> None:
     class Failing(PostgresStorage):
         broken = 0
 
         def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
             if incarnation == self.broken:
-                raise OSError("out of reach")
+                raise OSError("injected failure")
             return super().backlogs(incarnation=incarnation, subscription=subscription)
 
     storage = Failing()
@@ -219,29 +217,29 @@ def test_a_topic_that_fails_stops_no_other(caplog: pytest.LogCaptureFixture) -> 
         storage.broken = broken.incarnation
         swept = pruning.sweep_due_topics()
     assert {broken.incarnation, fine.incarnation} <= set(swept)
-    assert (kept(broken), kept(fine)) == ({0, 1, 2}, {1, 2})
-    assert "out of reach" in caplog.text
+    assert (retained_ids(broken), retained_ids(fine)) == ({0, 1, 2}, {1, 2})
+    assert "injected failure" in caplog.text
 
 
-# At the same time
+# Concurrency
 
 
-def test_a_subscription_made_between_check_and_prune_is_not_robbed() -> None:
+def test_concurrent_subscription_prevents_pruning() -> None:
     topic = split_topic()
     pruned = pruning.prune_topic(incarnation=topic.incarnation, probe=lambda: subscribe(topic))
-    assert (pruned, kept(topic), len(read_all(topic))) == ((), {0, 1, 2}, 3)
+    assert (pruned, retained_ids(topic), len(read_all(topic))) == ((), {0, 1, 2}, 3)
 
 
-def test_a_seek_back_between_check_and_prune_stops_it() -> None:
+def test_concurrent_backward_seek_prevents_pruning() -> None:
     topic = split_topic()
     subscribe(topic)
     group = Group(topic)
     acknowledge(topic, 3)
     pruned = pruning.prune_topic(incarnation=topic.incarnation, probe=lambda: group.seek({0: 1}))
-    assert (pruned, kept(topic)) == ((), {0, 1, 2})
+    assert (pruned, retained_ids(topic)) == ((), {0, 1, 2})
 
 
-def test_of_two_sweepers_one_prunes_and_none_fails() -> None:
+def test_concurrent_sweeps_prune_once() -> None:
     topic = split_topic()
     barrier = Barrier(2, timeout=60)
 
@@ -257,34 +255,34 @@ def test_of_two_sweepers_one_prunes_and_none_fails() -> None:
     assert topics.get_topic(name=topic.name).epoch == 2
 
 
-def test_a_store_that_outlives_its_segment_is_swept() -> None:
+def test_sweep_deletes_store_left_by_interrupted_pruning() -> None:
     topic = split_topic()
     with patch.object(pruning, "delete_stores", side_effect=Crash), pytest.raises(Crash):
         prune(topic)
-    assert kept(topic) == {1, 2}
+    assert retained_ids(topic) == {1, 2}
     assert store_ids(topic) == {0, 1, 2}
     assert SegmentKey(topic.incarnation, 0) in recovery.sweep_stores()
     assert store_ids(topic) == {1, 2}
 
 
-# What is left
+# State after pruning
 
 
-def test_watchers_are_told_what_was_removed() -> None:
+def test_watch_delta_lists_pruned_segments() -> None:
     topic = split_topic()
     before = watch.topology(incarnation=topic.incarnation)
     assert before is not None
     prune(topic)
     after = watch.topology(incarnation=topic.incarnation, known=before)
     assert after is not None
-    told = watch.delta(before, after)
-    assert told.removed == [0]
-    assert {segment.segmentId: segment.parentIds for segment in told.segments} == {1: [], 2: []}
+    delta = watch.delta(before, after)
+    assert delta.removed == [0]
+    assert {segment.segmentId: segment.parentIds for segment in delta.segments} == {1: [], 2: []}
     assert after.revision > before.revision
     assert after.epoch == before.epoch + 1
 
 
-def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on() -> None:
+def test_pruning_deletes_only_its_own_assignments() -> None:
     topic = make_topic("owned", segments=1)
     group = Group(topic)
     group.join("consumer")
@@ -300,7 +298,7 @@ def test_owners_of_what_is_pruned_are_forgotten_and_the_rest_goes_on() -> None:
     assert set(assigned.values_list("segment_id", flat=True)) == {1, 2}
 
 
-def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens() -> None:
+def test_pruning_undrained_segment_unblocks_children() -> None:
     topic = split_topic()
     subscribe(topic, kind=SubscriptionType.STREAM, holds_pruning=False)
     group = Group(topic)
@@ -312,12 +310,12 @@ def test_what_waited_for_a_segment_that_a_group_did_not_hold_opens() -> None:
     assert group.subscription.generation > generation
 
 
-def test_tiles_are_the_past_and_stay() -> None:
+def test_load_history_survives_pruning() -> None:
     topic = split_topic()
     minute = topic.created_at_ms // 60_000 * 60_000
-    tile = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
+    rollup = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
     load_reports.report_load_history(
-        tiles=[{**tile, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}]
+        entries=[{**rollup, "minuteMs": minute, "mean": [1.0] * 32, "max": [1.0] * 32}]
     )
     before = set(LoadRollup.objects.filter(topic_id=topic.incarnation).values_list("pk", flat=True))
     assert before
@@ -327,7 +325,7 @@ def test_tiles_are_the_past_and_stay() -> None:
     assert not LoadRollup.objects.filter(topic_id=topic.incarnation).exists()
 
 
-def test_a_new_subscription_begins_at_the_oldest_that_is_kept() -> None:
+def test_new_subscription_starts_at_oldest_retained_segment() -> None:
     topic = split_topic()
     append(topic, 1, "kept")
     prune(topic)
@@ -347,7 +345,7 @@ def test_a_new_subscription_begins_at_the_oldest_that_is_kept() -> None:
     assert read_all(topic) == ["kept"]
 
 
-def test_a_late_acknowledgement_of_a_pruned_segment_is_refused() -> None:
+def test_late_ack_of_pruned_segment_is_rejected() -> None:
     topic = split_topic()
     subscribe(topic)
     group = Group(topic)
@@ -357,10 +355,10 @@ def test_a_late_acknowledgement_of_a_pruned_segment_is_refused() -> None:
         streams.acknowledge(subscription=group.subscription, segment_id=0, generation=0, position=3)
 
 
-def test_policy_retention_and_properties_outlive_every_change() -> None:
+def test_layout_changes_preserve_topic_settings() -> None:
     topic = make_topic("rewritten", owner="me")
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
-    keep(topic, 0)
+    set_retention(topic, 0)
     operation = request(OperationKind.SPLIT, topic)
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 9}, actor=ACTOR)
     drive(operation)
@@ -369,20 +367,20 @@ def test_policy_retention_and_properties_outlive_every_change() -> None:
     after = topics.get_topic(name=topic.name)
     assert (after.properties, after.auto_scale_policy) == ({"owner": "me"}, {"maxSegments": 9})
     assert prune(topic) == ()
-    keep(topic, FOR_EVER)
+    set_retention(topic, FOREVER)
     split(topic, 2)
     assert prune(topic) == ()
 
 
 @pytest.fixture
-def short_memory(monkeypatch: pytest.MonkeyPatch) -> int:
-    """Remember a few pruned segments and operations only."""
+def history_limit(monkeypatch: pytest.MonkeyPatch) -> int:
+    """Lower the history limits for pruned segments and operations."""
     monkeypatch.setattr(retention, "MAX_PRUNED_SEGMENTS", 10)
     monkeypatch.setattr(retention, "MAX_FINISHED_OPERATIONS", 12)
     return 10
 
 
-def test_a_topic_that_changes_for_ever_does_not_grow(short_memory: int) -> None:
+def test_repeated_layout_changes_keep_state_bounded(history_limit: int) -> None:
     topic = make_topic("restless", segments=1)
     for _ in range(30):
         (active,) = topics.get_topic(name=topic.name).layout.active
@@ -393,5 +391,5 @@ def test_a_topic_that_changes_for_ever_does_not_grow(short_memory: int) -> None:
     layout = topics.get_topic(name=topic.name).layout
     assert (len(layout.segments), layout.next_segment_id) == (1, 91)
     assert store_ids(topic) == set(layout.segments)
-    assert PrunedSegment.objects.filter(topic_id=topic.incarnation).count() == short_memory
+    assert PrunedSegment.objects.filter(topic_id=topic.incarnation).count() == history_limit
     assert len(operation_requests.list_operations(name=topic.name, limit=100)) == 12

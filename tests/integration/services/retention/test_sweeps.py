@@ -1,25 +1,25 @@
-"""When topics are swept: the more rarely, the longer there was nothing to do, and each at little cost."""
+"""Scheduling and cost of retention sweeps."""
 
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from pytest_django import Settings
 
-from scalable.metadata.clock import database_now, milliseconds, moment
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.topics import retention
 from scalable.models import Topic
 from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from tests.support.services.aged_topics import acknowledge, keep, split, subscribe
+from tests.support.services.aged_topics import acknowledge, set_retention, split, subscribe
 from tests.support.topology import append, append_everywhere, make_topic
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def pauses(topic: topics.TopicRecord, times: int) -> list[int]:
-    """Sweep a topic so many times, each when it is due, and give the pauses after them in whole seconds."""
+    """Sweep a topic repeatedly and return the delay scheduled after each sweep, in seconds."""
     found = []
     for _ in range(times):
         retention.sweep_soon(topic.incarnation)
@@ -32,12 +32,12 @@ def pauses(topic: topics.TopicRecord, times: int) -> list[int]:
 
 
 def doubling(pauses_seconds: list[int], first: int) -> bool:
-    """Tell whether each pause is twice the one before, but for the moments that the sweeps took."""
+    """Return whether each delay doubles, allowing five seconds for the sweep itself."""
     expected = [first * 2**power for power in range(len(pauses_seconds))]
     return all(0 <= pause - due <= 5 for pause, due in zip(pauses_seconds, expected, strict=True))
 
 
-def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(settings: Settings) -> None:
+def test_idle_sweeps_back_off_until_messages_are_deleted(settings: Settings) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("quiet", segments=1)
     subscribe(topic)
@@ -45,11 +45,11 @@ def test_a_quiet_topic_is_swept_more_and_more_rarely_until_something_goes(settin
     assert doubling(pauses(topic, 4), 60)
     assert pauses(topic, 2) == pytest.approx([480, 480], abs=6)  # never more than 16 intervals
     acknowledge(topic, 1)
-    assert pauses(topic, 1)[0] in range(30, 36)  # messages went, so that more may go
+    assert pauses(topic, 1)[0] in range(30, 36)  # Deleting messages resets the backoff.
     assert doubling(pauses(topic, 2), 60)
 
 
-def test_a_topic_with_sealed_segments_is_never_quiet_and_swept_at_once_when_one_is_sealed(
+def test_sealed_segment_triggers_sweep_and_prevents_backoff(
     settings: Settings,
 ) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
@@ -63,15 +63,15 @@ def test_a_topic_with_sealed_segments_is_never_quiet_and_swept_at_once_when_one_
     assert all(pause in range(30, 36) for pause in pauses(topic, 3))
 
 
-def test_messages_that_go_by_age_wait_little_longer_than_that(settings: Settings) -> None:
+def test_retention_period_caps_the_backoff(settings: Settings) -> None:
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
     topic = make_topic("aged", segments=1)
     subscribe(topic)
-    keep(topic, 900)
+    set_retention(topic, 900)
     assert max(pauses(topic, 5)) in range(90, 96)
 
 
-def test_an_idle_topic_costs_a_sweep_the_same_few_statements() -> None:
+def test_idle_sweep_uses_few_queries_and_no_locks() -> None:
     topic = make_topic("idle", segments=8)
     subscribe(topic)
     append_everywhere(topic, "first")
@@ -79,21 +79,17 @@ def test_an_idle_topic_costs_a_sweep_the_same_few_statements() -> None:
         acknowledge(topic, 1, segment_id=segment_id)
     pruning.sweep_topic(incarnation=topic.incarnation)
     assert all(get_storage().stats(SegmentKey(topic.incarnation, key)).start_offset for key in range(8))
-    with CaptureQueriesContext(connection) as asked:
+    with CaptureQueriesContext(connection) as queries:
         pruning.sweep_topic(incarnation=topic.incarnation)
-    assert len(asked) <= 8, [query["sql"][:80] for query in asked.captured_queries]
-    assert not any("FOR NO KEY UPDATE" in query["sql"] for query in asked.captured_queries)
+    assert len(queries) <= 8, [query["sql"][:80] for query in queries.captured_queries]
+    assert not any("FOR NO KEY UPDATE" in query["sql"] for query in queries.captured_queries)
 
 
-def test_a_tick_goes_on_with_what_is_due_for_its_time(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pruning, "TOPICS_AT_ONCE", 2)
+def test_tick_continues_within_its_time_budget(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pruning, "TOPICS_PER_BATCH", 2)
     settings.SCALABLE_RETENTION_SWEEP_SECONDS = 30
-    made = {make_topic(f"many-{number}", segments=1).incarnation for number in range(5)}
-    Topic.objects.exclude(pk__in=made).update(
-        next_sweep_at=moment(32_503_680_000_000)
-    )  # not in this millennium
+    created = {make_topic(f"many-{number}", segments=1).incarnation for number in range(5)}
+    Topic.objects.exclude(pk__in=created).update(next_sweep_at=to_datetime(32_503_680_000_000))
     assert len(pruning.sweep_due_topics()) == 2
     assert len(pruning.sweep_due_topics(seconds=60)) == 3
     assert pruning.sweep_due_topics(seconds=60) == []

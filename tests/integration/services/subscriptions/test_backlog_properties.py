@@ -1,4 +1,4 @@
-"""Random histories of a topic: the backlog is what a fresh reader would receive, whatever came before."""
+"""After any sequence of steps, the backlog equals the messages that a new reader would receive."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -12,7 +12,7 @@ from scalable.domain.topics.operations import Outcome
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.backlog import backlog_of
+from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.positions import AtPositions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
@@ -20,17 +20,17 @@ from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.bucket_batch import decode_slice, slice_batch
 from tests.integration.services.subscriptions.test_lifecycle import create
 from tests.support.storage import keys_within
-from tests.support.topology import ACTOR, drive, layout_of, make_topic
+from tests.support.topology import ACTOR, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 STEPS = 40
 
 
 class History:
-    """A topic with one subscription of each kind, and random things that happen to it."""
+    """Applies random steps to a topic with stream, key-shared and queue subscriptions."""
 
     def __init__(self, storage: SegmentStorage, seed: int) -> None:
-        self.storage, self.chance = storage, random.Random(seed)
+        self.storage, self.rng = storage, random.Random(seed)
         self.topic: TopicRecord = make_topic(segments=2)
         self.stream = create(self.topic, "stream")
         self.shared = create(self.topic, "shared", key_shared=True)
@@ -47,7 +47,7 @@ class History:
 
     @property
     def layout(self) -> Layout:
-        return layout_of(self.topic)
+        return read_layout(self.topic)
 
     @property
     def subscriptions(self) -> tuple[SubscriptionRecord, ...]:
@@ -57,13 +57,13 @@ class History:
         return SegmentKey(self.topic.incarnation, segment.segment_id)
 
     def any_segment(self) -> Segment:
-        return self.chance.choice(sorted(self.layout.segments.values(), key=lambda one: one.segment_id))
+        return self.rng.choice(sorted(self.layout.segments.values(), key=lambda one: one.segment_id))
 
     def append(self) -> None:
-        segment = self.chance.choice(self.layout.active)
+        segment = self.rng.choice(self.layout.active)
         keys = keys_within(segment.hash_range, 8)
-        records = [Record(self.chance.choice(keys), b"value") for _ in range(self.chance.randrange(1, 12))]
-        starts = [one.start for one in bucket_ranges(segment.entry_bucket_splits)[1:]]
+        records = [Record(self.rng.choice(keys), b"value") for _ in range(self.rng.randrange(1, 12))]
+        starts = [span.start for span in bucket_ranges(segment.entry_bucket_splits)[1:]]
         batch = encode_batch(records, published_at_ms=0, bucket_starts=starts)
         self.storage.append(self.key(segment), [batch], producer=None)
 
@@ -71,54 +71,54 @@ class History:
         segment = self.any_segment()
         stats = self.storage.stats(self.key(segment))
         for name in ("stream", *self.shared_cursors(segment)):
-            if self.chance.random() < 0.5:
+            if self.rng.random() < 0.5:
                 cursor = self.storage.cursor(self.key(segment), subscription=name)
                 assert cursor is not None
                 if stats.end_offset > cursor.position:
-                    position = self.chance.randint(cursor.position, stats.end_offset)
+                    position = self.rng.randint(cursor.position, stats.end_offset)
                     self.storage.acknowledge(
                         self.key(segment), subscription=name, generation=cursor.generation, position=position
                     )
         if stats.end_offset > stats.start_offset:
-            first = self.chance.randrange(stats.start_offset, stats.end_offset)
-            end = min(stats.end_offset, first + self.chance.randrange(1, 4))
+            first = self.rng.randrange(stats.start_offset, stats.end_offset)
+            end = min(stats.end_offset, first + self.rng.randrange(1, 4))
             for name in ("queue", *self.shared_cursors(segment)):
-                if name == "queue" or self.chance.random() < 0.5:
+                if name == "queue" or self.rng.random() < 0.5:
                     self.storage.acknowledge_ranges(
                         self.key(segment), subscription=name, generation=None, ranges=[(first, end)]
                     )
 
     def split(self) -> None:
-        wide = [one for one in self.layout.active if one.hash_range.size > 4096]
+        wide = [segment for segment in self.layout.active if segment.hash_range.size > 4096]
         if wide and len(self.layout.active) < 5:
-            self.reshape(
+            self.run_operation(
                 operation_requests.request_split(
-                    name=self.topic.name, segment_id=self.chance.choice(wide).segment_id, actor=ACTOR
+                    name=self.topic.name, segment_id=self.rng.choice(wide).segment_id, actor=ACTOR
                 )
             )
 
     def merge(self) -> None:
         active = self.layout.active
         if len(active) > 1:
-            at = self.chance.randrange(len(active) - 1)
-            pair = [one.segment_id for one in active[at : at + 2]]
-            self.reshape(
+            at = self.rng.randrange(len(active) - 1)
+            pair = [segment.segment_id for segment in active[at : at + 2]]
+            self.run_operation(
                 operation_requests.request_merge(name=self.topic.name, segment_ids=pair, actor=ACTOR)
             )
 
-    def reshape(self, operation: operation_requests.OperationRecord) -> None:
+    def run_operation(self, operation: operation_requests.OperationRecord) -> None:
         assert drive(operation).outcome is Outcome.SUCCEEDED
 
     def seek(self) -> None:
         positions = {}
         for segment in self.layout.segments.values():
             stats = self.storage.stats(self.key(segment))
-            positions[segment.segment_id] = self.chance.randint(stats.start_offset, stats.end_offset)
-        chosen = self.chance.choice(self.subscriptions)
+            positions[segment.segment_id] = self.rng.randint(stats.start_offset, stats.end_offset)
+        chosen = self.rng.choice(self.subscriptions)
         seek.seek(name=self.topic.name, subscription=chosen.name, start=AtPositions(positions))
 
     def skip(self) -> None:
-        chosen, count = self.chance.choice(self.subscriptions), self.chance.randrange(1, 30)
+        chosen, count = self.rng.choice(self.subscriptions), self.rng.randrange(1, 30)
         before = sum(self.received(chosen).values())
         seek.skip(name=self.topic.name, subscription=chosen.name, count=count)
         assert sum(self.received(chosen).values()) == max(0, before - count)
@@ -126,15 +126,13 @@ class History:
     def trim(self) -> None:
         segment = self.any_segment()
         end = self.storage.stats(self.key(segment)).end_offset
-        self.storage.trim(self.key(segment), before_offset=self.chance.randint(0, end), max_batches=2)
+        self.storage.trim(self.key(segment), before_offset=self.rng.randint(0, end), max_batches=2)
 
     def shared_cursors(self, segment: Segment) -> list[str]:
-        return [cursor_name("shared", each) for each in bucket_ranges(segment.entry_bucket_splits)]
-
-    # What a fresh reader gets.
+        return [cursor_name("shared", span) for span in bucket_ranges(segment.entry_bucket_splits)]
 
     def received(self, subscription: SubscriptionRecord) -> dict[int, int]:
-        """Count what each segment would give to readers that begin at the cursors."""
+        """Count the unacknowledged messages in each segment by reading them."""
         return {
             key: sum(1 for _ in self.messages(subscription, segment))
             for key, segment in sorted(self.layout.segments.items())
@@ -144,7 +142,7 @@ class History:
         if not subscription.key_shared:
             state = self.storage.cursor(self.key(segment), subscription=subscription.name)
             assert state is not None
-            acknowledged = {each for first, end in state.acknowledged for each in range(first, end)}
+            acknowledged = {offset for first, end in state.acknowledged for offset in range(first, end)}
             for base, count, _ in self.batches(segment):
                 for offset in range(base, base + count):
                     if offset >= state.position and offset not in acknowledged:
@@ -153,13 +151,13 @@ class History:
         for bucket in bucket_ranges(segment.entry_bucket_splits):
             state = self.storage.cursor(self.key(segment), subscription=cursor_name("shared", bucket))
             assert state is not None
-            acknowledged = {each for first, end in state.acknowledged for each in range(first, end)}
+            acknowledged = {offset for first, end in state.acknowledged for offset in range(first, end)}
             for base, _, payload in self.batches(segment):
                 cut = slice_batch(payload, bucket, base_offset=base)
                 records = decode_slice(cut.payload, bucket, base_offset=base).records if cut else ()
-                for place, _ in records:
-                    if base + place >= state.position and base + place not in acknowledged:
-                        yield base + place
+                for index, _ in records:
+                    if base + index >= state.position and base + index not in acknowledged:
+                        yield base + index
 
     def batches(self, segment: Segment) -> Iterator[tuple[int, int, bytes]]:
         offset = 0
@@ -167,17 +165,17 @@ class History:
             page = self.storage.read(self.key(segment), offset=offset, max_bytes=1_000_000, max_batches=1_000)
             if not page.batches:
                 return
-            yield from ((each.base_offset, each.count, each.payload) for each in page.batches)
+            yield from ((batch.base_offset, batch.count, batch.payload) for batch in page.batches)
             offset = page.next_offset
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_the_backlog_is_what_a_fresh_reader_receives(storage: SegmentStorage, seed: int) -> None:
+def test_backlog_matches_messages_read(storage: SegmentStorage, seed: int) -> None:
     history = History(storage, seed)
     for _ in range(STEPS):
-        history.chance.choice(history.steps)()
+        history.rng.choice(history.steps)()
         for subscription in history.subscriptions:
-            told = backlog_of(subscription, history.layout)
-            assert told.exact
-            assert told.pending == history.received(subscription), (seed, subscription.name)
+            backlog = read_backlog(subscription, history.layout)
+            assert backlog.exact
+            assert backlog.pending == history.received(subscription), (seed, subscription.name)

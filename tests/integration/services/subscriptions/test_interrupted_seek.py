@@ -18,7 +18,7 @@ from scalable.storage.registry import get_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog
 from tests.support.services.consumer_group import Group
 from tests.support.services.interruptions import Crash
-from tests.support.topology import append_everywhere, drive, layout_of, make_topic, request
+from tests.support.topology import append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
@@ -51,7 +51,7 @@ def read_group(name: str, *, key_shared: bool) -> Group:
 
 def drain(group: Group) -> None:
     """Acknowledge every message, checking that ancestors are assigned first."""
-    layout = layout_of(group.topic)
+    layout = read_layout(group.topic)
     done: set[int] = set()
     while found := {key for key in group.bucket_owners() if key.segment_id not in done}:
         for key in found:

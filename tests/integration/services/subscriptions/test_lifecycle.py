@@ -1,4 +1,4 @@
-"""Subscriptions: made on every segment or not at all, deleted whole, told in numbers that are true."""
+"""Creating, inspecting and deleting subscriptions."""
 
 import pytest
 
@@ -25,7 +25,7 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
 from tests.support.services.consumer_group import Group
-from tests.support.topology import append, append_everywhere, drive, layout_of, make_topic, request
+from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
@@ -41,32 +41,32 @@ def create(
     start: Start = "earliest",
     key_shared: bool = False,
 ) -> SubscriptionRecord:
-    """Make a subscription."""
     return subscriptions.create_subscription(
         name=topic.name, subscription=name, kind=kind, start=start, key_shared=key_shared
     )
 
 
 def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:
-    """Give what is left of each segment."""
     return subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.pending
 
 
 def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]]]:
-    """Give what each shut segment waits for, with the number of messages."""
+    """Return (ancestor id, unacknowledged count) pairs for each blocked segment."""
     found = subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.waits
-    return {key: [(each.segment_id, each.unacknowledged) for each in waited] for key, waited in found.items()}
+    return {
+        key: [(record.segment_id, record.unacknowledged) for record in waited]
+        for key, waited in found.items()
+    }
 
 
 def cursor_names(topic: TopicRecord) -> dict[int, list[str]]:
-    """Name the cursors of each store of the topic."""
     storage = get_storage()
     keys = storage.keys(incarnation=topic.incarnation)
-    return {key.segment_id: [each.subscription for each in storage.cursors(key)] for key in keys}
+    return {key.segment_id: [cursor.subscription for cursor in storage.cursors(key)] for key in keys}
 
 
 def grow(topic: TopicRecord) -> None:
-    """Split 0 into 1 and 2, then 1 into 3 and 4, with ten messages before, between and after."""
+    """Append ten messages to segment 0, split it into 1 and 2, and append five to each child."""
     for number in range(10):
         append(topic, 0, f"first {number}")
     drive(request(OperationKind.SPLIT, topic))
@@ -78,17 +78,21 @@ def grow(topic: TopicRecord) -> None:
 
 
 @pytest.mark.parametrize(("kind", "key_shared"), KINDS)
-def test_one_made_after_a_split_receives_everything(kind: SubscriptionType, key_shared: bool) -> None:
+def test_subscription_created_after_split_receives_everything(
+    kind: SubscriptionType, key_shared: bool
+) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, kind=kind, key_shared=key_shared)
     assert backlog(topic) == {0: 10, 1: 5, 2: 5}
-    seen = [each.value.decode() for each in peek.peek(name=topic.name, subscription="s", count=100).messages]
+    seen = [
+        message.value.decode() for message in peek.peek(name=topic.name, subscription="s", count=100).messages
+    ]
     assert seen[:10] == [f"first {number}" for number in range(10)]
     assert len(set(seen)) == 20
 
 
-def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket() -> None:
+def test_key_shared_subscription_has_a_cursor_per_bucket() -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=True)
     assert cursor_names(topic) == {0: ["s/0000-3fff", "s/4000-7fff", "s/8000-bfff", "s/c000-ffff"]}
@@ -96,18 +100,18 @@ def test_a_key_shared_one_has_a_cursor_for_each_entry_bucket() -> None:
     assert cursor_names(topic) == {0: []}
 
 
-def test_only_a_stream_shares_keys() -> None:
+def test_key_sharing_requires_a_stream() -> None:
     topic = make_topic()
     with pytest.raises(InvalidParameter):
         create(topic, kind=QUEUE, key_shared=True)
     assert cursor_names(topic) == {0: [], 1: []}
 
 
-def test_one_that_exists_stays_as_it_is() -> None:
+def test_existing_subscription_is_unchanged() -> None:
     topic = make_topic()
     append_everywhere(topic, "before")
-    made = create(topic, start="latest")
-    assert create(topic, start="earliest", key_shared=True) == made
+    created = create(topic, start="latest")
+    assert create(topic, start="earliest", key_shared=True) == created
     assert backlog(topic) == {0: 0, 1: 0}
     for kind in (QUEUE, CHECKPOINT):
         with pytest.raises(SubscriptionTypeMismatch):
@@ -116,7 +120,7 @@ def test_one_that_exists_stays_as_it_is() -> None:
 
 
 class FailingStorage(PostgresStorage):
-    """Loses its connection at the cursor of one segment."""
+    """Storage that fails to create cursors in segment 2."""
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
         if key.segment_id == 2:
@@ -124,7 +128,7 @@ class FailingStorage(PostgresStorage):
         super().create_cursor(key, subscription=subscription, position=position)
 
 
-def test_when_one_cursor_fails_nothing_half_made_remains() -> None:
+def test_cursor_failure_rolls_back_creation() -> None:
     with override_storage(FailingStorage()):
         topic = make_topic(segments=4)
         with pytest.raises(SegmentStoreMissing):
@@ -133,17 +137,17 @@ def test_when_one_cursor_fails_nothing_half_made_remains() -> None:
         assert cursor_names(topic) == {0: [], 1: [], 2: [], 3: []}
 
 
-def test_an_idle_one_receives_what_comes_during_and_after_a_split() -> None:
+def test_idle_subscription_retains_messages_across_split() -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
     assert sum(backlog(topic).values()) == 20
 
 
-# Where it begins.
+# Start positions.
 
 
-def test_it_begins_at_the_end() -> None:
+def test_start_at_latest() -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start="latest")
@@ -151,7 +155,7 @@ def test_it_begins_at_the_end() -> None:
     assert backlog(topic) == {0: 0, 1: 1, 2: 1}
 
 
-def test_it_begins_at_positions_and_what_they_do_not_name_is_unread() -> None:
+def test_segments_without_a_position_start_at_earliest() -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start=AtPositions({0: 10, 1: 3}, topic.incarnation))
@@ -166,9 +170,7 @@ def test_it_begins_at_positions_and_what_they_do_not_name_is_unread() -> None:
         (AtPositions({0: 0}, incarnation=1), InvalidParameter),
     ],
 )
-def test_positions_that_do_not_fit_are_refused_and_nothing_is_made(
-    start: Start, error: type[Exception]
-) -> None:
+def test_invalid_positions_create_nothing(start: Start, error: type[Exception]) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     with pytest.raises(error):
@@ -177,7 +179,7 @@ def test_positions_that_do_not_fit_are_refused_and_nothing_is_made(
     assert cursor_names(topic) == {0: [], 1: [], 2: []}
 
 
-# Backlog, and what waits for what.
+# Backlog.
 
 
 def test_delivered_is_not_acknowledged() -> None:
@@ -200,7 +202,7 @@ def test_delivered_is_not_acknowledged() -> None:
     assert backlog(topic) == {0: 0, 1: 1, 2: 1}
 
 
-def test_stats_say_what_keeps_a_child_shut() -> None:
+def test_stats_show_blocking_ancestors() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "standby")
@@ -208,7 +210,7 @@ def test_stats_say_what_keeps_a_child_shut() -> None:
     assert waits(topic) == {1: [(0, 10)], 2: [(0, 10)]}
     stats = subscription_stats.topic_stats(name=topic.name)
     (one,) = stats.subscriptions
-    assert [(each.name, each.segment_ids, each.standby) for each in one.consumers] == [
+    assert [(consumer.name, consumer.segment_ids, consumer.standby) for consumer in one.consumers] == [
         ("a", (0,), False),
         ("standby", (), True),
     ]
@@ -217,22 +219,22 @@ def test_stats_say_what_keeps_a_child_shut() -> None:
     assert waits(topic) == {}
 
 
-def test_a_child_without_messages_is_shut_and_says_so_too() -> None:
+def test_empty_child_is_reported_as_blocked() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "standby")
     append(topic, 0, "before")
     drive(request(OperationKind.SPLIT, topic))
     assert waits(topic) == {1: [(0, 1)], 2: [(0, 1)]}
-    shut = membership(subscription_id=group.subscription_id).waits
-    assert {key: [one for one, _ in waited] for key, waited in waits(topic).items()} == {
-        key: list(waited) for key, waited in shut.items()
+    blocked = membership(subscription_id=group.subscription_id).waits
+    assert {key: [record for record, _ in waited] for key, waited in waits(topic).items()} == {
+        key: list(waited) for key, waited in blocked.items()
     }
     group.drain(0)
     assert waits(topic) == {}
 
 
-def test_sizes_are_those_of_what_is_left() -> None:
+def test_backlog_size_excludes_acked_messages() -> None:
     topic = make_topic(segments=1)
     create(topic)
     create(topic, "q", kind=QUEUE)
@@ -240,26 +242,28 @@ def test_sizes_are_those_of_what_is_left() -> None:
     grow(topic)
     key = SegmentKey(topic.incarnation, 0)
     stored = get_storage().sizes(incarnation=topic.incarnation)
-    whole = dict.fromkeys(("s", "q", "shared"), stored)
+    initial = dict.fromkeys(("s", "q", "shared"), stored)
 
     def sizes() -> dict[str, dict[int, int]]:
         stats = subscription_stats.topic_stats(name=topic.name)
         assert stats.sizes == stored
         return {
-            each.subscription.name: {key: usage.backlog_bytes for key, usage in each.usage.items()}
-            for each in stats.subscriptions
+            subscription.subscription.name: {
+                key: usage.backlog_bytes for key, usage in subscription.usage.items()
+            }
+            for subscription in stats.subscriptions
         }
 
-    assert sizes() == whole
+    assert sizes() == initial
     get_storage().acknowledge(key, subscription="s", generation=0, position=10)
     get_storage().acknowledge_ranges(key, subscription="q", generation=None, ranges=[(2, 7)])
-    left = sizes()
-    assert left["s"] == {**stored, 0: 0}
-    assert left["q"] == {**stored, 0: pytest.approx(stored[0] / 2, rel=0.01)}
-    assert left["shared"] == stored
+    remaining = sizes()
+    assert remaining["s"] == {**stored, 0: 0}
+    assert remaining["q"] == {**stored, 0: pytest.approx(stored[0] / 2, rel=0.01)}
+    assert remaining["shared"] == stored
 
 
-def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one() -> None:
+def test_queue_backlog_excludes_individual_acks() -> None:
     topic = make_topic(segments=1)
     create(topic, kind=QUEUE)
     grow(topic)
@@ -268,10 +272,10 @@ def test_a_queue_waits_for_nothing_and_counts_what_was_acknowledged_one_by_one()
     assert waits(topic) == {}
     assert backlog(topic) == {0: 7, 1: 5, 2: 5}
     peeked = peek.peek(name=topic.name, subscription="s", count=100).messages
-    assert [each.offset for each in peeked if each.segment_id == 0] == [0, 1, 4, 5, 6, 7, 8]
+    assert [message.offset for message in peeked if message.segment_id == 0] == [0, 1, 4, 5, 6, 7, 8]
 
 
-def test_a_trimmed_beginning_is_no_backlog() -> None:
+def test_backlog_excludes_trimmed_messages() -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -282,7 +286,7 @@ def test_a_trimmed_beginning_is_no_backlog() -> None:
 # Peek.
 
 
-def test_a_look_moves_nothing_and_cuts_large_values() -> None:
+def test_peek_truncates_values_and_keeps_position() -> None:
     topic = make_topic(segments=1)
     create(topic)
     append(topic, 0, "x" * 100_000)
@@ -300,9 +304,7 @@ def test_a_look_moves_nothing_and_cuts_large_values() -> None:
 
 
 @pytest.mark.parametrize(("kind", "key_shared"), KINDS)
-def test_a_deleted_one_leaves_nothing_and_its_name_begins_afresh(
-    kind: SubscriptionType, key_shared: bool
-) -> None:
+def test_deletion_removes_cursors_and_frees_the_name(kind: SubscriptionType, key_shared: bool) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, kind=kind, key_shared=key_shared, start="latest")
@@ -314,14 +316,14 @@ def test_a_deleted_one_leaves_nothing_and_its_name_begins_afresh(
     assert sum(backlog(topic).values()) == 20
 
 
-def test_acknowledgements_of_a_former_life_are_refused() -> None:
+def test_recreated_subscription_rejects_old_acks() -> None:
     topic = make_topic(segments=1)
     append(topic, 0, "one")
     group = Group(topic)
     group.join("a")
     former = group.generation(0)
     subscriptions.delete_subscription(name=topic.name, subscription="s")
-    assert list(layout_of(topic).segments) == [0]
+    assert list(read_layout(topic).segments) == [0]
     group.join("a")
     with pytest.raises(GenerationSuperseded):
         group.acknowledge(0, 1, generation=former)

@@ -1,4 +1,4 @@
-"""Seek, skip and clear: all segments or none, a preview that is true, and owners who begin anew."""
+"""Seek, skip and clear backlog: atomicity, previews and fencing."""
 
 import time
 from collections.abc import Callable
@@ -24,33 +24,32 @@ from scalable.services import retention
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
-from scalable.services.subscriptions.seek import Moved
+from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import CursorState, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create, grow, waits
 from tests.support.services.consumer_group import Group
-from tests.support.topology import append, append_everywhere, drive, layout_of, make_topic, request
+from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
 
-def seek(topic: TopicRecord, start: Start, *, preview: bool = False) -> Moved:
-    """Seek the subscription `s`."""
+def seek(topic: TopicRecord, start: Start, *, preview: bool = False) -> SeekResult:
     return seeking.seek(name=topic.name, subscription="s", start=start, preview=preview)
 
 
 def positions(topic: TopicRecord) -> dict[int, list[int]]:
-    """Give where all cursors of the topic stand."""
+    """Return all cursor positions by segment."""
     return {
-        key.segment_id: [each.position for each in get_storage().cursors(key)]
+        key.segment_id: [cursor.position for cursor in get_storage().cursors(key)]
         for key in get_storage().keys(incarnation=topic.incarnation)
     }
 
 
-def moment() -> int:
-    """Wait for the server's next millisecond and give it: what was done is earlier, what follows is not."""
+def next_timestamp() -> int:
+    """Return a database timestamp that separates earlier writes from later ones."""
     before = milliseconds(database_now())
     while milliseconds(database_now()) <= before + 1:
         time.sleep(0.001)
@@ -60,32 +59,32 @@ def moment() -> int:
 # To a time.
 
 
-def test_vector_80_a_time_is_told_apart_three_ways(db: None) -> None:
+def test_seek_to_time_covers_sealed_active_and_newer_segments(db: None) -> None:
     topic = make_topic(segments=2)
     create(topic)
     append_everywhere(topic, "early")
     drive(request(OperationKind.SPLIT, topic))  # 0 is sealed
-    moment()
-    then = moment()
+    next_timestamp()
+    then = next_timestamp()
     append_everywhere(topic, "later")
     moved = seek(topic, AtTime(then))
-    assert {each.segment_id: each.to_position for each in moved.segments} == {0: 1, 1: 1, 2: 0, 3: 0}
+    assert {segment.segment_id: segment.to_position for segment in moved.segments} == {0: 1, 1: 1, 2: 0, 3: 0}
     assert backlog(topic) == {0: 0, 1: 1, 2: 1, 3: 1}
     seek(topic, AtTime(0))
     assert backlog(topic) == {0: 1, 1: 2, 2: 1, 3: 1}
-    seek(topic, AtTime(moment() + 3_600_000))
+    seek(topic, AtTime(next_timestamp() + 3_600_000))
     assert backlog(topic) == {0: 0, 1: 0, 2: 0, 3: 0}
 
 
-def test_what_came_until_the_log_was_sealed_is_not_passed_by() -> None:
-    """The layout is written a moment before the parents are sealed, so that their producers wait less."""
+def test_seek_to_time_includes_messages_stored_after_seal_time() -> None:
+    """A split records the seal time shortly before the parent's log stops accepting messages."""
     topic = make_topic(segments=1)
     create(topic)
-    moment()
-    then = moment()
+    next_timestamp()
+    then = next_timestamp()
     append(topic, 0, "late")
     drive(request(OperationKind.SPLIT, topic))
-    Segment.objects.filter(topic_id=topic.incarnation, segment_id=0).update(sealed_at=clock.moment(then))
+    Segment.objects.filter(topic_id=topic.incarnation, segment_id=0).update(sealed_at=clock.to_datetime(then))
     seek(topic, AtTime(then))
     assert backlog(topic) == {0: 1, 1: 0, 2: 0}
 
@@ -93,7 +92,7 @@ def test_what_came_until_the_log_was_sealed_is_not_passed_by() -> None:
 # To positions.
 
 
-def test_positions_are_taken_as_a_checkpoint() -> None:
+def test_seek_to_explicit_positions() -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     grow(topic)
@@ -112,9 +111,7 @@ def test_positions_are_taken_as_a_checkpoint() -> None:
     ],
 )
 @pytest.mark.parametrize("preview", [True, False])
-def test_positions_that_are_not_there_are_refused_and_nothing_moves(
-    start: Start, error: type[Exception], preview: bool
-) -> None:
+def test_invalid_positions_move_nothing(start: Start, error: type[Exception], preview: bool) -> None:
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, start="latest")
@@ -126,7 +123,7 @@ def test_positions_that_are_not_there_are_refused_and_nothing_moves(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_pruned_position_is_refused() -> None:
+def test_pruned_position_is_rejected() -> None:
     topic = make_topic(segments=1)
     create(topic, start="latest")
     drive(request(OperationKind.SPLIT, topic))
@@ -140,25 +137,25 @@ def test_a_pruned_position_is_refused() -> None:
 
 
 @pytest.mark.parametrize("key_shared", [False, True])
-def test_a_preview_changes_nothing_and_comes_true(key_shared: bool) -> None:
+def test_preview_matches_result_and_changes_nothing(key_shared: bool) -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=key_shared)
     grow(topic)
-    moves: list[Callable[[bool], Moved]] = [
+    moves: list[Callable[[bool], SeekResult]] = [
         lambda preview: seeking.skip(name=topic.name, subscription="s", count=12, preview=preview),
         lambda preview: seek(topic, AtPositions({0: 5}), preview=preview),
         lambda preview: seeking.clear_backlog(name=topic.name, subscription="s", preview=preview),
     ]
     for move in moves:
         before, left = positions(topic), backlog(topic)
-        told = move(True)
+        predicted = move(True)
         assert positions(topic) == before
-        assert {each.segment_id: each.backlog_before for each in told.segments} == left
+        assert {segment.segment_id: segment.backlog_before for segment in predicted.segments} == left
         done = move(False)
-        assert (told.applied, done.applied) == (False, True)
-        assert (told.segments, told.epoch) == (done.segments, done.epoch)
-        assert {each.segment_id: each.backlog_after for each in done.segments} == backlog(topic)
-        assert {each.segment_id: each.to_position for each in done.segments} == {
+        assert (predicted.applied, done.applied) == (False, True)
+        assert (predicted.segments, predicted.epoch) == (done.segments, done.epoch)
+        assert {segment.segment_id: segment.backlog_after for segment in done.segments} == backlog(topic)
+        assert {segment.segment_id: segment.to_position for segment in done.segments} == {
             key: min(found) for key, found in positions(topic).items()
         }
 
@@ -166,7 +163,7 @@ def test_a_preview_changes_nothing_and_comes_true(key_shared: bool) -> None:
 # Owners.
 
 
-def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements() -> None:
+def test_backward_seek_revokes_children_and_rejects_old_acks() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a", "b")
@@ -181,14 +178,14 @@ def test_a_seek_back_withdraws_what_came_after_and_refuses_old_acknowledgements(
             group.acknowledge(segment_id, 5, generation=generations[segment_id])
     assert backlog(topic) == {0: 10, 1: 5, 2: 5}
     owner = group.owners()[0]
-    assert [(each.position, each.generation) for each in group.view(owner).segments] == [
+    assert [(segment.position, segment.generation) for segment in group.view(owner).segments] == [
         (0, group.generation(0))
     ]
     group.drain(0)
     assert set(group.owners()) == {1, 2}
 
 
-def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation() -> None:
+def test_seek_keeps_owner_with_new_generation() -> None:
     topic = make_topic(segments=2)
     group = Group(topic)
     group.join("a", "b")
@@ -204,7 +201,7 @@ def test_a_seek_within_a_segment_keeps_its_owner_under_a_new_generation() -> Non
     assert backlog(topic) == {0: 0, 1: 1}
 
 
-def test_clearing_the_backlog_opens_the_children() -> None:
+def test_clear_backlog_unblocks_children() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
@@ -220,7 +217,7 @@ def test_clearing_the_backlog_opens_the_children() -> None:
 # Skip.
 
 
-def test_ancestors_are_skipped_first_and_no_more_than_there_is() -> None:
+def test_skip_takes_ancestors_first_and_stops_at_end() -> None:
     topic = make_topic(segments=1)
     create(topic)
     grow(topic)
@@ -234,7 +231,7 @@ def test_ancestors_are_skipped_first_and_no_more_than_there_is() -> None:
     assert (done.backlog_before, done.backlog_after) == (0, 0)
 
 
-def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again() -> None:
+def test_skip_does_not_count_acked_messages() -> None:
     topic = make_topic(segments=1)
     create(topic, kind=SubscriptionType.QUEUE)
     for number in range(10):
@@ -243,27 +240,27 @@ def test_what_a_queue_acknowledged_one_by_one_is_not_skipped_again() -> None:
     ranges = [(1, 3), (6, 8)]
     get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=ranges)
     done = seeking.skip(name=topic.name, subscription="s", count=3)
-    assert [each.to_position for each in done.segments] == [5]
+    assert [segment.to_position for segment in done.segments] == [5]
     assert backlog(topic) == {0: 3}
 
 
-# All or none.
+# Atomicity.
 
 
 class _Interrupted(PostgresStorage):
-    """Loses its connection at one segment, when told to."""
+    """Storage that fails once when a cursor moves in segment `at`."""
 
     at: int | None = None
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        self._lose(key)
+        self._maybe_fail(key)
         return super().seek(key, subscription=subscription, position=position)
 
     def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
-        self._lose(key)
+        self._maybe_fail(key)
         return super().skip_to(key, subscription=subscription, position=position)
 
-    def _lose(self, key: SegmentKey) -> None:
+    def _maybe_fail(self, key: SegmentKey) -> None:
         if key.segment_id == self.at:
             self.at = None
             raise Unavailable(reference="lost")
@@ -271,7 +268,7 @@ class _Interrupted(PostgresStorage):
 
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("at", [0, 1, 2])
-def test_a_seek_that_fails_in_one_segment_moves_none(at: int, start: Literal["earliest", "latest"]) -> None:
+def test_failure_in_one_segment_rolls_back_the_seek(at: int, start: Literal["earliest", "latest"]) -> None:
     with override_storage(_Interrupted()) as storage:
         assert isinstance(storage, _Interrupted)
         topic = make_topic(segments=1)
@@ -287,10 +284,10 @@ def test_a_seek_that_fails_in_one_segment_moves_none(at: int, start: Literal["ea
         assert sum(backlog(topic).values()) == (20 if start == "earliest" else 0)
 
 
-# Refusals.
+# Invalid requests.
 
 
-def test_a_checkpoint_group_is_not_moved_from_outside() -> None:
+def test_checkpoint_group_cannot_seek() -> None:
     topic = make_topic()
     create(topic, kind=SubscriptionType.CHECKPOINT)
     with pytest.raises(SubscriptionTypeMismatch):
@@ -301,11 +298,11 @@ def test_a_checkpoint_group_is_not_moved_from_outside() -> None:
         seeking.skip(name=topic.name, subscription="s", count=1, preview=True)
 
 
-def test_an_unknown_subscription_is_refused() -> None:
+def test_unknown_subscription_is_rejected() -> None:
     topic = make_topic()
     with pytest.raises(SubscriptionNotFound):
         seek(topic, "latest")
     subscriptions.create_subscription(name=topic.name, subscription="t", kind=SubscriptionType.QUEUE)
     with pytest.raises(SubscriptionNotFound):
         seek(topic, "latest", preview=True)
-    assert set(layout_of(topic).segments) == {0, 1}
+    assert set(read_layout(topic).segments) == {0, 1}

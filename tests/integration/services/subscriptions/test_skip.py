@@ -1,4 +1,4 @@
-"""What is acknowledged while a skip is on its way stays acknowledged: skips go forward only."""
+"""Skips that race with appends and acknowledgements."""
 
 from collections.abc import Callable
 
@@ -8,23 +8,23 @@ from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import segment_admin
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.backlog import Backlog, backlog_of
+from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.subscriptions.positions import AtTime
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.integration.services.subscriptions.test_seek import positions
-from tests.support.topology import append, layout_of, make_topic
+from tests.support.topology import append, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 
-TO_COME = AtTime(9_999_999_999_999)
+FUTURE = AtTime(9_999_999_999_999)
 STREAM, QUEUE = SubscriptionType.STREAM, SubscriptionType.QUEUE
 
 
 def skip_segment(topic: TopicRecord) -> None:
-    segment = layout_of(topic).segments[0]
+    segment = read_layout(topic).segments[0]
     name = SegmentName(topic.name, segment.hash_range, segment.segment_id)
     segment_admin.skip_segment(name=name, subscription="s")
 
@@ -35,14 +35,13 @@ SKIPS: dict[str, Callable[[TopicRecord], object]] = {
     "as many as there are": lambda topic: seek.skip(name=topic.name, subscription="s", count=10),
     "some": lambda topic: seek.skip(name=topic.name, subscription="s", count=3),
     "to the latest": lambda topic: seek.seek(name=topic.name, subscription="s", start="latest"),
-    "to a time to come": lambda topic: seek.seek(name=topic.name, subscription="s", start=TO_COME),
+    "to a future time": lambda topic: seek.seek(name=topic.name, subscription="s", start=FUTURE),
     "one segment": skip_segment,
 }
 KINDS = {"stream": (STREAM, False), "shared by key": (STREAM, True), "queue": (QUEUE, False)}
 
 
 def acknowledge_all(topic: TopicRecord) -> None:
-    """Acknowledge what there is, as consumers do."""
     storage, key = get_storage(), SegmentKey(topic.incarnation, 0)
     end_offset = storage.stats(key).end_offset
     for cursor in storage.cursors(key):
@@ -53,7 +52,7 @@ def acknowledge_all(topic: TopicRecord) -> None:
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize("skip", SKIPS.values(), ids=SKIPS)
-def test_no_acknowledgement_is_taken_back(
+def test_skip_preserves_concurrent_acks(
     monkeypatch: pytest.MonkeyPatch,
     skip: Callable[[TopicRecord], object],
     kind: tuple[SubscriptionType, bool],
@@ -64,23 +63,23 @@ def test_no_acknowledgement_is_taken_back(
         append(topic, 0, f"before {number}")
 
     def read_then_overtaken(*arguments: object) -> Backlog:
-        found = backlog_of(*arguments)  # type: ignore[arg-type]
+        found = read_backlog(*arguments)  # type: ignore[arg-type]
         for number in range(5):
             append(topic, 0, f"meanwhile {number}")
         acknowledge_all(topic)
         return found
 
-    monkeypatch.setattr(seek, "backlog_of", read_then_overtaken)
+    monkeypatch.setattr(seek, "read_backlog", read_then_overtaken)
     skip(topic)
-    assert {at for each in positions(topic).values() for at in each} == {15}
+    assert {at for record in positions(topic).values() for at in record} == {15}
     assert backlog(topic) == {0: 0}
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 @pytest.mark.parametrize(
-    "skip", [SKIPS[each] for each in ("all", "to the latest", "to a time to come", "one segment")]
+    "skip", [SKIPS[record] for record in ("all", "to the latest", "to a future time", "one segment")]
 )
-def test_what_comes_meanwhile_is_not_skipped(
+def test_skip_preserves_concurrent_appends(
     monkeypatch: pytest.MonkeyPatch,
     skip: Callable[[TopicRecord], object],
     kind: tuple[SubscriptionType, bool],
@@ -90,11 +89,11 @@ def test_what_comes_meanwhile_is_not_skipped(
     append(topic, 0, "before")
 
     def read_then_more(*arguments: object) -> Backlog:
-        found = backlog_of(*arguments)  # type: ignore[arg-type]
+        found = read_backlog(*arguments)  # type: ignore[arg-type]
         append(topic, 0, "meanwhile")
         return found
 
-    monkeypatch.setattr(seek, "backlog_of", read_then_more)
+    monkeypatch.setattr(seek, "read_backlog", read_then_more)
     skip(topic)
     monkeypatch.undo()
     assert backlog(topic) == {0: 1}

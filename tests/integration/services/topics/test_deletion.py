@@ -1,4 +1,4 @@
-"""Deletion leaves nothing behind: the rows of every table of every database are counted."""
+"""Deleting a topic or namespace restores the row count of every table."""
 
 import threading
 from collections.abc import Callable
@@ -38,13 +38,13 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import acknowledge, subscribe
-from tests.support.services.consumer_group import Group, leader_of, new_node
-from tests.support.topology import ACTOR, append_everywhere, drive, layout_of
+from tests.support.services.consumer_group import Group, elect_leader, new_node
+from tests.support.topology import ACTOR, append_everywhere, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 KEPT = {"scalable_auditevent", "scalable_topicchange", "scalable_retiredcount"}
-"""What tells of what is gone: the audit, what it counted, and for an hour what watchers may have missed."""
+"""Tables that outlive a topic: the audit log, retired counters and the namespace change log."""
 
 
 def counts() -> dict[str, int]:
@@ -62,9 +62,9 @@ def make(name: str, namespace: str = "default") -> TopicRecord:
     )
 
 
-def live_a_life(topic: TopicRecord, node_id: Any) -> None:
-    """Let a topic have rows in every table that can have rows of a topic."""
-    leader = leader_of(topic, node_id)
+def populate(topic: TopicRecord, node_id: Any) -> None:
+    """Create rows for the topic in every table that can refer to one."""
+    leader = elect_leader(topic, node_id)
     name = topic.name
     grants.grant(
         scope=Scope(name.tenant, name.namespace, name.name), role="r", actions=["produce"], actor=ACTOR
@@ -82,16 +82,16 @@ def live_a_life(topic: TopicRecord, node_id: Any) -> None:
     append_everywhere(topic, "message")
     produce(topic, segment_id=1)
     consume_as_queue(topic, segment_id=1)
-    reshape(topic)
+    change_layout(topic)
     report(topic)
     autoscaler.evaluate_topic(incarnation=topic.incarnation)
     operation_requests.request_split(
-        name=topic.name, segment_id=layout_of(topic).active[-1].segment_id, actor=ACTOR
+        name=topic.name, segment_id=read_layout(topic).active[-1].segment_id, actor=ACTOR
     )
 
 
 def produce(topic: TopicRecord, *, segment_id: int, producer: str = "producer") -> None:
-    """Store a batch with marks of its producer."""
+    """Append a batch with deduplication state."""
     batch = encode_batch([Record(None, b"value", n, 0) for n in range(3)], published_at_ms=0)
     streams.append(
         name=topic.name,
@@ -103,7 +103,7 @@ def produce(topic: TopicRecord, *, segment_id: int, producer: str = "producer") 
 
 
 def consume_as_queue(topic: TopicRecord, *, segment_id: int) -> None:
-    """Leave claims and holes of a queue."""
+    """Leave an open claim and an acknowledgement gap."""
     key, queue = SegmentKey(topic.incarnation, segment_id), SubscriptionType.QUEUE.value
     get_storage().claim(
         key,
@@ -117,8 +117,8 @@ def consume_as_queue(topic: TopicRecord, *, segment_id: int) -> None:
     get_storage().acknowledge_ranges(key, subscription=queue, generation=None, ranges=[(2, 3)])
 
 
-def reshape(topic: TopicRecord) -> None:
-    """Split, merge, rebucket, and prune what nobody needs."""
+def change_layout(topic: TopicRecord) -> None:
+    """Split, merge, rebucket and prune."""
     drive(operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR))
     drive(operation_requests.request_merge(name=topic.name, segment_ids=[2, 3], actor=ACTOR))
     drive(operation_requests.request_rebucket(name=topic.name, segment_id=1, bucket_count=8, actor=ACTOR))
@@ -128,25 +128,24 @@ def reshape(topic: TopicRecord) -> None:
 
 
 def report(topic: TopicRecord) -> None:
-    """Report loads and tiles of the topic."""
-    (first, *_) = layout_of(topic).active
-    about = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": first.segment_id}
+    (first, *_) = read_layout(topic).active
+    identity = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": first.segment_id}
     rates = {"msgRateIn": 1.0, "bytesRateIn": 1.0, "msgRateOut": 1.0, "bytesRateOut": 1.0}
     now_ms = topic.created_at_ms
-    assert load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**about, **rates}]).written
+    assert load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**identity, **rates}]).written
     minute = {"minuteMs": now_ms // 60_000 * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
-    assert load_reports.report_load_history(tiles=[{**about, **minute}]).written
+    assert load_reports.report_load_history(entries=[{**identity, **minute}]).written
 
 
-def test_a_topic_leaves_no_row_in_no_table() -> None:
+def test_topic_deletion_leaves_no_rows() -> None:
     node_id = new_node()
     load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
     before = counts()
     topic = make("short-lived")
-    live_a_life(topic, node_id)
+    populate(topic, node_id)
     grown = {table for table, count in counts().items() if count > before.get(table, 0)}
-    of_topics = {name for name in grown if name.startswith("scalable_")}
-    assert of_topics >= {
+    topic_tables = {name for name in grown if name.startswith("scalable_")}
+    assert topic_tables >= {
         f"scalable_{name}"
         for name in (
             *("topic", "segment", "prunedsegment", "subscription", "consumerregistration", "assignment"),
@@ -157,32 +156,31 @@ def test_a_topic_leaves_no_row_in_no_table() -> None:
     assert counts() == before
 
 
-def test_every_table_of_a_topic_is_filled_by_the_life_that_is_deleted() -> None:
-    """A table that is added to the metadata is added to the life above as well, or to these few."""
-    of_others = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
-    of_nobody = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
+def test_populate_covers_every_topic_table() -> None:
+    """When you add a table, extend `populate` or list the table here."""
+    shared_tables = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
+    unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
     before = {table for table, count in counts().items() if table.startswith("scalable_") and count}
-    live_a_life(make("full"), new_node())
+    populate(make("full"), new_node())
     filled = {table for table, count in counts().items() if table.startswith("scalable_") and count}
     every = {table for table in counts() if table.startswith("scalable_")}
-    assert every - filled == of_nobody
-    assert of_others <= filled | before
+    assert every - filled == unrelated_tables
+    assert shared_tables <= filled | before
 
 
-def live_on(topic: TopicRecord, group: Group, *, generations: int) -> None:
-    """Write, split, read, merge and prune, again and again."""
+def churn(topic: TopicRecord, group: Group, *, generations: int) -> None:
+    """Repeatedly produce, split, consume, merge and prune."""
     for number in range(generations):
-        (only,) = layout_of(topic).active
+        (only,) = read_layout(topic).active
         produce(topic, segment_id=only.segment_id, producer=f"producer {number % 5}")
         drive(operation_requests.request_split(name=topic.name, segment_id=only.segment_id, actor=ACTOR))
         group.drain(only.segment_id)
-        halves = [each.segment_id for each in layout_of(topic).active]
+        halves = [segment.segment_id for segment in read_layout(topic).active]
         drive(operation_requests.request_merge(name=topic.name, segment_ids=halves, actor=ACTOR))
         pruning.sweep_topic(incarnation=topic.incarnation)
 
 
-def test_what_belongs_to_segments_goes_with_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However often a topic is split and merged, it has as many rows as after the first few times."""
+def test_row_counts_are_stable_across_layout_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "MAX_PRUNED_SEGMENTS", 10)
     monkeypatch.setattr(retention, "MAX_FINISHED_OPERATIONS", 12)
     node_id, before = new_node(), counts()
@@ -191,9 +189,9 @@ def test_what_belongs_to_segments_goes_with_them(monkeypatch: pytest.MonkeyPatch
     )
     group = Group(topic, node_id=node_id)
     group.join("a")
-    live_on(topic, group, generations=10)
+    churn(topic, group, generations=10)
     after_ten = counts()
-    live_on(topic, group, generations=10)
+    churn(topic, group, generations=10)
     assert counts() == after_ten
     topics.delete_topic(name=topic.name, actor=ACTOR)
     assert counts() == before
@@ -212,12 +210,12 @@ def delete(namespace: str = "doomed", *, force: bool = False) -> bool:
     return namespaces.delete_namespace(tenant="public", namespace=namespace, force=force, actor=ACTOR)
 
 
-def test_a_namespace_with_topics_goes_by_force_only() -> None:
+def test_nonempty_namespace_requires_force() -> None:
     before = counts()
     create(count=3)
-    with pytest.raises(NamespaceNotEmpty) as refusal:
+    with pytest.raises(NamespaceNotEmpty) as caught:
         delete()
-    assert refusal.value.topics == 3
+    assert caught.value.topics == 3
     make("another", "doomed")
     assert delete(force=True)
     assert counts() == before
@@ -225,19 +223,19 @@ def test_a_namespace_with_topics_goes_by_force_only() -> None:
         delete(force=True)
 
 
-def test_an_empty_namespace_goes_and_can_be_made_again() -> None:
+def test_empty_namespace_can_be_deleted_and_recreated() -> None:
     create(count=0)
     assert delete()
     create(count=1)
     assert topics.list_topics(tenant="public", namespace="doomed", limit=9)[1] == 1
 
 
-def test_the_namespaces_of_the_system_stay() -> None:
+def test_system_namespace_is_protected() -> None:
     with pytest.raises(NamespaceProtected):
         namespaces.delete_namespace(tenant="system", namespace="load", force=True, actor=ACTOR)
 
 
-def test_a_deletion_that_a_process_died_over_is_finished_by_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_finishes_interrupted_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
     before = counts()
     create(count=6)
     monkeypatch.setattr(namespaces, "TOPICS_PER_PAGE", 1)
@@ -249,23 +247,23 @@ def test_a_deletion_that_a_process_died_over_is_finished_by_another(monkeypatch:
     with pytest.raises(NamespaceDeleting):
         namespaces.create_namespace(tenant="public", namespace="doomed", actor=ACTOR)
     assert namespaces.finish_deletions() == []
-    assert not delete()  # begun with force, so it needs none
+    assert not delete()  # Continuing a deletion does not require force.
     assert namespaces.finish_deletions() == ["public/doomed"]
     assert counts() == before
 
 
-def test_a_deletion_takes_no_longer_than_whoever_asked_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deletion_call_respects_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     before = counts()
     create(count=3)
-    with monkeypatch.context() as hurried:
-        hurried.setattr(namespaces, "SECONDS_PER_CALL", 0.0)
+    with monkeypatch.context() as patched:
+        patched.setattr(namespaces, "SECONDS_PER_CALL", 0.0)
         assert not delete(force=True)
         assert Topic.objects.filter(namespace__name="doomed").count() == 2
     assert namespaces.finish_deletions() == ["public/doomed"]
     assert counts() == before
 
 
-def test_a_deletion_leaves_the_topics_of_a_namespace_that_was_made_anew_meanwhile(
+def test_deletion_spares_recreated_namespace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     create(count=3)
@@ -282,7 +280,7 @@ def test_a_deletion_leaves_the_topics_of_a_namespace_that_was_made_anew_meanwhil
     assert topics.list_topics(tenant="public", namespace="doomed", limit=9)[1] == 3
 
 
-def test_the_database_refuses_a_topic_of_a_namespace_that_goes() -> None:
+def test_database_rejects_topic_in_deleting_namespace() -> None:
     create(count=1)
     Namespace.objects.filter(name="doomed").update(deleting=True)
     row = Topic.objects.get(namespace__name="doomed")
@@ -297,12 +295,12 @@ def test_the_database_refuses_a_topic_of_a_namespace_that_goes() -> None:
 
 
 @pytest.mark.slow
-def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
+def test_namespace_deletion_with_concurrent_writes_and_creates() -> None:
     before = counts()
     create(count=200)
     written = topics.get_topic(name=TopicName("public", "doomed", "topic-199"))
 
-    wrote, came = threading.Event(), threading.Event()
+    wrote, created = threading.Event(), threading.Event()
 
     def in_thread(act: Callable[[], object]) -> object:
         try:
@@ -320,7 +318,7 @@ def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
             accepted += 1
             wrote.set()
 
-    def come() -> int:
+    def create_topics() -> int:
         made = 0
         while True:
             try:
@@ -328,12 +326,12 @@ def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
             except (NamespaceDeleting, NamespaceNotFound):
                 return made
             made += 1
-            came.set()
+            created.set()
 
     with ThreadPoolExecutor(4) as pool:
-        others = [pool.submit(in_thread, act) for act in (write, come)]
+        others = [pool.submit(in_thread, act) for act in (write, create_topics)]
         assert wrote.wait(60)
-        assert came.wait(60)
+        assert created.wait(60)
         for other in [pool.submit(in_thread, lambda: delete(force=True)) for _ in range(2)]:
             assert other.result() in {True, False}
         done = [other.result() for other in others]
@@ -344,14 +342,14 @@ def test_two_hundred_topics_go_while_some_are_written_to_and_made() -> None:
     assert counts() == before
 
 
-def test_a_deletion_is_announced() -> None:
-    heard: list[events.Event] = []
-    events.listen(heard.append)
+def test_deletion_publishes_events() -> None:
+    published: list[events.Event] = []
+    events.add_listener(published.append)
     try:
         create(count=1)
         topic = topics.get_topic(name=TopicName("public", "doomed", "topic-0"))
         delete(force=True)
     finally:
-        events.silence(heard.append)
-    assert events.TopicDeleted(topic.incarnation, str(topic.name)) in heard
-    assert heard[-1] == events.NamespaceChanged("public", "doomed")
+        events.remove_listener(published.append)
+    assert events.TopicDeleted(topic.incarnation, str(topic.name)) in published
+    assert published[-1] == events.NamespaceChanged("public", "doomed")

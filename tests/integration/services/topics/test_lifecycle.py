@@ -1,4 +1,4 @@
-"""Topics: created whole or healed, listed by the page, deleted with everything that belongs to them."""
+"""Creating, listing, configuring and deleting topics."""
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -34,9 +34,9 @@ from tests.support.topology import (
     ACTOR,
     append_everywhere,
     drive,
-    layout_of,
     make_topic,
     read_all,
+    read_layout,
     request,
     store_ids,
     topic_name,
@@ -46,11 +46,11 @@ pytestmark = pytest.mark.django_db
 
 
 class BrokenDisk(Exception):
-    """What a store answers when it cannot be made."""
+    """An injected storage failure."""
 
 
 class FailingStorage(PostgresStorage):
-    """The embedded data plane, failing behind the first stores of a topic."""
+    """Storage that fails after creating the first store."""
 
     def create(self, *, incarnation: int, stores: Sequence[NewStore]) -> None:
         super().create(incarnation=incarnation, stores=stores[:1])
@@ -58,14 +58,14 @@ class FailingStorage(PostgresStorage):
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 64])
-def test_a_new_topic_tiles_the_space_and_has_its_stores(count: int) -> None:
+def test_new_topic_covers_hash_space_and_has_stores(count: int) -> None:
     topic = make_topic("fresh", segments=count, owner="me")
     assert topics.get_topic(name=topic.name) == topic
-    assert (topic.epoch, topic.properties, len(layout_of(topic).active)) == (0, {"owner": "me"}, count)
+    assert (topic.epoch, topic.properties, len(read_layout(topic).active)) == (0, {"owner": "me"}, count)
     assert store_ids(topic) == set(range(count))
 
 
-def test_a_name_is_given_once_and_an_incarnation_never_again() -> None:
+def test_name_is_unique_and_incarnation_is_never_reused() -> None:
     topic = make_topic("unique")
     with pytest.raises(TopicExists):
         make_topic("unique", segments=5)
@@ -75,7 +75,7 @@ def test_a_name_is_given_once_and_an_incarnation_never_again() -> None:
 
 
 @pytest.mark.parametrize("count", [0, -1, 65537])
-def test_a_topic_cannot_begin_with_no_segment_or_too_many(count: int) -> None:
+def test_invalid_initial_segment_count_is_rejected(count: int) -> None:
     with pytest.raises(InvalidInitialSegments):
         make_topic("odd", segments=count)
     with pytest.raises(TopicNotFound):
@@ -87,7 +87,7 @@ def test_a_topic_needs_its_namespace() -> None:
         topics.create_topic(name=TopicName("no", "where", "topic"), actor=ACTOR)
 
 
-def test_a_store_that_fails_leaves_nothing_behind() -> None:
+def test_store_failure_rolls_back_creation() -> None:
     with override_storage(FailingStorage()), pytest.raises(BrokenDisk):
         make_topic("half")
     with pytest.raises(TopicNotFound):
@@ -95,7 +95,7 @@ def test_a_store_that_fails_leaves_nothing_behind() -> None:
     assert make_topic("half").epoch == 0
 
 
-def test_an_orphaned_store_is_swept_and_a_planned_one_is_not() -> None:
+def test_sweep_deletes_only_orphaned_stores() -> None:
     recovery.sweep_stores()
     topic = make_topic("swept")
     operation = drive(request(OperationKind.SPLIT, topic))
@@ -120,7 +120,7 @@ def test_topics_are_listed_by_page_and_by_property() -> None:
         topics.list_topics(tenant="public", namespace="other", limit=9)
 
 
-def test_a_list_costs_the_same_however_many_topics_there_are(
+def test_list_query_count_is_constant(
     django_assert_num_queries: DjangoAssertNumQueries,
 ) -> None:
     for number in range(30):
@@ -130,15 +130,15 @@ def test_a_list_costs_the_same_however_many_topics_there_are(
 
 
 def row_counts() -> dict[str, int]:
-    """Count the rows of every table of the product but those that tell of what is gone, too."""
-    kept = {"AuditEvent", "RetiredCount"}  # the second has a row for each counter, not for each topic
+    """Count the rows of every model, except those that outlive a topic."""
+    kept = {"AuditEvent", "RetiredCount"}  # RetiredCount has one row per counter, not per topic.
     found: list[type[models.Model]] = [
         model for model in apps.get_app_config("scalable").get_models() if model.__name__ not in kept
     ]
     return {model.__name__: model._default_manager.count() for model in found}
 
 
-def test_deleting_topics_returns_every_table_to_where_it_was() -> None:
+def test_deletion_restores_row_counts() -> None:
     before, stores_before = row_counts(), set(get_storage().keys(incarnation=None))
     for number in range(3):
         topic = make_topic(f"deleted-{number}")
@@ -152,18 +152,18 @@ def test_deleting_topics_returns_every_table_to_where_it_was() -> None:
     assert set(get_storage().keys(incarnation=None)) == stores_before
 
 
-def test_a_topic_with_an_unfinished_operation_is_deleted_by_force_only() -> None:
+def test_deletion_during_operation_requires_force() -> None:
     topic = make_topic("busy")
     operation = request(OperationKind.SPLIT, topic)
-    with pytest.raises(SegmentClaimed) as refusal:
+    with pytest.raises(SegmentClaimed) as caught:
         topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert refusal.value.operation_id == operation.operation_id
+    assert caught.value.operation_id == operation.operation_id
     append_everywhere(topic, "still there")
     topics.delete_topic(name=topic.name, force=True, actor=ACTOR)
     assert store_ids(topic) == set()
 
 
-def test_a_policy_is_stored_as_given_and_resolved_with_sources() -> None:
+def test_policy_is_stored_and_resolved_with_sources() -> None:
     topic = make_topic("ruled")
     assert topics.get_auto_scale_policy(name=topic.name) is None
     override = {"maxSegments": 8, "splitMsgRateInThreshold": 2000}
@@ -197,7 +197,7 @@ def test_a_bad_policy_changes_nothing(override: object, error: type[ScalableErro
     assert topics.get_topic(name=topic.name) == before
 
 
-def test_a_reshape_keeps_policy_and_properties() -> None:
+def test_split_preserves_policy_and_properties() -> None:
     topic = make_topic("kept", owner="me", cost="42")
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
     drive(request(OperationKind.SPLIT, topic))
@@ -207,7 +207,7 @@ def test_a_reshape_keeps_policy_and_properties() -> None:
     assert after.auto_scale_policy == {"maxSegments": 9}
 
 
-def test_every_change_that_a_watcher_sees_raises_the_revision() -> None:
+def test_visible_changes_increment_revision() -> None:
     topic = make_topic("revised")
     revisions = [topic.revision]
     topics.set_auto_scale_policy(name=topic.name, override={"maxSegments": 8}, actor=ACTOR)
@@ -220,7 +220,7 @@ def test_every_change_that_a_watcher_sees_raises_the_revision() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_of_twenty_who_create_the_same_topic_one_does() -> None:
+def test_only_one_concurrent_create_succeeds() -> None:
     def create(_: int) -> str:
         try:
             return str(make_topic("raced", segments=3).incarnation)
@@ -236,7 +236,7 @@ def test_of_twenty_who_create_the_same_topic_one_does() -> None:
     assert (store_ids(topic), read_all(topic)) == ({0, 1, 2}, [])
 
 
-def test_topics_are_made_on_demand_where_that_is_wanted(settings: Settings) -> None:
+def test_topic_is_auto_created_only_when_allowed(settings: Settings) -> None:
     name = topic_name("wanted")
     with pytest.raises(TopicNotFound):
         watch.find_incarnation(name=name)
@@ -254,7 +254,7 @@ def test_topics_are_made_on_demand_where_that_is_wanted(settings: Settings) -> N
 
 
 @pytest.mark.django_db(transaction=True)
-def test_of_twenty_first_look_ups_all_find_one_topic(settings: Settings) -> None:
+def test_concurrent_lookups_auto_create_one_topic(settings: Settings) -> None:
     settings.SCALABLE_AUTO_CREATE_TOPICS = True
 
     def look_up(_: int) -> int:

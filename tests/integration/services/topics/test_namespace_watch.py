@@ -1,4 +1,4 @@
-"""Lists of topics and what changes them, as the database tells it."""
+"""Reading a namespace's topic list and its changes."""
 
 import threading
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from django.db import connection, transaction
 
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
-from scalable.metadata.topics.watch import KEPT_SECONDS
+from scalable.metadata.topics.watch import CHANGE_RETENTION_SECONDS
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces, watch
 from scalable.services.topics.watch import Changes, Position, TopicList
@@ -23,7 +23,6 @@ WAIT_SECONDS = 30
 
 @pytest.fixture
 def space(db: None) -> str:
-    """A namespace of the test's own."""
     namespaces.create_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
     return SPACE
 
@@ -47,7 +46,7 @@ def create(name: str, **properties: str) -> int:
     return topic.incarnation
 
 
-def test_filters_are_exact_and_all_must_hold(space: str) -> None:
+def test_all_filters_must_match_exactly(space: str) -> None:
     red = create("red", team="red", tier="1")
     create("blue", team="blue", tier="1")
     create("bare")
@@ -59,13 +58,13 @@ def test_filters_are_exact_and_all_must_hold(space: str) -> None:
         assert not listed(**filters).topics
 
 
-def test_a_namespace_that_is_not_there(db: None) -> None:
+def test_unknown_namespace_is_rejected(db: None) -> None:
     with pytest.raises(NamespaceNotFound):
         listed()
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_changed_since_a_look(space: str) -> None:
+def test_changes_since_a_position(space: str) -> None:
     kept, gone, tagged = create("kept"), create("gone"), create("tagged")
     position = listed().position
     assert not changed(position).changes
@@ -74,16 +73,16 @@ def test_what_changed_since_a_look(space: str) -> None:
     topics.set_auto_scale_policy(
         name=TopicName("public", SPACE, "kept"), override={"maxSegments": 7}, actor=ACTOR
     )
-    made = create("made", b="2")
+    created = create("made", b="2")
     found = changed(position)
-    told = {change.name: (change.incarnation, dict(change.properties)) for change in found.changes}
-    assert told == {"gone": (None, {}), "tagged": (tagged, {"a": "1"}), "made": (made, {"b": "2"})}
+    by_name = {change.name: (change.incarnation, dict(change.properties)) for change in found.changes}
+    assert by_name == {"gone": (None, {}), "tagged": (tagged, {"a": "1"}), "made": (created, {"b": "2"})}
     assert not changed(found.position).changes
     assert kept != gone
 
 
 @pytest.mark.django_db(transaction=True)
-def test_properties_that_stay_the_same_are_no_change(space: str) -> None:
+def test_unchanged_properties_record_no_change(space: str) -> None:
     create("tagged", a="1")
     position = listed().position
     topics.set_properties(name=TopicName("public", SPACE, "tagged"), properties={"a": "1"}, actor=ACTOR)
@@ -92,7 +91,7 @@ def test_properties_that_stay_the_same_are_no_change(space: str) -> None:
 
 @contextmanager
 def committing_later(name: str) -> Iterator[None]:
-    """A topic that somebody else creates inside the block, and commits at its end."""
+    """Create a topic in another transaction that commits when the block exits."""
     created, release = threading.Event(), threading.Event()
 
     def work() -> None:
@@ -115,7 +114,7 @@ def committing_later(name: str) -> Iterator[None]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_began_before_a_look_and_commits_after_later_ones_is_found(space: str) -> None:
+def test_out_of_order_commit_is_not_missed(space: str) -> None:
     with committing_later("slow"):
         position = listed().position
         create("quick")
@@ -127,7 +126,7 @@ def test_what_began_before_a_look_and_commits_after_later_ones_is_found(space: s
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_is_rolled_back_was_no_change(space: str) -> None:
+def test_rollback_records_no_change(space: str) -> None:
     position = listed().position
     with transaction.atomic():
         create("never")
@@ -136,11 +135,11 @@ def test_what_is_rolled_back_was_no_change(space: str) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_when_the_changes_can_no_longer_be_told(space: str) -> None:
+def test_invalid_position_requires_a_reload(space: str) -> None:
     position = listed().position
-    half = timedelta(seconds=KEPT_SECONDS / 2 + 1)
+    half = timedelta(seconds=CHANGE_RETENTION_SECONDS / 2 + 1)
     assert watch.changes_since(position=replace(position, at=position.at - half)) is None
-    ahead = replace(position, snapshot="1000000000:1000000000:")  # as after a restore of an older state
+    ahead = replace(position, snapshot="1000000000:1000000000:")  # As after restoring a backup.
     assert watch.changes_since(position=ahead) is None
     namespaces.delete_namespace(tenant="public", namespace=SPACE, actor=ACTOR)
     assert watch.changes_since(position=position) is None
@@ -148,12 +147,12 @@ def test_when_the_changes_can_no_longer_be_told(space: str) -> None:
     assert watch.changes_since(position=position) is None
 
 
-def test_old_changes_are_forgotten_and_young_ones_kept(space: str) -> None:
+def test_only_expired_changes_are_trimmed(space: str) -> None:
     create("old")
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE scalable_topicchange SET changed_at = changed_at - make_interval(secs => %s)",
-            [KEPT_SECONDS],
+            [CHANGE_RETENTION_SECONDS],
         )
     create("young")
     assert watch.trim_changes() > 0
@@ -163,8 +162,7 @@ def test_old_changes_are_forgotten_and_young_ones_kept(space: str) -> None:
     assert watch.trim_changes() == 0
 
 
-def test_filters_have_an_index(space: str) -> None:
-    """With many topics, those of a rare property are found without reading the others."""
+def test_property_filter_uses_an_index(space: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")
         cursor.execute(

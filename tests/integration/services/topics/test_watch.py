@@ -1,4 +1,4 @@
-"""Reading what changed since an earlier state gives what reading everything gives."""
+"""Incremental reads of a topic's topology match full reads."""
 
 import random
 
@@ -19,13 +19,13 @@ from tests.support.topology import make_topic
 STEPS = 60
 
 
-def reshaped(layout: Layout, dice: random.Random) -> Layout:
-    """A random split, merge or prune; the same layout when what was diced is not allowed."""
-    kind, active = dice.choice(["split", "merge", "prune"]), layout.active
-    index = dice.randrange(len(active))
+def random_change(layout: Layout, rng: random.Random) -> Layout:
+    """Apply a random split, merge or prune. An invalid choice leaves the layout unchanged."""
+    kind, active = rng.choice(["split", "merge", "prune"]), layout.active
+    index = rng.randrange(len(active))
     try:
         if kind == "prune":
-            return layout.prune(dice.choice(sorted(layout.segments)))
+            return layout.prune(rng.choice(sorted(layout.segments)))
         if kind == "split":
             plan = layout.plan_split(active[index].segment_id)
         else:
@@ -43,16 +43,16 @@ def read(incarnation: int, known: Topology | None = None, *, detail: bool = Fals
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("seed", range(4))
-def test_what_changed_since_adds_up(seed: int) -> None:
-    dice = random.Random(seed)
+def test_incremental_read_matches_full_read(seed: int) -> None:
+    rng = random.Random(seed)
     topic = make_topic(segments=4)
     known = read(topic.incarnation)
     for _ in range(STEPS):
-        for _ in range(dice.choice([1, 1, 1, 3])):  # a watcher may miss some states
+        for _ in range(rng.choice([1, 1, 1, 3])):  # a watcher may miss some states
             with transaction.atomic():
                 locked = metadata.lock(topic.name)
-                metadata.write_layout(locked, reshaped(locked.layout, dice))
-                metadata.raise_revision(topic.incarnation)
+                metadata.write_layout(locked, random_change(locked.layout, rng))
+                metadata.increment_revision(topic.incarnation)
         known = read(topic.incarnation, known)
         fresh = read(topic.incarnation)
         assert known == fresh
@@ -70,7 +70,7 @@ def test_a_deleted_topic_has_no_state() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_details_stay_small_whatever_the_operations_do() -> None:
+def test_detail_stays_small_for_wide_splits() -> None:
     topic = make_topic(segments=1)
     boundaries = range(1, MAX_PARTS)
     operation_requests.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor="test")

@@ -1,4 +1,4 @@
-"""Seeks and skips beside splits, merges and acknowledgements: all segments or none, and nothing is lost."""
+"""Seeks and skips that race with splits, merges and acknowledgements."""
 
 import pytest
 
@@ -10,14 +10,13 @@ from scalable.services.subscriptions import seek
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
-from tests.support.topology import layout_of, make_topic, read_all
-from tests.system.faults.test_races import ROUNDS, publish, reshape, side_by_side
+from tests.support.topology import make_topic, read_all, read_layout
+from tests.system.faults.test_races import ROUNDS, concurrently, publish, split_and_merge
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def move_about(topic: TopicRecord) -> None:
-    """Seek to the end and back, and skip a little."""
+def seek_repeatedly(topic: TopicRecord) -> None:
     for _ in range(ROUNDS):
         seek.clear_backlog(name=topic.name, subscription="s")
         seek.seek(name=topic.name, subscription="s", start="earliest", preview=True)
@@ -25,8 +24,8 @@ def move_about(topic: TopicRecord) -> None:
         seek.skip(name=topic.name, subscription="s", count=3)
 
 
-def drain_about(group: Group) -> None:
-    """Acknowledge whatever is owned, as long as it is."""
+def drain_repeatedly(group: Group) -> None:
+    """Repeatedly drain the assigned segments, ignoring acknowledgements that a seek invalidated."""
     for _ in range(4 * ROUNDS):
         for owned in group.view("a").segments:
             segment_id = owned.name.segment_id
@@ -37,17 +36,17 @@ def drain_about(group: Group) -> None:
                 continue
 
 
-def test_moves_beside_splits_and_acknowledgements_leave_true_positions() -> None:
+def test_concurrent_seeks_keep_positions_consistent() -> None:
     recovery.sweep_stores()
     topic = make_topic("moved", segments=2)
     group = Group(topic)
     group.join("a")
-    with side_by_side() as run:
-        reshaped = [run(reshape, topic, 0, 32767), run(reshape, topic, 32768, 65535)]
-        run(move_about, topic)
-        run(drain_about, group)
+    with concurrently() as run:
+        changes = [run(split_and_merge, topic, 0, 32767), run(split_and_merge, topic, 32768, 65535)]
+        run(seek_repeatedly, topic)
+        run(drain_repeatedly, group)
         published = [run(publish, topic, hash16) for hash16 in (0, 65_535)]
-    assert [future.result() for future in reshaped] == [[Outcome.SUCCEEDED] * ROUNDS] * 2
+    assert [future.result() for future in changes] == [[Outcome.SUCCEEDED] * ROUNDS] * 2
     accepted = [value for future in published for value in future.result()]  # type: ignore[attr-defined]
     assert sorted(read_all(topic)) == sorted(accepted)
     seek.seek(name=topic.name, subscription="s", start="earliest")
@@ -59,14 +58,14 @@ def test_moves_beside_splits_and_acknowledgements_leave_true_positions() -> None
 
 
 def drain_in_order(group: Group) -> None:
-    """Acknowledge what is owned until nothing of the topic is left, parents before children."""
-    layout, storage = layout_of(group.topic), get_storage()
+    """Drain the topic and check that parents are assigned before their children."""
+    layout, storage = read_layout(group.topic), get_storage()
     ends = {key: storage.stats(group.key(key)).end_offset for key in layout.segments}
-    holding = {key for key, end in ends.items() if end}  # an empty one that is sealed is drained by itself
+    nonempty = {key for key, end in ends.items() if end}  # Empty sealed segments drain automatically.
     seen: set[int] = set()
     while found := group.owners().keys() - seen:
         for segment_id in found:
-            assert layout.ancestors(segment_id) & holding <= seen
+            assert layout.ancestors(segment_id) & nonempty <= seen
             seen.add(segment_id)
             group.acknowledge(segment_id, ends[segment_id])
-    assert holding <= seen
+    assert nonempty <= seen

@@ -1,4 +1,4 @@
-"""A topic, an operation on it, a blow to its driver, and what must hold half way and at the end."""
+"""Set up an operation with an injected fault and check the topic's invariants."""
 
 from collections.abc import Iterable
 
@@ -10,31 +10,31 @@ from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.topology import (
     append,
     append_everywhere,
-    layout_of,
     make_topic,
     read_all,
+    read_layout,
     request,
     store_ids,
 )
-from tests.system.faults.strikes import Strike
+from tests.system.faults.injection import Fault
 
 PHASES = [Phase.COMMITTED, Phase.NOTIFIED]
 
 
-class Scene:
-    """A topic, an operation on it with a blow to come, and all messages that were acknowledged."""
+class Scenario:
+    """A topic, an operation with a planned fault, and the messages that the topic has accepted."""
 
-    def __init__(self, kind: OperationKind, strike: Strike) -> None:
-        self.title = f"{kind} {strike}"
+    def __init__(self, kind: OperationKind, fault: Fault) -> None:
+        self.title = f"{kind} {fault}"
         self.topic: TopicRecord = make_topic(self.title.replace(" ", "-"))
         self.messages = append_everywhere(self.topic, "before")
-        self.operation: OperationRecord = request(kind, self.topic, reason=str(strike))
+        self.operation: OperationRecord = request(kind, self.topic, reason=str(fault))
 
-    def check_half_way(self) -> None:
-        """The layout is the old or the new one; whoever still takes messages keeps them."""
+    def check_interrupted(self) -> None:
+        """Check that the topic has either the old or the new layout, and accepts writes."""
         assert read(self.operation.operation_id).attempts == 1
         plan = self.operation.plan
-        active = {segment.segment_id for segment in layout_of(self.topic).active}
+        active = {segment.segment_id for segment in read_layout(self.topic).active}
         assert active in ({0, 1}, {0, 1} - set(plan.parent_ids) | set(plan.child_ids))
         for segment_id in active:
             value = f"half way in {segment_id}"
@@ -42,24 +42,24 @@ class Scene:
             self.messages.add(value)
 
     def check_end(self) -> None:
-        """The operation succeeded, and the topic is as if nothing had happened to its driver."""
+        """Check that the operation succeeded without losing or duplicating a message."""
         done = read(self.operation.operation_id)
         assert (done.outcome, done.epoch, done.error) == (Outcome.SUCCEEDED, 1, None)
-        layout = layout_of(self.topic)
+        layout = read_layout(self.topic)
         assert layout.epoch == 1
         assert store_ids(self.topic) == set(layout.segments)
         self.messages |= append_everywhere(self.topic, f"after {len(self.messages)}")
         assert sorted(read_all(self.topic)) == sorted(self.messages)
 
 
-def set_scenes(strikes: Iterable[tuple[OperationKind, Strike]]) -> dict[str, Scene]:
-    """Set a scene for each strike, by operation id, after removing what earlier tests left in the stores."""
+def create_scenarios(faults: Iterable[tuple[OperationKind, Fault]]) -> dict[str, Scenario]:
+    """Delete leftover stores, then create a scenario for each fault, keyed by operation id."""
     recovery.sweep_stores()
-    scenes = [Scene(kind, strike) for kind, strike in strikes]
-    return {scene.operation.operation_id: scene for scene in scenes}
+    scenarios = [Scenario(kind, fault) for kind, fault in faults]
+    return {scenario.operation.operation_id: scenario for scenario in scenarios}
 
 
 def finished(operation: OperationRecord) -> bool:
-    """Put back on the queue what waits, then tell whether this operation has ended."""
+    """Requeue stalled operations and return whether this one has finished."""
     recovery.sweep_operations()
     return read(operation.operation_id).outcome is not None
