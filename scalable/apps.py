@@ -1,4 +1,4 @@
-"""Joins what hears of commits to what commits."""
+"""Django application configuration."""
 
 from django.apps import AppConfig
 from django.core.checks import Tags, register
@@ -8,19 +8,19 @@ from scalable.node import pubsub
 
 
 class ScalableConfig(AppConfig):
-    """The control plane and its doors."""
+    """Registers the system checks and event listeners."""
 
     name = "scalable"
     verbose_name = "Scalable Topics"
 
     def ready(self) -> None:
-        from scalable.api.middleware import login_throttle  # models can be loaded only now
+        from scalable.api.middleware import login_throttle  # These modules import models.
         from scalable.services.access import acl_cache
 
         register(checks.check_secrets, Tags.security, deploy=True)
         register(checks.check_lengths, Tags.security, deploy=True)
         register(checks.check_encryption, Tags.security, deploy=True)
         register(checks.check_names, Tags.security)
-        events.listen(acl_cache.hear)
-        events.listen(pubsub.publish)
-        login_throttle.listen()
+        events.add_listener(acl_cache.handle_event)
+        events.add_listener(pubsub.publish)
+        login_throttle.audit_failed_logins()

@@ -1,4 +1,4 @@
-"""A web node as an ASGI application: HTTP by Django, sockets by Channels, and the node's own work."""
+"""The ASGI application of a web node."""
 
 import logging
 import os
@@ -10,16 +10,16 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
 
 from django.core.asgi import get_asgi_application
 
-# Sets Django up, which the modules imported below need.
+# Django must be set up before the imports below.
 django_application = get_asgi_application()
 
-from channels.routing import URLRouter  # noqa: E402
+from channels.routing import ProtocolTypeRouter, URLRouter  # noqa: E402
 from django.conf import settings  # noqa: E402
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware  # noqa: E402
 
-from scalable.api.core.access_log import Observed  # noqa: E402
+from scalable.api.core.access_log import AccessLogMiddleware  # noqa: E402
 from scalable.api.core.request import Utf8Request  # noqa: E402
-from scalable.api.middleware.body_limits import FreeAnswers, LimitedBodies  # noqa: E402
+from scalable.api.middleware.body_limits import BodyLimitMiddleware, ReleaseConnectionMiddleware  # noqa: E402
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
 
@@ -31,31 +31,16 @@ Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 django_application.request_class = Utf8Request
-http_application = Observed(LimitedBodies(FreeAnswers(django_application)))
-socket_application = URLRouter(websocket_urlpatterns)
-observed_socket_application = Observed(socket_application)  # type: ignore[arg-type]
+http_application = AccessLogMiddleware(BodyLimitMiddleware(ReleaseConnectionMiddleware(django_application)))
+socket_application: Any = URLRouter(websocket_urlpatterns)
 
 
-async def application(scope: Scope, receive: Receive, send: Send) -> None:
-    """The callable that the server runs."""
-    if scope["type"] == "lifespan":
-        await _live(receive, send)
-    elif scope["type"] == "websocket":
-        await observed_socket_application(scope, receive, send)
-    else:
-        await http_application(scope, receive, send)
-
-
-if settings.SCALABLE_BEHIND_PROXY:
-    # Else `X-Forwarded-For` is what any caller says, who could be another address each time.
-    application = ProxyHeadersMiddleware(application, settings.SCALABLE_PROXY_ADDRESSES)  # type: ignore[assignment,arg-type]
-
-
-async def _live(receive: Receive, send: Send) -> None:
+async def lifespan(scope: Scope, receive: Receive, send: Send) -> None:
+    """Start and stop the node's background tasks with the server."""
     await receive()
     if HTTP_PROTOCOL not in sys.modules:
         logger.warning(
-            "Unfinished requests stay open: start the server with --http %s:BoundedHttp", HTTP_PROTOCOL
+            "Slow-client protection is off. Start the server with --http %s:BoundedHttp", HTTP_PROTOCOL
         )
     try:
         await node.start()
@@ -66,3 +51,11 @@ async def _live(receive: Receive, send: Send) -> None:
     await receive()
     await node.stop()
     await send({"type": "lifespan.shutdown.complete"})
+
+
+application: Any = ProtocolTypeRouter(
+    {"http": http_application, "websocket": AccessLogMiddleware(socket_application), "lifespan": lifespan}
+)
+if settings.SCALABLE_BEHIND_PROXY:
+    # Any client can forge `X-Forwarded-For`, so trust it only from the configured proxies.
+    application = ProxyHeadersMiddleware(application, settings.SCALABLE_PROXY_ADDRESSES)

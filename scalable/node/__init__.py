@@ -1,0 +1,1 @@
+"""The per-process runtime of a web node."""

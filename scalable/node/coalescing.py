@@ -1,4 +1,4 @@
-"""Many that want the same at once: one read for all who ask, one write for all that wait."""
+"""Coalesce concurrent reads and batch concurrent writes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
@@ -8,7 +8,7 @@ from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, Sub
 from scalable.node.executor import Call
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
-from scalable.services.controller.assignment import Assignments, Refusal, Release
+from scalable.services.controller.assignment import Assignments, Release, ReleaseError
 from scalable.services.controller.sessions import Leader
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -18,14 +18,13 @@ K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 R = TypeVar("R")
 
-MAX_GATHERED = 1_000
-"""So many go into one write at most."""
+MAX_BATCH_SIZE = 1_000
 
 
 class ReadCoalescer(Generic[K, T]):
-    """Reads for crowds: of one key at most one read runs, and one waits.
+    """Shares reads between callers. Each key has at most one running read and one queued read.
 
-    Whoever comes while one runs shares the next: the running one may see the rows of before they came.
+    A caller never joins the running read, which may return data from before the call.
     """
 
     def __init__(self) -> None:
@@ -33,12 +32,12 @@ class ReadCoalescer(Generic[K, T]):
         self._waiting: dict[K, asyncio.Task[T]] = {}
 
     async def read(self, key: K, read: Callable[[], Awaitable[T]]) -> T:
-        """Give what a read gives that began after this call; raises what it raises."""
+        """Return the result of a read that starts after this call."""
         waiting = self._waiting.get(key)
         if waiting is None:
             waiting = asyncio.create_task(self._read(key, read, self._running.get(key)))
             self._waiting[key] = waiting
-            # All who asked may have left before it fails: then nobody is told, and nothing is amiss.
+            # Retrieve the exception so that asyncio does not log it when all callers were cancelled.
             waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(waiting)
 
@@ -54,9 +53,9 @@ class ReadCoalescer(Generic[K, T]):
 
 
 class WriteBatcher(Generic[K, T, R]):
-    """Writes of crowds: of one key one write runs, and what comes meanwhile goes into the next.
+    """Runs one write per key at a time, and collects new values for the next write.
 
-    `write` gives one result for each of what it is given, in its order.
+    `write` must return one result per value, in order.
     """
 
     def __init__(self, write: Callable[[K, Sequence[T]], Awaitable[Sequence[R]]]) -> None:
@@ -65,48 +64,45 @@ class WriteBatcher(Generic[K, T, R]):
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def write(self, key: K, value: T) -> R:
-        """Write a value with those that wait, and give its result; raises what the write raises.
-
-        It is written even when the caller is cancelled.
-        """
+        """Add a value to the next batch and return its result. Cancellation does not stop the write."""
         result: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         if key in self._waiting:
             self._waiting[key].append((value, result))
         else:
             self._waiting[key] = [(value, result)]
-            task = asyncio.create_task(self._work(key))
+            task = asyncio.create_task(self._drain(key))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return await result
 
-    async def _work(self, key: K) -> None:
+    async def _drain(self, key: K) -> None:
         try:
             while waiting := self._waiting[key]:
-                self._waiting[key] = waiting[MAX_GATHERED:]
-                await self._write_together(key, waiting[:MAX_GATHERED])
+                self._waiting[key] = waiting[MAX_BATCH_SIZE:]
+                await self._write_batch(key, waiting[:MAX_BATCH_SIZE])
         finally:
-            for _, future in self._waiting.pop(key):  # some are left only when the node's threads end
+            for _, future in self._waiting.pop(key):  # Only non-empty during shutdown.
                 future.cancel()
 
-    async def _write_together(self, key: K, gathered: Sequence[tuple[T, asyncio.Future[R]]]) -> None:
+    async def _write_batch(self, key: K, batch: Sequence[tuple[T, asyncio.Future[R]]]) -> None:
         try:
-            results = await self._write(key, [value for value, _ in gathered])
-        except asyncio.CancelledError:  # nobody would ever answer those who wait
-            for _, future in gathered:
+            results = await self._write(key, [value for value, _ in batch])
+        except asyncio.CancelledError:  # The callers would otherwise wait forever.
+            for _, future in batch:
                 future.cancel()
             raise
         except Exception as error:
-            for _, future in gathered:
+            for _, future in batch:
                 if not future.done():
                     future.set_exception(error)
             return
-        for (_, future), result in zip(gathered, results, strict=True):
+        for (_, future), result in zip(batch, results, strict=True):
             if not future.done():
                 future.set_result(result)
 
 
-class Crowds:
-    """What the sockets of one node ask and write together; lives on the event loop."""
+class CoalescedServices:
+    """Service calls that are coalesced across the sockets of a node. Not thread-safe."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -118,20 +114,19 @@ class Crowds:
         self._releases = WriteBatcher(self._release_all)
 
     async def topic_exists(self, incarnation: int) -> bool:
-        """Tell whether this life of a topic's name goes on."""
         return await self._existence.read(
             incarnation, lambda: self._call(streams.topic_exists, incarnation=incarnation)
         )
 
     async def owned(self, subscription: SubscriptionRecord) -> Owned:
-        """Tell who owns what of a subscription; raises SubscriptionNotFound."""
+        """Return the owners of a subscription's segments. Raises SubscriptionNotFound."""
         return await self._owned.read(
             subscription.subscription_id,
             lambda: self._call(subscriptions.owned, subscription=subscription),
         )
 
     async def version(self, leader: Leader, subscription_id: int) -> AssignmentVersion:
-        """Tell what assignments are ordered by; raises TermSuperseded, SubscriptionNotFound."""
+        """Return the current assignment version. Raises TermSuperseded or SubscriptionNotFound."""
         read = assignment.assignment_version
         return await self._versions.read(
             (leader, subscription_id),
@@ -139,7 +134,7 @@ class Crowds:
         )
 
     async def assignments(self, leader: Leader, subscription_id: int) -> Assignments:
-        """Tell what each consumer is assigned; raises TermSuperseded, SubscriptionNotFound."""
+        """Return the assignments of all consumers. Raises TermSuperseded or SubscriptionNotFound."""
         read = assignment.assignments
         return await self._assignments.read(
             (leader, subscription_id),
@@ -147,11 +142,14 @@ class Crowds:
         )
 
     async def register(self, leader: Leader, subscription_id: int, consumer: str) -> None:
-        """Register a consumer; raises TermSuperseded, SubscriptionNotFound."""
+        """Register a consumer. Raises TermSuperseded or SubscriptionNotFound."""
         await self._registrations.write((leader, subscription_id), consumer)
 
-    async def release(self, leader: Leader, subscription_id: int, release: Release) -> Refusal | None:
-        """Pass a segment on, or tell why not; raises TermSuperseded, SubscriptionNotFound."""
+    async def release(self, leader: Leader, subscription_id: int, release: Release) -> ReleaseError | None:
+        """Release a segment and return the rejection, if any.
+
+        Raises TermSuperseded or SubscriptionNotFound.
+        """
         return await self._releases.write((leader, subscription_id), release)
 
     async def _register_all(self, key: tuple[Leader, int], consumers: Sequence[str]) -> Sequence[None]:
@@ -166,7 +164,7 @@ class Crowds:
 
     async def _release_all(
         self, key: tuple[Leader, int], releases: Sequence[Release]
-    ) -> Sequence[Refusal | None]:
+    ) -> Sequence[ReleaseError | None]:
         leader, subscription_id = key
         return await self._call(
             assignment.release_segments, leader=leader, subscription_id=subscription_id, releases=releases

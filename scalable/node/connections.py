@@ -1,7 +1,6 @@
-"""Who is inside: every open socket with what let it in; whoever may stay no longer is turned out.
+"""Track open WebSockets and close those that are no longer authorized.
 
-What was granted is checked again whenever the rules were read anew, which a notice or the slow pace brings
-about; sessions of the dashboard are asked for at that pace, all with one statement.
+Permissions are rechecked whenever the ACLs change. Dashboard sessions are polled with a single query.
 """
 
 import asyncio
@@ -14,8 +13,8 @@ from django.conf import settings
 
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import ScalableError, TooManyRequests, Unauthenticated
-from scalable.metadata.access.grants import Rules
-from scalable.metadata.access.sessions import SessionState, living_sessions
+from scalable.metadata.access.grants import AccessRules
+from scalable.metadata.access.sessions import SessionState, find_valid_sessions
 from scalable.node.executor import Call
 from scalable.node.notifier import access_key, notifier
 from scalable.services.access import authorization
@@ -23,13 +22,13 @@ from scalable.services.access.acl_cache import rules
 
 logger = logging.getLogger(__name__)
 
-GUESTS_PER_TURN = 500
+CHECKS_PER_YIELD = 500
 RETRY_AFTER_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """A login of the dashboard: its key, its user, and the mark that a change of password changes."""
+    """A dashboard login. `auth_hash` changes when the user's password changes."""
 
     key: str
     user_id: str
@@ -37,102 +36,110 @@ class Session:
 
 
 @dataclass(frozen=True, slots=True)
-class Pass:
-    """What let somebody in: a subject with a right in a scope; the session when no token was shown."""
+class Credentials:
+    """A client's identity and the permission its socket needs. `session` is None for a token."""
 
     subject: Subject
-    right: Permission
+    permission: Permission
     scope: Scope
     session: Session | None = None
 
 
-class Guest(Protocol):
+class Connection(Protocol):
     """An open socket."""
 
     def evict(self, error: ScalableError) -> None:
-        """Close now, with this error."""
+        """Close the socket immediately with this error."""
 
 
 class ConnectionRegistry:
     """The open sockets of this node."""
 
     def __init__(self) -> None:
-        self._guests: dict[Guest, Pass] = {}
-        self._of_role: Counter[str] = Counter()
-        self._checked: Rules | None = None
+        self._connections: dict[Connection, Credentials] = {}
+        self._role_counts: Counter[str] = Counter()
+        self._checked: AccessRules | None = None
 
     def __len__(self) -> int:
-        return len(self._guests)
+        return len(self._connections)
 
-    def admit(self, guest: Guest, shown: Pass) -> None:
-        """Let a guest in; raises Unauthenticated, Forbidden, TooManyRequests.
+    def admit(self, connection: Connection, credentials: Credentials) -> None:
+        """Authorize and register a socket. Raises Unauthenticated, Forbidden or TooManyRequests.
 
-        Rules that are read later are a new object, which `check` holds against every guest.
+        A concurrent ACL change is not missed: it produces a new object, which makes `check` revisit all
+        sockets.
         """
-        _check(shown, rules.latest)
-        _check_room(len(self._guests), settings.SCALABLE_MAX_SOCKETS)
-        _check_room(self._of_role[shown.subject.role], settings.SCALABLE_MAX_SOCKETS_PER_ROLE)
-        self._guests[guest] = shown
-        self._of_role[shown.subject.role] += 1
+        _check(credentials, rules.latest)
+        _check_limit(len(self._connections), settings.SCALABLE_MAX_SOCKETS)
+        _check_limit(self._role_counts[credentials.subject.role], settings.SCALABLE_MAX_SOCKETS_PER_ROLE)
+        self._connections[connection] = credentials
+        self._role_counts[credentials.subject.role] += 1
 
-    def part(self, guest: Guest) -> None:
-        """Forget a guest that left."""
-        shown = self._guests.pop(guest, None)
-        if shown is not None:
-            self._of_role[shown.subject.role] -= 1
-            if not self._of_role[shown.subject.role]:
-                del self._of_role[shown.subject.role]
+    def remove(self, connection: Connection) -> None:
+        credentials = self._connections.pop(connection, None)
+        if credentials is not None:
+            self._role_counts[credentials.subject.role] -= 1
+            if not self._role_counts[credentials.subject.role]:
+                del self._role_counts[credentials.subject.role]
 
     async def run(self, call: Call) -> None:
-        """Look after the guests for as long as the node serves."""
+        """Recheck the sockets periodically and after each access change, until cancelled."""
         with notifier.watch(access_key()) as watch:
             while True:
                 await self.check(call)
                 await watch.wait(settings.SCALABLE_ACCESS_RESYNC_SECONDS / 2)
 
     async def check(self, call: Call) -> None:
-        """Turn out whoever may stay no longer; raises what the database raises."""
+        """Evict the sockets whose token, permission or session is no longer valid."""
         known = await call(rules.refresh)
         if known is not self._checked:
             await self._check_rules(known)
             self._checked = known
-        sessions = {guest: shown.session for guest, shown in self._guests.items() if shown.session}
+        sessions = {
+            connection: credentials.session
+            for connection, credentials in self._connections.items()
+            if credentials.session
+        }
         if sessions:
             users = {session.key: session.user_id for session in sessions.values()}
-            alive = await call(living_sessions, users)
-            for guest, session in sessions.items():
-                self._check_session(guest, session, alive.get(session.key))
+            alive = await call(find_valid_sessions, users)
+            for connection, session in sessions.items():
+                self._check_session(connection, session, alive.get(session.key))
 
-    async def _check_rules(self, known: Rules) -> None:
-        for number, (guest, shown) in enumerate(tuple(self._guests.items()), start=1):
+    async def _check_rules(self, known: AccessRules) -> None:
+        for number, (connection, credentials) in enumerate(tuple(self._connections.items()), start=1):
             try:
-                _check(shown, known)
+                _check(credentials, known)
             except ScalableError as error:
-                self._turn_out(guest, error)
-            if number % GUESTS_PER_TURN == 0:
+                self._evict(connection, error)
+            if number % CHECKS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-    def _check_session(self, guest: Guest, session: Session, state: SessionState | None) -> None:
-        shown = self._guests.get(guest)
-        if shown is None:
+    def _check_session(self, connection: Connection, session: Session, state: SessionState | None) -> None:
+        credentials = self._connections.get(connection)
+        if credentials is None:
             return
         if state is None or state.auth_hash != session.auth_hash:
-            self._turn_out(guest, Unauthenticated(problem="the login has ended"))
-        elif (state.role, state.superuser) != (shown.subject.role, shown.subject.superuser):
-            self._turn_out(guest, Unauthenticated(problem="the user's name or standing has changed"))
+            self._evict(connection, Unauthenticated(problem="the login session has ended"))
+        elif (state.role, state.superuser) != (credentials.subject.role, credentials.subject.superuser):
+            self._evict(
+                connection, Unauthenticated(problem="the user's name or superuser status has changed")
+            )
 
-    def _turn_out(self, guest: Guest, error: ScalableError) -> None:
-        logger.info("A socket is closed: %s", error.reason)
-        guest.evict(error)
-
-
-def _check(shown: Pass, known: Rules) -> None:
-    authorization.check_revoked(subject=shown.subject, known=known)
-    authorization.require(subject=shown.subject, right=shown.right, scope=shown.scope, known=known)
+    def _evict(self, connection: Connection, error: ScalableError) -> None:
+        logger.info("Evicting a WebSocket client: %s", error.reason)
+        connection.evict(error)
 
 
-def _check_room(taken: int, limit: int) -> None:
-    if taken >= limit:
+def _check(credentials: Credentials, known: AccessRules) -> None:
+    authorization.check_revoked(subject=credentials.subject, known=known)
+    authorization.require(
+        subject=credentials.subject, permission=credentials.permission, scope=credentials.scope, known=known
+    )
+
+
+def _check_limit(count: int, limit: int) -> None:
+    if count >= limit:
         raise TooManyRequests(limit=limit, retry_after_seconds=RETRY_AFTER_SECONDS)
 
 

@@ -1,4 +1,4 @@
-"""Runs synchronous services for the event loop: threads of our own, each with its connection."""
+"""Run synchronous services from the event loop on a thread pool."""
 
 import asyncio
 import threading
@@ -21,14 +21,14 @@ RETRY_AFTER_SECONDS = 1.0
 
 
 class Call(Protocol):
-    """Runs a synchronous service beside the event loop and gives its result."""
+    """The signature of `ServiceExecutor.call`."""
 
     def __call__(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]:
-        """Run the function; raises what it raises, or TooManyRequests."""
+        """Run `function` on a worker thread."""
 
 
 class ServiceExecutor:
-    """A bounded pool of threads with open connections; one that failed is dropped and opened anew."""
+    """A bounded thread pool. Each thread keeps its database connection and reconnects after an error."""
 
     def __init__(self, *, threads: int) -> None:
         self._pool = ThreadPoolExecutor(max_workers=threads, thread_name_prefix="service")
@@ -39,11 +39,11 @@ class ServiceExecutor:
 
     @property
     def unfinished(self) -> int:
-        """Count the calls that run or wait."""
+        """The number of running and queued calls."""
         return self._unfinished
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run the function on a thread and give its result; raises what it raises, or TooManyRequests."""
+        """Run `function` on a worker thread. Raises TooManyRequests if the queue is full."""
         if self._unfinished >= self._limit:
             raise TooManyRequests(limit=self._limit, retry_after_seconds=RETRY_AFTER_SECONDS)
         self._unfinished += 1
@@ -55,7 +55,7 @@ class ServiceExecutor:
             self._unfinished -= 1
 
     def close(self) -> None:
-        """Wait for the calls under way and close the connections; blocks."""
+        """Block until the running calls finish, then close the database connections."""
         self._pool.shutdown(wait=True, cancel_futures=True)
         for connection in self._opened:
             connection.inc_thread_sharing()
@@ -67,9 +67,9 @@ class ServiceExecutor:
             return call()
         finally:
             for connection in connections.all(initialized_only=True):
-                self._keep(connection)
+                self._track(connection)
 
-    def _keep(self, connection: BaseDatabaseWrapper) -> None:
+    def _track(self, connection: BaseDatabaseWrapper) -> None:
         if connection.errors_occurred:
             drop(connection)
         if connection not in self._opened:
@@ -78,7 +78,7 @@ class ServiceExecutor:
 
 
 def drop(connection: BaseDatabaseWrapper) -> None:
-    """Close a connection for good, also to a pool: it may lead to a read-only server."""
+    """Close a connection so that no pool reuses it. After a failover it may point to a read-only server."""
     if connection.connection is not None:
         connection.connection.close()
     connection.close()

@@ -1,4 +1,4 @@
-"""Answers of a topic's leader, given by another node: only the leader remembers who is connected."""
+"""Forward REST reads to a topic's leader, the only node that knows which consumers are connected."""
 
 import logging
 import ssl
@@ -17,36 +17,36 @@ logger = logging.getLogger(__name__)
 
 FORWARDED_HEADER = "X-Scalable-Forwarded"
 TIMEOUT_SECONDS = 2.0
-_PASSED_ON = ("Authorization", "Cookie")
+_CREDENTIAL_HEADERS = ("Authorization", "Cookie")
 
 
-def answer_of_leader(request: Request, url: str | None) -> Response | None:
-    """Ask the leader the same, as the same subject; None when this node is to answer by itself.
+def forward_to_leader(request: Request, url: str | None) -> Response | None:
+    """Repeat a GET request on the leader with the caller's credentials.
 
-    It is when it leads the topic or nobody does, and when the leader does not answer in good time. What was
-    forwarded once is not forwarded again.
+    Return None if this node should respond itself: it is the leader, there is no leader, the request was
+    already forwarded, or the leader failed to respond.
     """
     if url in {None, node.url} or FORWARDED_HEADER in request.headers:
         return None
-    headers = {name: request.headers[name] for name in _PASSED_ON if name in request.headers}
+    headers = {name: request.headers[name] for name in _CREDENTIAL_HEADERS if name in request.headers}
     try:
-        answer = httpx.get(
+        response = httpx.get(
             f"{url}{request.get_full_path()}",
             headers={**headers, FORWARDED_HEADER: "1"},
             timeout=TIMEOUT_SECONDS,
             trust_env=False,
             verify=_tls() if str(url).startswith("https:") else True,
         )
-        body: Any = answer.json()
+        body: Any = response.json()
     except (httpx.HTTPError, ValueError) as error:
-        logger.info("The leader at %s does not answer: %s", url, error)
+        logger.info("Could not forward the request to the leader at %s: %s", url, error)
         return None
-    return Response(body) if answer.is_success else None
+    return Response(body) if response.is_success else None
 
 
 @cache
 def _tls() -> ssl.SSLContext:
-    """How this node meets others: it shows them its own certificate, where it has one."""
+    """Build the TLS context for calls to other nodes, with this node's certificate if it has one."""
     return client_context(
         ca_file=settings.SCALABLE_TLS_CA,
         cert_file=settings.SCALABLE_TLS_CERT,

@@ -1,8 +1,7 @@
-"""What a node tells Prometheus: of itself, and of the installation what every node tells alike.
+"""Prometheus metrics for this node and for the cluster.
 
-What every node tells Prometheus of the installation: the same everywhere, so that `max` goes over nodes.
-
-Figures of single topics are those of the busiest ones; all are read at most every few seconds.
+Every node reports the same cluster metrics, so aggregate them with `max`. Per-topic metrics cover only the
+busiest topics.
 """
 
 from __future__ import annotations
@@ -30,62 +29,86 @@ from prometheus_client.registry import Collector
 from scalable.node import pubsub
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
-from scalable.services.stats.cluster import Figures, SubscriptionFigures, TopicFigures, Totals, figures
+from scalable.services.stats.cluster import (
+    ClusterMetrics,
+    SubscriptionMetrics,
+    TopicMetrics,
+    Totals,
+    read_metrics,
+)
 
 logger = logging.getLogger(__name__)
 
-COUNTED = {
-    "auto_splits": ("pulsar_scalable_topic_auto_splits", "Splits that the autoscaler began."),
-    "auto_merges": ("pulsar_scalable_topic_auto_merges", "Merges that the autoscaler began."),
+TOPIC_COUNTERS = {
+    "auto_splits": ("pulsar_scalable_topic_auto_splits", "Splits started by the autoscaler."),
+    "auto_merges": ("pulsar_scalable_topic_auto_merges", "Merges started by the autoscaler."),
     "splits_capped": (
         "pulsar_scalable_topic_split_suppressed_max_segments",
-        "Evaluations in which maxSegments held a split back.",
+        "Evaluations in which maxSegments prevented a split.",
     ),
     "merges_capped": (
         "pulsar_scalable_topic_merge_suppressed_max_depth",
-        "Evaluations in which maxDagDepth held a merge back.",
+        "Evaluations in which maxDagDepth prevented a merge.",
     ),
-    "auto_rebuckets": ("scalable_topic_auto_rebuckets", "Rebuckets that the autoscaler began."),
-    "flaps": ("scalable_topic_flaps", "Splits undone by a merge within a while, and the reverse."),
+    "auto_rebuckets": ("scalable_topic_auto_rebuckets", "Rebuckets started by the autoscaler."),
+    "flaps": ("scalable_topic_flaps", "Splits and merges that were reversed soon afterwards."),
 }
 RATES = {
-    "msg_rate_in": "Messages in a second",
-    "bytes_rate_in": "Bytes in a second",
-    "msg_rate_out": "Messages out a second",
-    "bytes_rate_out": "Bytes out a second",
+    "msg_rate_in": "Messages per second written to",
+    "bytes_rate_in": "Bytes per second written to",
+    "msg_rate_out": "Messages per second delivered from",
+    "bytes_rate_out": "Bytes per second delivered from",
 }
 GAUGES = {
     "topics": ("scalable_topics", "Topics."),
-    "active_segments": ("scalable_segments_active", "Segments that take writes."),
-    "sealed_segments": ("scalable_segments_sealed", "Segments that were sealed and are kept."),
+    "active_segments": ("scalable_segments_active", "Active segments."),
+    "sealed_segments": ("scalable_segments_sealed", "Retained sealed segments."),
     "consumers": ("scalable_consumers", "Registered consumers."),
-    "assignments": ("scalable_assignments", "Segments and entry buckets that a consumer owns."),
+    "assignments": ("scalable_assignments", "Assigned segments and entry buckets."),
     "oldest_operation_seconds": (
         "scalable_operation_oldest_unfinished_seconds",
-        "For how long the oldest unfinished operation has been under way.",
+        "Age of the oldest unfinished operation.",
     ),
     "watermark_age_seconds": (
         "scalable_load_watermark_age_seconds",
-        "How far the load pipeline lags behind.",
+        "Lag of the load pipeline.",
     ),
-    "overdue_seconds": ("scalable_autoscale_overdue_seconds", "For how long a topic has been due."),
+    "overdue_seconds": ("scalable_autoscale_overdue_seconds", "Delay of the most overdue evaluation."),
     "load_unknown_topics": ("scalable_autoscale_topics_load_unknown", "Topics whose load is unknown."),
     "failing_topics": ("scalable_autoscale_topics_failing", "Topics whose last evaluation failed."),
 }
 COUNTERS = {
     "seals": ("scalable_segment_seals", "Segments that were sealed."),
-    "assignment_changes": ("scalable_assignment_changes", "Changes of owners."),
-    "failovers": ("scalable_leader_failovers", "Topics that another node took to lead."),
-    "flaps": ("scalable_autoscale_flaps", "Flaps of all topics (docs/reference/metrics.md)."),
+    "assignment_changes": ("scalable_assignment_changes", "Assignment changes."),
+    "failovers": ("scalable_leader_failovers", "Topic leader failovers."),
+    "flaps": ("scalable_autoscale_flaps", "Quickly reversed splits and merges, across all topics."),
 }
 CAPPED = {
-    "is_split_capped": ("scalable_topic_split_capped", "1 while maxSegments holds a split back."),
-    "is_merge_capped": ("scalable_topic_merge_capped", "1 while maxDagDepth holds a merge back."),
+    "is_split_capped": ("scalable_topic_split_capped", "1 while maxSegments prevents a split."),
+    "is_merge_capped": ("scalable_topic_merge_capped", "1 while maxDagDepth prevents a merge."),
 }
+
+REGISTRY = CollectorRegistry()
+BUCKETS_SECONDS = (0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
+
+REQUESTS = Counter(
+    "scalable_http_requests", "Completed HTTP requests.", ["method", "route", "status"], registry=REGISTRY
+)
+REQUEST_SECONDS = Histogram(
+    "scalable_http_request_seconds",
+    "HTTP request duration.",
+    ["method", "route"],
+    buckets=BUCKETS_SECONDS,
+    registry=REGISTRY,
+)
+SOCKETS = Gauge("scalable_sockets", "Open WebSockets.", ["socket"], registry=REGISTRY)
+SOCKET_CLOSES = Counter(
+    "scalable_socket_closes", "Closed WebSockets, by close code.", ["socket", "code"], registry=REGISTRY
+)
 
 
 class ClusterCollector(Collector):
-    """Reads the installation's figures when it is asked for, and not again for a while."""
+    """Reads the cluster metrics from the database on a scrape and caches them."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -93,37 +116,37 @@ class ClusterCollector(Collector):
         self._metrics: list[Metric] = []
 
     def collect(self) -> Iterator[Metric]:
-        """Give the figures; without the database, the others of this node are still told."""
+        """Yield the cluster metrics, or nothing if the database is unavailable."""
         with self._lock:
             if monotonic() - self._read_at >= settings.SCALABLE_METRICS_CACHE_SECONDS:
                 self._read()
             yield from self._metrics
 
     def describe(self) -> Iterator[Metric]:
-        """Name nothing beforehand: registering reads no table."""
+        """Return nothing, so that registering the collector does not query the database."""
         return iter(())
 
     def _read(self) -> None:
         try:
-            self._metrics = [*_metrics(figures())]
+            self._metrics = [*_metrics(read_metrics())]
         except DatabaseError:
-            logger.warning("The installation's figures cannot be read", exc_info=True)
+            logger.warning("Could not read the cluster metrics", exc_info=True)
             self._metrics = []
         self._read_at = monotonic()
 
 
-def _metrics(found: Figures) -> Iterator[Metric]:
-    yield from _totals(found.totals)
+def _metrics(stats: ClusterMetrics) -> Iterator[Metric]:
+    yield from _totals(stats.totals)
     for attribute, (name, text) in COUNTERS.items():
-        yield CounterMetricFamily(name, text, value=getattr(found.counted, attribute))
-    yield from _of_operations(found)
-    yield from _of_topics(found)
-    yield from _of_segments(found)
-    yield from _of_subscriptions(found)
+        yield CounterMetricFamily(name, text, value=getattr(stats.counted, attribute))
+    yield from _operation_metrics(stats)
+    yield from _topic_metrics(stats)
+    yield from _segment_metrics(stats)
+    yield from _subscription_metrics(stats)
 
 
 def _totals(totals: Totals) -> Iterator[Metric]:
-    if settings.SCALABLE_READ_ONLY:  # nobody evaluates then, and nobody should
+    if settings.SCALABLE_READ_ONLY:  # The autoscaler does not run in read-only mode.
         totals = replace(totals, overdue_seconds=None)
     for attribute, (name, text) in GAUGES.items():
         value = getattr(totals, attribute)
@@ -134,28 +157,30 @@ def _totals(totals: Totals) -> Iterator[Metric]:
     )
 
 
-def _of_operations(found: Figures) -> Iterator[Metric]:
+def _operation_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     ended = CounterMetricFamily(
-        "scalable_operations", "Operations that ended, by outcome.", labels=["kind", "outcome"]
+        "scalable_operations", "Finished operations, by outcome.", labels=["kind", "outcome"]
     )
-    for labels, count in found.counted.operations.items():
+    for labels, count in stats.counted.operations.items():
         ended.add_metric(labels, count)
     running = GaugeMetricFamily("scalable_operations_running", "Unfinished operations.", labels=["kind"])
-    for kind, count in found.running_operations.items():
+    for kind, count in stats.running_operations.items():
         running.add_metric([kind], count)
     yield from (ended, running)
 
 
-def _of_topics(found: Figures) -> Iterator[Metric]:
+def _topic_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     active = GaugeMetricFamily(
         "pulsar_scalable_topic_active_segments", "Active segments of a topic.", labels=["topic"]
     )
     age = GaugeMetricFamily(
-        "scalable_topic_evaluation_age_seconds", "Since a topic was last evaluated.", labels=["topic"]
+        "scalable_topic_evaluation_age_seconds", "Time since the topic's last evaluation.", labels=["topic"]
     )
-    counted = {key: CounterMetricFamily(*what, labels=["topic"]) for key, what in COUNTED.items()}
-    capped = {key: GaugeMetricFamily(*what, labels=["topic"]) for key, what in CAPPED.items()}
-    for topic in found.topics:
+    counted = {
+        key: CounterMetricFamily(*definition, labels=["topic"]) for key, definition in TOPIC_COUNTERS.items()
+    }
+    capped = {key: GaugeMetricFamily(*definition, labels=["topic"]) for key, definition in CAPPED.items()}
+    for topic in stats.topics:
         active.add_metric([topic.name], topic.active_segments)
         if topic.evaluated_seconds_ago is not None:
             age.add_metric([topic.name], topic.evaluated_seconds_ago)
@@ -166,63 +191,47 @@ def _of_topics(found: Figures) -> Iterator[Metric]:
     yield from (active, age, *counted.values(), *capped.values())
 
 
-def _of_segments(found: Figures) -> Iterator[Metric]:
+def _segment_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     families = [
         GaugeMetricFamily(
-            f"scalable_segment_{name}", f"{text} of an active segment.", labels=["topic", "segment"]
+            f"scalable_segment_{name}", f"{text} an active segment.", labels=["topic", "segment"]
         )
         for name, text in RATES.items()
     ]
-    for topic in found.topics:
+    for topic in stats.topics:
         for segment_id, rates in topic.rates.items():
             for family, rate in zip(families, rates, strict=True):
                 family.add_metric([topic.name, str(segment_id)], rate)
     yield from families
 
 
-def _of_subscriptions(found: Figures) -> Iterator[Metric]:
+def _subscription_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     labels = ["topic", "subscription", "type"]
     consumers = GaugeMetricFamily("scalable_subscription_consumers", "Registered consumers.", labels=labels)
     assignable = GaugeMetricFamily(
         "scalable_subscription_assignable_segments", "Segments that can be read now.", labels=labels
     )
     backlog = GaugeMetricFamily(
-        "scalable_subscription_backlog_messages", "Messages that wait for a subscription.", labels=labels
+        "scalable_subscription_backlog_messages", "Messages in the subscription's backlog.", labels=labels
     )
-    for topic in found.topics:
-        for values, each in _labelled(topic):
-            consumers.add_metric(values, each.consumers)
-            assignable.add_metric(values, each.assignable_segments)
-            if each.backlog_messages is not None:
-                backlog.add_metric(values, each.backlog_messages)
+    for topic in stats.topics:
+        for values, subscription in _labelled(topic):
+            consumers.add_metric(values, subscription.consumers)
+            assignable.add_metric(values, subscription.assignable_segments)
+            if subscription.backlog_messages is not None:
+                backlog.add_metric(values, subscription.backlog_messages)
     yield from (consumers, assignable, backlog)
 
 
-def _labelled(topic: TopicFigures) -> Iterator[tuple[list[str], SubscriptionFigures]]:
-    return (([topic.name, each.name, each.type], each) for each in topic.subscriptions)
-
-
-REGISTRY = CollectorRegistry()
-BUCKETS_SECONDS = (0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
-
-REQUESTS = Counter(
-    "scalable_http_requests", "HTTP requests answered.", ["method", "door", "status"], registry=REGISTRY
-)
-REQUEST_SECONDS = Histogram(
-    "scalable_http_request_seconds",
-    "Time to answer an HTTP request.",
-    ["method", "door"],
-    buckets=BUCKETS_SECONDS,
-    registry=REGISTRY,
-)
-SOCKETS = Gauge("scalable_sockets", "WebSockets that are open.", ["socket"], registry=REGISTRY)
-SOCKET_CLOSES = Counter(
-    "scalable_socket_closes", "WebSockets that ended, by close code.", ["socket", "code"], registry=REGISTRY
-)
+def _labelled(topic: TopicMetrics) -> Iterator[tuple[list[str], SubscriptionMetrics]]:
+    return (
+        ([topic.name, subscription.name, subscription.type], subscription)
+        for subscription in topic.subscriptions
+    )
 
 
 class NodeCollector(Collector):
-    """Reads the node's own state when it is asked for."""
+    """Reports the state and traffic of this node."""
 
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
@@ -237,15 +246,21 @@ class NodeCollector(Collector):
 
 
 def _gauges() -> Iterator[Metric]:
-    yield GaugeMetricFamily("scalable_node_ready", "1 when the node can work.", value=node.trouble is None)
-    heard = pubsub.hearing.trouble is None
-    yield GaugeMetricFamily("scalable_pubsub_connected", "1 while notices of others arrive.", value=heard)
     yield GaugeMetricFamily(
-        "scalable_node_heartbeat_age_seconds", "Since the last heartbeat.", value=node.heartbeat_age_seconds
+        "scalable_node_ready", "1 while the node is ready.", value=node.not_ready_reason is None
+    )
+    connected = pubsub.status.error is None
+    yield GaugeMetricFamily(
+        "scalable_pubsub_connected", "1 while subscribed to notifications.", value=connected
+    )
+    yield GaugeMetricFamily(
+        "scalable_node_heartbeat_age_seconds",
+        "Time since the last heartbeat.",
+        value=node.heartbeat_age_seconds,
     )
     yield GaugeMetricFamily("scalable_node_led_topics", "Topics led by this node.", value=node.leader.led)
     yield GaugeMetricFamily(
-        "scalable_executor_pending_calls", "Calls of services that run or wait.", value=node.unfinished_calls
+        "scalable_executor_pending_calls", "Running and queued service calls.", value=node.pending_calls
     )
 
 
@@ -256,5 +271,5 @@ PlatformCollector(registry=REGISTRY)
 
 
 def exposition() -> bytes:
-    """Give all metrics in Prometheus' text format."""
+    """Render all metrics in the Prometheus text format."""
     return generate_latest(REGISTRY)

@@ -1,7 +1,7 @@
-"""Wakes whoever waits for rows to change, inside one process: keys fire, waiters read the rows again.
+"""Wake the tasks and threads of this process that are waiting for a database change.
 
-A key names a thing (`topic:5`, `segment:5:3`); that it fired says "read again", never what changed. Fired
-keys are coalesced in sets, so nothing here grows with the number of events.
+A key such as `topic:5` or `segment:5:3` identifies a resource. Firing it carries no data: the waiter
+rereads the database. Repeated notifications are merged, so memory does not grow with the event rate.
 """
 
 import asyncio
@@ -15,105 +15,107 @@ from typing import TypeVar
 T = TypeVar("T")
 
 RECHECK_SECONDS = 1.0
-"""How long a blocking waiter trusts silence; a lost hint costs at most this."""
+"""The polling interval of a blocking waiter, which bounds the delay from a lost notification."""
 
 
 def topic_key(incarnation: int) -> str:
-    """The layout, the leader or anything else that every watcher of a topic sees."""
+    """Fires when a topic changes or is deleted. Watch feeds use `topology_key` instead."""
     return f"topic:{incarnation}"
 
 
+def topology_key(incarnation: int) -> str:
+    """Fires when anything that a topic's watchers see changes."""
+    return f"topology:{incarnation}"
+
+
 def activity_key(incarnation: int) -> str:
-    """The operations of a topic, which only detailed watchers see."""
+    """Fires when any operation on a topic changes."""
     return f"activity:{incarnation}"
 
 
 def segment_key(incarnation: int, segment_id: int) -> str:
-    """The messages of a segment, and its end."""
+    """Fires when a segment is appended to or sealed."""
     return f"segment:{incarnation}:{segment_id}"
 
 
 def subscription_key(subscription_id: int) -> str:
-    """The assignment of a subscription, and the acknowledgements that may drain a sealed segment."""
+    """Fires when a subscription's assignment changes or a sealed segment may have drained."""
     return f"subscription:{subscription_id}"
 
 
 def queue_key(subscription_id: int, segment_id: int) -> str:
-    """What the consumers of a QUEUE subscription may claim in a segment, beside what is appended."""
+    """Fires when a queue's claimable messages change other than by an append."""
     return f"queue:{subscription_id}:{segment_id}"
 
 
 def operation_key(operation_id: str) -> str:
-    """The phase and outcome of an operation."""
+    """Fires when an operation changes phase or finishes."""
     return f"operation:{operation_id}"
 
 
 def namespace_key(tenant: str, namespace: str) -> str:
-    """The topics of a namespace."""
+    """Fires when the topics of a namespace change."""
     return f"namespace:{tenant}/{namespace}"
 
 
 def policy_key(tenant: str, namespace: str) -> str:
-    """The auto-scale policy of a namespace."""
+    """Fires when a namespace's autoscale policy changes."""
     return f"policy:{tenant}/{namespace}"
 
 
 def access_key() -> str:
-    """Who may do what."""
+    """Fires when permissions or tokens change."""
     return "access"
 
 
 class Watch:
-    """One waiter's keys and which of them fired; made by `Notifier.watch`, used on the event loop."""
+    """A task's subscription to a set of keys. Create it with `Notifier.watch`."""
 
-    def __init__(self, hub: "Notifier", keys: Iterable[str]) -> None:
-        self._hub = hub
+    def __init__(self, notifier: "Notifier", keys: Iterable[str]) -> None:
+        self._notifier = notifier
         self._keys = set(keys)
         self._fired: set[str] = set()
         self._event = asyncio.Event()
 
     def __enter__(self) -> "Watch":
-        self._hub.bind(asyncio.get_running_loop())
+        self._notifier.bind(asyncio.get_running_loop())
         for key in self._keys:
-            self._hub.join(key, self)
+            self._notifier.subscribe(key, self)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for key in self._keys:
-            self._hub.part(key, self)
+            self._notifier.unsubscribe(key, self)
         self._keys.clear()
 
     @property
     def keys(self) -> frozenset[str]:
-        """The keys watched now."""
         return frozenset(self._keys)
 
     def add(self, key: str) -> None:
-        """Watch one more key."""
         if key not in self._keys:
             self._keys.add(key)
-            self._hub.join(key, self)
+            self._notifier.subscribe(key, self)
 
     def discard(self, key: str) -> None:
-        """Watch a key no longer, and forget that it fired."""
+        """Stop watching a key and drop its pending notification."""
         if key in self._keys:
             self._keys.discard(key)
             self._fired.discard(key)
-            self._hub.part(key, self)
+            self._notifier.unsubscribe(key, self)
 
-    def forget(self) -> None:
-        """Forget what fired up to now, because the rows are about to be read."""
+    def clear(self) -> None:
+        """Drop pending notifications. Call this just before reading the database."""
         self._fired.clear()
 
     def notify(self, key: str) -> None:
-        """Note that the key fired and wake the waiter."""
         self._fired.add(key)
         self._event.set()
 
     async def wait(self, timeout_seconds: float | None = None) -> frozenset[str]:
-        """The keys that fired since the last call, as soon as there is one; none after the time-out."""
+        """Wait for and return the keys fired since the last call. Return an empty set on timeout."""
         if not self._fired:
             self._event.clear()
             try:
@@ -127,7 +129,7 @@ class Watch:
 
 
 class Notifier:
-    """The waiters of one process, by key."""
+    """Routes notifications to the waiters of this process."""
 
     def __init__(self) -> None:
         self._watches: dict[str, set[Watch]] = {}
@@ -138,15 +140,15 @@ class Notifier:
 
     @property
     def is_watched(self) -> bool:
-        """True while anybody waits for anything."""
+        """Whether there are any waiters or undelivered notifications."""
         return bool(self._watches or self._blocked or self._pending)
 
     def watch(self, *keys: str) -> Watch:
-        """A waiter for these keys, a context manager on the event loop; enter it before reading the rows."""
+        """Return a context manager that watches these keys. Enter it before reading the database."""
         return Watch(self, keys)
 
     def fire(self, *keys: str) -> None:
-        """Wake the waiters of these keys; on the event loop only."""
+        """Wake the waiters of these keys. Must be called on the event loop."""
         self._wake_blocked(keys)
         self._notify(keys)
 
@@ -155,22 +157,23 @@ class Notifier:
         self._wake_blocked(keys)
         with self._lock:
             loop, idle = self._loop, not self._pending
-            # A key without a waiter need not be kept: who comes later reads the rows after coming.
+            # Unwatched keys can be dropped, because a new waiter reads the database after it subscribes.
             self._pending.update(key for key in keys if key in self._watches)
             call = idle and bool(self._pending)
         if loop is not None and call:
             self._call_soon(loop)
 
     def resync(self) -> None:
-        """Wake everybody, because hints may have been lost; on the event loop only."""
+        """Wake all waiters after notifications may have been lost. Must be called on the event loop."""
         self.fire(*self._watches, *self._blocked)
 
     def wait_blocking(
         self, key: str, *, timeout_seconds: float, predicate: Callable[[], T | None]
     ) -> T | None:
-        """Ask the predicate now, at each firing of the key and every second, until it gives a value.
+        """Block until `predicate` returns a value and return it, or return None on timeout.
 
-        For threads; None when time is up. The predicate must hold no database connection when it returns.
+        The predicate runs immediately, on each notification and once a second. It must release its
+        database connection before it returns.
         """
         deadline = time.monotonic() + timeout_seconds
         with self._blocking(key) as event:
@@ -183,17 +186,15 @@ class Notifier:
         return value
 
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Deliver what threads fire on this loop from now on."""
+        """Set the event loop that receives notifications from other threads."""
         with self._lock:
             if loop is not self._loop:
                 self._loop, self._pending = loop, set()
 
-    def join(self, key: str, watch: Watch) -> None:
-        """Add a waiter of a key; called by `Watch`."""
+    def subscribe(self, key: str, watch: Watch) -> None:
         self._watches.setdefault(key, set()).add(watch)
 
-    def part(self, key: str, watch: Watch) -> None:
-        """Remove a waiter of a key; called by `Watch`."""
+    def unsubscribe(self, key: str, watch: Watch) -> None:
         waiters = self._watches.get(key)
         if waiters is not None:
             waiters.discard(watch)
@@ -208,7 +209,7 @@ class Notifier:
     def _call_soon(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             loop.call_soon_threadsafe(self._drain)
-        except RuntimeError:  # the loop closed, and its waiters with it
+        except RuntimeError:  # The loop is closed, so it has no waiters.
             with self._lock:
                 self._pending.clear()
 

@@ -1,12 +1,14 @@
-"""Carries notices between processes: what one process commits wakes the waiters of all, over Redis pub/sub.
+"""Notify all nodes of committed changes.
 
-A message holds hub keys only, never data, so it may be lost: whoever waits also reads again at a slow pace.
-The publishing thread coalesces what is committed while a message is under way, and never makes a writer wait.
+Notifications for the topic and namespace watches use the Channels layer. The rest, including those for
+produce and consume, use Redis pub/sub directly. Messages contain only notifier keys. Losing one causes a
+delay but no data loss, because every waiter also polls the database.
 """
 
 import asyncio
 import logging
 import uuid
+from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -14,6 +16,7 @@ from typing import Any
 import msgspec
 import redis
 import redis.asyncio
+import uvloop
 from django.conf import settings
 from redis.backoff import NoBackoff
 from redis.retry import Retry
@@ -30,8 +33,10 @@ from scalable.node.notifier import (
     segment_key,
     subscription_key,
     topic_key,
+    topology_key,
 )
-from scalable.utils.background_sender import Sender
+from scalable.node.watch import layer
+from scalable.utils.background_sender import BackgroundSender
 
 logger = logging.getLogger(__name__)
 
@@ -43,21 +48,19 @@ RETRY_SECONDS_MAX = 5.0
 
 
 def channel() -> str:
-    """The pub/sub channel of this installation."""
-    return f"{settings.SCALABLE_REDIS_PREFIX}notices"
+    """Return the name of the direct Redis channel."""
+    return f"{settings.SCALABLE_REDIS_PREFIX}events"
 
 
-def keys_of(notice: events.Event) -> tuple[str, ...]:
-    """The hub keys that a notice fires."""
-    match notice:
+def direct_keys(event: events.Event) -> tuple[str, ...]:
+    """Return the notifier keys that an event sends over the direct channel."""
+    match event:
         case events.TopicChanged(incarnation=incarnation) | events.TopicDeleted(incarnation=incarnation):
             return (topic_key(incarnation),)
-        case events.NamespaceChanged(tenant=tenant, namespace=namespace):
-            return (namespace_key(tenant, namespace),)
         case events.NamespacePolicyChanged(tenant=tenant, namespace=namespace):
             return (policy_key(tenant, namespace),)
-        case events.OperationChanged(operation_id=operation_id, incarnation=incarnation):
-            return (operation_key(operation_id), activity_key(incarnation))
+        case events.OperationChanged(operation_id=operation_id):
+            return (operation_key(operation_id),)
         case (
             events.SegmentAppended(incarnation=incarnation, segment_id=segment_id)
             | events.SegmentTerminated(incarnation=incarnation, segment_id=segment_id)
@@ -69,53 +72,85 @@ def keys_of(notice: events.Event) -> tuple[str, ...]:
             return (queue_key(subscription_id, segment_id),)
         case events.AccessChanged():
             return (access_key(),)
-        case _:  # a request for a worker wakes no waiter
+        case _:
             return ()
 
 
-def publish(notice: events.Event) -> None:
-    """Wake the waiters of this process at once and those of the others soon; joined at start-up."""
-    fired = keys_of(notice)
-    if fired:
-        notifier.fire_threadsafe(*fired)
-        if settings.SCALABLE_PUBSUB_ENABLED:
-            _publisher.offer(fired)
+def watch_keys(event: events.Event) -> tuple[str, ...]:
+    """Return the notifier keys that an event sends over the channel layer."""
+    match event:
+        case events.TopicChanged(incarnation=incarnation) | events.TopicDeleted(incarnation=incarnation):
+            return (topology_key(incarnation),)
+        case events.NamespaceChanged(tenant=tenant, namespace=namespace):
+            return (namespace_key(tenant, namespace),)
+        case events.OperationChanged(incarnation=incarnation):
+            return (activity_key(incarnation),)
+        case _:
+            return ()
+
+
+def publish(event: events.Event) -> None:
+    """Notify this process of a committed event immediately, and other processes in the background."""
+    for publisher, keys in ((_layer_publisher, watch_keys(event)), (_publisher, direct_keys(event))):
+        if keys:
+            notifier.fire_threadsafe(*keys)
+            if settings.SCALABLE_PUBSUB_ENABLED:
+                publisher.offer(keys)
 
 
 @dataclass(slots=True)
-class Hearing:
-    """Whether the notices of other processes arrive just now."""
+class Status:
+    """The state of this node's subscriptions. `error` is None while they are connected."""
 
-    trouble: str | None = "not connected yet"
+    error: str | None = "not connected yet"
 
 
-hearing = Hearing()
+status = Status()
 
 
 async def run() -> None:
-    """Follow the other processes' notices for as long as this process serves; reconnects by itself."""
-    delay = RETRY_SECONDS_MIN
+    """Receive notifications from other processes until cancelled, reconnecting with backoff."""
+    delay_seconds = RETRY_SECONDS_MIN
     while True:
-        link = Link()
+        subscriber = Subscriber()
         try:
-            await link.follow()
+            await subscriber.listen()
         except (redis.RedisError, OSError) as error:
-            if link.subscribed:
-                delay = RETRY_SECONDS_MIN
-            hearing.trouble = "not connected"
-            logger.warning("No hints from other processes (%s); again in %.1f s", error, delay)
-        await asyncio.sleep(delay)
-        delay = min(delay * 2, RETRY_SECONDS_MAX)
+            if subscriber.subscribed:
+                delay_seconds = RETRY_SECONDS_MIN
+            logger.warning("Cannot receive notifications (%r). Retrying in %.1f s", error, delay_seconds)
+        finally:
+            status.error = "not connected"
+        await asyncio.sleep(delay_seconds)
+        delay_seconds = min(delay_seconds * 2, RETRY_SECONDS_MAX)
 
 
-class Link:
-    """One connection that listens on the channel."""
+class Subscriber:
+    """One subscription to both the channel layer and the direct channel.
+
+    The layer hides reconnects, and with them lost messages. Both subscriptions therefore restart when either
+    fails, and all waiters reread the database once both are back.
+    """
 
     def __init__(self) -> None:
         self.subscribed = False
+        self._layer_subscribed = asyncio.Event()
         self._unanswered = 0
 
-    async def follow(self) -> None:
+    async def listen(self) -> None:
+        """Receive notifications until either connection fails."""
+        watches = layer.listen(origin=_layer_publisher.origin, subscribed=self._layer_subscribed)
+        tasks = [asyncio.create_task(watches), asyncio.create_task(self._listen_directly())]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _listen_directly(self) -> None:
+        await self._layer_subscribed.wait()
         client = redis.asyncio.Redis.from_url(
             settings.SCALABLE_REDIS_URL, socket_connect_timeout=PUBLISH_TIMEOUT_SECONDS
         )
@@ -126,67 +161,97 @@ class Link:
                 if message is None:
                     await self._probe(subscriber)
                 else:
-                    self._take(message)
+                    self._handle(message)
 
     async def _probe(self, subscriber: Any) -> None:
-        # A link that was cut without a word looks like silence.
+        # Only a ping distinguishes a dead connection from an idle one.
         if self._unanswered:
-            raise redis.ConnectionError("the link is silent")
+            raise redis.ConnectionError("Redis did not respond to a ping")
         self._unanswered += 1
         await subscriber.ping()
 
-    def _take(self, message: dict[str, Any]) -> None:
+    def _handle(self, message: dict[str, Any]) -> None:
         self._unanswered = 0
         if message["type"] == "subscribe":
             self.subscribed = True
-            hearing.trouble = None
+            status.error = None
             notifier.resync()
         elif message["type"] == "message":
             notifier.fire(*_foreign_keys(message["data"]))
 
 
 class Message(msgspec.Struct):
-    """What travels: who published, and which keys fired."""
+    """A message on the direct channel. `origin` identifies the publishing process."""
 
     origin: str
     keys: list[str]
 
 
 def _foreign_keys(data: bytes) -> list[str]:
-    """The keys of a message, none of our own ones, which fired here already."""
+    """Decode the keys of a message. Skip messages from this process, whose keys have already fired."""
     try:
         message = msgspec.json.decode(data, type=Message)
     except (msgspec.DecodeError, RecursionError):
-        logger.warning("A message on %s cannot be read", channel())
+        logger.warning("Ignoring a malformed message on %s", channel())
         return []
     return [] if message.origin == _publisher.origin else message.keys
 
 
-class Publisher(Sender[str]):
-    """Publishes the keys that fired here."""
+class Publisher(BackgroundSender[str]):
+    """Publishes batches of keys from a background thread, so that a commit never waits for Redis."""
 
     def __init__(self) -> None:
-        super().__init__("notices", most=PENDING_KEYS_MAX, goodbye_seconds=PUBLISH_TIMEOUT_SECONDS)
+        super().__init__(
+            type(self).__name__, max_pending=PENDING_KEYS_MAX, close_timeout_seconds=PUBLISH_TIMEOUT_SECONDS
+        )
 
     def reset(self) -> None:
-        """Begin anew, under another name."""
         super().reset()
         self.origin = uuid.uuid4().hex
-        self._client: redis.Redis | None = None
         self._failing = False
 
-    def send(self, things: Sequence[str]) -> None:
-        """Publish keys in one message; the first of several failures is logged."""
+    def send(self, items: Sequence[str]) -> None:
+        """Publish the keys in one message. Log only the first of consecutive failures."""
         try:
-            message = Message(self.origin, list(things))
-            self._connected().publish(channel(), msgspec.json.encode(message))
+            self._publish(items)
             self._failing = False
         except (redis.RedisError, OSError) as error:
             if not self._failing:
-                logger.warning(
-                    "Hints do not leave this process (%s); watchers notice at their slow pace", error
-                )
+                logger.warning("Cannot publish notifications (%r). Other nodes fall back to polling", error)
             self._failing = True
+
+    @abstractmethod
+    def _publish(self, keys: Sequence[str]) -> None: ...
+
+
+class LayerPublisher(Publisher):
+    """Publishes to the channel layer. It keeps one event loop, because the layer connects once per loop."""
+
+    def reset(self) -> None:
+        super().reset()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def close(self) -> None:
+        super().close()
+        if self._loop is not None and not self._loop.is_running():
+            self._loop.close()
+
+    def _publish(self, keys: Sequence[str]) -> None:
+        if self._loop is None:
+            # asyncio's own loop resolves host names in a thread pool, which is unavailable at process exit.
+            self._loop = uvloop.new_event_loop()
+        self._loop.run_until_complete(layer.send(keys, origin=self.origin))
+
+
+class DirectPublisher(Publisher):
+    """Publishes to the direct Redis channel."""
+
+    def reset(self) -> None:
+        super().reset()
+        self._client: redis.Redis | None = None
+
+    def _publish(self, keys: Sequence[str]) -> None:
+        self._connected().publish(channel(), msgspec.json.encode(Message(self.origin, list(keys))))
 
     def _connected(self) -> redis.Redis:
         if self._client is None:
@@ -199,5 +264,7 @@ class Publisher(Sender[str]):
         return self._client
 
 
-_publisher = Publisher()
-_publisher.at_home()
+_publisher = DirectPublisher()
+_publisher.register_process_hooks()
+_layer_publisher = LayerPublisher()
+_layer_publisher.register_process_hooks()

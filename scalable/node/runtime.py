@@ -1,4 +1,4 @@
-"""This web process as a node: its identity, threads for services, heartbeat and background work."""
+"""The lifecycle of a web node: identity, service executor, heartbeat and background tasks."""
 
 import asyncio
 import logging
@@ -11,14 +11,14 @@ from typing import ParamSpec, TypeVar
 from django.conf import settings
 
 from scalable.node import pubsub
-from scalable.node.coalescing import Crowds
+from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import connection_registry
 from scalable.node.executor import ServiceExecutor
-from scalable.node.leader import LeaderMemory
-from scalable.node.sampling.publisher import SampleFeed
+from scalable.node.leader import SessionTracker
+from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import sampler
 from scalable.services.controller import sessions as controller
-from scalable.services.subscriptions import moves, reconcile
+from scalable.services.subscriptions import reconcile
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -30,127 +30,124 @@ SESSIONS_SECONDS = 1.0
 
 
 class Node:
-    """One per process; an id stands for one life of it, from `start` to `stop`."""
+    """The node of this process. It gets a new id each time it starts."""
 
     def __init__(self) -> None:
         self.id = uuid.uuid4()
-        self.leader = LeaderMemory(call=self.call, clock=time.monotonic)
-        self.crowds = Crowds(self.call)
+        self.leader = SessionTracker(call=self.call, clock=time.monotonic)
+        self.coalesced = CoalescedServices(self.call)
         self._executor: ServiceExecutor | None = None
-        self._feed: SampleFeed | None = None
-        self._settled_up_to = 0
+        self._sample_publisher: SamplePublisher | None = None
+        self._reconciled_up_to = 0
         self._tasks: list[asyncio.Task[None]] = []
-        self._beaten_at = 0.0
-        self._trouble: str | None = "it has not started"
+        self._heartbeat_at = 0.0
+        self._not_ready_reason: str | None = "the node has not started"
 
     @property
     def url(self) -> str:
-        """Where clients reach this node."""
+        """The URL advertised to clients."""
         return str(settings.SCALABLE_NODE_URL)
 
     @property
-    def trouble(self) -> str | None:
-        """Why this node can do no work now, as far as its heartbeat tells; None when it can.
+    def not_ready_reason(self) -> str | None:
+        """The reason why the node is not ready, or None.
 
-        A heartbeat is a write: a database that is gone, that hangs or that has become read-only shows here.
+        The heartbeat is a write, so it detects an unreachable, hung or read-only database.
         """
         late_seconds = self.heartbeat_age_seconds
-        if self._trouble is None and late_seconds > settings.SCALABLE_NODE_TIMEOUT_SECONDS:
-            return f"its last heartbeat was written {late_seconds:.0f} s ago"
-        return self._trouble
+        if self._not_ready_reason is None and late_seconds > settings.SCALABLE_NODE_TIMEOUT_SECONDS:
+            return f"the last heartbeat was written {late_seconds:.0f} s ago"
+        return self._not_ready_reason
 
     @property
     def heartbeat_age_seconds(self) -> float:
-        """Since the last heartbeat that was written, or since the process began."""
-        return time.monotonic() - self._beaten_at
+        return time.monotonic() - self._heartbeat_at
 
     @property
-    def unfinished_calls(self) -> int:
-        """Count the services that run or wait for a thread."""
+    def pending_calls(self) -> int:
+        """The number of running and queued service calls."""
         return self._executor.unfinished if self._executor is not None else 0
 
     async def start(self) -> None:
-        """Write the node's row and begin its work; raises what the database raises."""
-        for said in settings.SCALABLE_IGNORED_NAMES:
-            logger.warning(said)
+        """Register the node in the database and start its background tasks."""
+        for warning in settings.SCALABLE_IGNORED_NAMES:
+            logger.warning(warning)
         self.id = uuid.uuid4()
-        self.leader = LeaderMemory(call=self.call, clock=time.monotonic)
-        self.crowds = Crowds(self.call)
+        self.leader = SessionTracker(call=self.call, clock=time.monotonic)
+        self.coalesced = CoalescedServices(self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
-        await self.call(controller.begin_node, node_id=self.id, url=self.url)
-        self._beaten_at, self._trouble = time.monotonic(), None
-        self._work("notices", pubsub.run)
-        self._work("connection_registry", partial(connection_registry.run, self.call))
-        self._work("heartbeat", self._beat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
+        await self.call(controller.register_node, node_id=self.id, url=self.url)
+        self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
+        self._start_task("pubsub", pubsub.run)
+        self._start_task("connection_registry", partial(connection_registry.run, self.call))
+        self._start_task("heartbeat", self._heartbeat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
         if settings.SCALABLE_TOPICS_ENABLED:
-            self._work_for_topics()
+            self._start_topic_tasks()
 
-    def _work_for_topics(self) -> None:
-        self._work("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
-        self._work("settling", self._settle_some, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS)
-        self._work("torn moves", self._settle_moves, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS)
-        self._feed = SampleFeed(node_id=str(self.id))
-        self._work("sampler", partial(sampler.run, self._feed, self.call))
+    def _start_topic_tasks(self) -> None:
+        self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
+        self._start_task(
+            "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
+        )
+        self._sample_publisher = SamplePublisher(node_id=str(self.id))
+        self._start_task("sampler", partial(sampler.run, self._sample_publisher, self.call))
 
     async def stop(self) -> None:
-        """End the work and remove the node's row, which frees its leaderships at once."""
-        self._trouble = "it is stopping"
+        """Stop the background tasks and deregister the node, which releases its leaderships."""
+        self._not_ready_reason = "the node is stopping"
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
         if self._executor is not None:
-            await self._take_leave(self._executor)
-        self._executor = self._feed = None
+            await self._deregister(self._executor)
+        self._executor = self._sample_publisher = None
 
-    async def _take_leave(self, executor: ServiceExecutor) -> None:
+    async def _deregister(self, executor: ServiceExecutor) -> None:
         try:
-            if self._feed is not None:
-                await sampler.finish(self._feed, executor.call)
+            if self._sample_publisher is not None:
+                await sampler.finish(self._sample_publisher, executor.call)
             await executor.call(controller.remove_node, node_id=self.id)
         except Exception:
-            logger.warning("The node's row stays until its heartbeat is old", exc_info=True)
+            logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
         await asyncio.to_thread(executor.close)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a synchronous service on a thread of the node; raises what it raises, or TooManyRequests."""
+        """Run a synchronous service on the executor. Raises TooManyRequests if its queue is full."""
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         return await self._executor.call(function, *args, **kwargs)
 
-    async def _beat(self) -> None:
-        begun_at = time.monotonic()
+    async def _heartbeat(self) -> None:
+        started_at = time.monotonic()
         try:
             await self.call(controller.heartbeat_node, node_id=self.id, url=self.url)
         except Exception:
-            self._trouble = "its heartbeat cannot be written"
+            self._not_ready_reason = "the heartbeat cannot be written"
             raise
-        self._beaten_at, self._trouble = begun_at, None
+        self._heartbeat_at, self._not_ready_reason = started_at, None
 
     async def _sweep_sessions(self) -> None:
         await self.leader.sweep(node_id=self.id)
         await self.call(reconcile.force_releases)
 
-    async def _settle_moves(self) -> None:
-        await self.call(moves.settle_left_behind)
+    async def _reconcile_next_page(self) -> None:
+        self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)
 
-    async def _settle_some(self) -> None:
-        self._settled_up_to = await self.call(reconcile.sweep, above=self._settled_up_to)
-
-    def _work(
+    def _start_task(
         self, name: str, step: Callable[[], Awaitable[None]], *, every_seconds: float | None = None
     ) -> None:
         self._tasks.append(asyncio.create_task(_forever(name, step, every_seconds), name=name))
 
 
 async def _forever(name: str, step: Callable[[], Awaitable[None]], every_seconds: float | None) -> None:
-    """Repeat a step; one that fails is logged and tried again, for nobody else would notice."""
+    """Run `step` repeatedly, logging any failure."""
     pause_seconds = RESTART_SECONDS if every_seconds is None else every_seconds
     while True:
         try:
             await step()
         except Exception:
-            logger.exception("The node's %s failed and is tried again", name)
+            logger.exception("Background task %s failed and will be retried", name)
         await asyncio.sleep(pause_seconds)
 
 

@@ -1,0 +1,1 @@
+"""Uvicorn protocol classes with limits for slow and abusive clients."""

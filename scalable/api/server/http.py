@@ -1,7 +1,6 @@
-"""HTTP/1.1 as uvicorn speaks it, for whoever sends a whole head and takes answers in time.
+"""Uvicorn's HTTP/1.1 protocol with protection against slow clients. Select it with `--http`.
 
-A node names it by `--http`. The server itself waits for ever for what a connection has begun, and keeps all
-of it.
+Uvicorn alone waits indefinitely for an incomplete request and buffers all of it.
 """
 
 import asyncio
@@ -14,93 +13,91 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 from scalable.api.server.transport import PacedTransport
 from scalable.api.server.websocket import BoundedSocket
 
-LOOSE_BYTES_MAX = 65_536
-"""What may come without a head, or a part of a body, being whole by it: heads and trailers."""
+MAX_HEADER_BYTES = 65_536
+"""The size limit for request headers and trailers."""
 
-LATE_PARTS_MAX = 4_096
-"""So many parts of a body may come behind its answer; whoever was refused may have had them on the way."""
+MAX_LATE_CHUNKS = 4_096
+"""Body chunks tolerated after the response. A rejected client may already have sent them."""
 
 
 class BoundedHttp(HttpToolsProtocol):
-    """Closes a connection that owes the head of a request for too long, or sends one without an end.
+    """Closes connections that send headers too slowly, send oversized headers or stop reading.
 
-    Between two requests it may be idle for the server's own time, too. One that takes nothing of an answer
-    for too long is cut.
+    Between requests, the keep-alive timeout is added to the header timeout.
     """
 
-    _deadline: asyncio.TimerHandle | None = None
-    _taken_until: asyncio.TimerHandle | None = None
-    _answering: RequestResponseCycle | None = None
-    _loose_bytes = 0
-    _late_parts = 0
+    _header_timer: asyncio.TimerHandle | None = None
+    _response_timer: asyncio.TimerHandle | None = None
+    _active_cycle: RequestResponseCycle | None = None
+    _header_bytes = 0
+    _late_chunks = 0
     _paced: PacedTransport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        self._paced = PacedTransport(transport, self.loop, self._take)
+        self._paced = PacedTransport(transport, self.loop, self._parse)
         super().connection_made(cast(asyncio.Transport, self._paced))
-        self._await_head()
+        self._start_header_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._paced.forget()
-        self._stop_waiting()
-        self._stop_pressing()
+        self._paced.release()
+        self._cancel_header_timer()
+        self._cancel_response_timer()
         self.pipeline.clear()
-        if self._answering is not None:  # uvicorn tells the newest request alone, behind which others wait
-            self._answering.disconnected = True
-            self._answering.message_event.set()
+        if self._active_cycle is not None:  # Uvicorn only notifies the last pipelined request.
+            self._active_cycle.disconnected = True
+            self._active_cycle.message_event.set()
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._stop_pressing()
+        self._cancel_response_timer()
         limit_seconds = settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS
-        self._taken_until = self.loop.call_later(limit_seconds, self.transport.abort)
+        self._response_timer = self.loop.call_later(limit_seconds, self.transport.abort)
 
     def resume_writing(self) -> None:
-        self._stop_pressing()
+        self._cancel_response_timer()
         super().resume_writing()
 
     def data_received(self, data: bytes) -> None:
         self._paced.receive(data)
 
-    def _take(self, data: bytes) -> None:
-        self._loose_bytes += len(data)
+    def _parse(self, data: bytes) -> None:
+        self._header_bytes += len(data)
         super().data_received(data)
-        if self._loose_bytes > LOOSE_BYTES_MAX and not self.transport.is_closing():
-            self.send_400_response("The head of the request is too long.")
+        if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
+            self.send_400_response("The request headers are too large.")
 
     def on_headers_complete(self) -> None:
-        self._loose_bytes = self._late_parts = 0
-        self._stop_waiting()
+        self._header_bytes = self._late_chunks = 0
+        self._cancel_header_timer()
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
-        self._loose_bytes = 0
+        self._header_bytes = 0
         super().on_body(body)
         if self.cycle.response_complete:
-            self._late_parts += 1
-            if self._late_parts > LATE_PARTS_MAX:
+            self._late_chunks += 1
+            if self._late_chunks > MAX_LATE_CHUNKS:
                 self.transport.abort()
 
     def on_message_complete(self) -> None:
-        self._loose_bytes = 0
+        self._header_bytes = 0
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
         super().on_response_complete()
-        if self.cycle.response_complete:  # no other request waits behind this one
-            self._await_head(idle_seconds=self.timeout_keep_alive)
+        if self.cycle.response_complete:  # No pipelined request is pending.
+            self._start_header_timer(idle_seconds=self.timeout_keep_alive)
 
     def _should_upgrade(self) -> bool:
-        """Take an upgrade behind a request that is not answered for a plain one.
+        """Ignore an upgrade unless the connection is idle and the request has no body.
 
-        The answer would come among the frames of the socket (RFC 9110, section 7.8). So would the body of one
-        that has a body, for which no socket waits. Nor behind an answer that nobody takes: the event loop
-        tells of a full connection once, and would not tell the socket.
+        A pending response or a body would be mixed with WebSocket frames (RFC 9110, section 7.8). The
+        event loop reports a full write buffer only once, so the new protocol would not learn of it.
         """
-        waits = self._answering is not None and not self._answering.response_complete
-        is_free = not waits and not self.flow.write_paused
-        return super()._should_upgrade() and is_free and not self._has_body()
+        is_responding = self._active_cycle is not None and not self._active_cycle.response_complete
+        is_idle = not is_responding and not self.flow.write_paused
+        return super()._should_upgrade() and is_idle and not self._has_body()
 
     def _has_body(self) -> bool:
         return any(
@@ -109,34 +106,34 @@ class BoundedHttp(HttpToolsProtocol):
         )
 
     def handle_websocket_upgrade(self) -> None:
-        self._stop_pressing()
-        self._paced.forget()  # frames come when the handshake is answered
+        self._cancel_response_timer()
+        self._paced.release()  # Frames are only valid after the handshake response.
         self.transport = self._paced.raw
         self.ws_protocol_class = BoundedSocket
         super().handle_websocket_upgrade()
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: ASGI3Application) -> None:
-        self._answering = cycle
+        self._active_cycle = cycle
         super()._start_asgi_task(cycle, app)
 
-    def _await_head(self, *, idle_seconds: float = 0) -> None:
-        self._stop_waiting()
+    def _start_header_timer(self, *, idle_seconds: float = 0) -> None:
+        self._cancel_header_timer()
         limit_seconds = idle_seconds + settings.SCALABLE_HEADER_TIMEOUT_SECONDS
-        self._deadline = self.loop.call_later(limit_seconds, self._give_up)
+        self._header_timer = self.loop.call_later(limit_seconds, self._on_header_timeout)
 
-    def _give_up(self) -> None:
-        """Close; what is left of an answer would be kept for as long as nobody takes it."""
+    def _on_header_timeout(self) -> None:
+        """Close the connection. Abort it if data is unsent, because `close` would wait for the client."""
         if self.transport.get_write_buffer_size():
             self.transport.abort()
         else:
             self.transport.close()
 
-    def _stop_pressing(self) -> None:
-        if self._taken_until is not None:
-            self._taken_until.cancel()
-            self._taken_until = None
+    def _cancel_response_timer(self) -> None:
+        if self._response_timer is not None:
+            self._response_timer.cancel()
+            self._response_timer = None
 
-    def _stop_waiting(self) -> None:
-        if self._deadline is not None:
-            self._deadline.cancel()
-            self._deadline = None
+    def _cancel_header_timer(self) -> None:
+        if self._header_timer is not None:
+            self._header_timer.cancel()
+            self._header_timer = None

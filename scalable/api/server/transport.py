@@ -1,7 +1,6 @@
-"""A transport that hands on what came in slices, so that no connection has the node's loop for itself.
+"""Parse incoming data in slices so that one connection cannot monopolize the event loop.
 
-The server itself parses all that one connection sent, be it 50,000 frames of nothing, before it looks at
-another one.
+Uvicorn alone parses everything it has read, even 50,000 empty frames, before it serves another connection.
 """
 
 import asyncio
@@ -13,106 +12,102 @@ from typing import Any
 
 SLICE_BYTES = 8_192
 TURN_SECONDS = 0.002
-"""So long a connection is read before others have their turn: a large message at once, small frames not."""
+"""How long one connection may parse before it yields to the event loop."""
 
 NO_LINGERING = struct.pack("ii", 1, 0)
 
 
 class PacedTransport:
-    """The transport as the protocol sees it; the protocol gives it what comes, and gets it back in slices.
+    """Wraps a transport and passes the data given to `receive` to a callback in slices.
 
-    With `cut_seconds`, what the peer has not read so long after the close is thrown away; else it may stay.
+    If `close_timeout_seconds` is set, a close that takes longer aborts the connection.
     """
 
     def __init__(
         self,
         transport: asyncio.Transport,
         loop: asyncio.AbstractEventLoop,
-        take: Callable[[bytes], None],
+        on_data: Callable[[bytes], None],
         *,
-        cut_seconds: float | None = None,
+        close_timeout_seconds: float | None = None,
     ) -> None:
         self.raw = transport
-        self.write = transport.write  # with each frame, and so without a detour
+        self.write = transport.write  # Avoid `__getattr__` on the hot path.
         self.resumed_at = loop.time()
-        self._loop, self._take, self._cut_seconds = loop, take, cut_seconds
-        self._waiting = bytearray()
+        self._loop, self._on_data, self._close_timeout_seconds = loop, on_data, close_timeout_seconds
+        self._buffer = bytearray()
         self._is_paused = self._is_raw_paused = False
-        self._turn: asyncio.Handle | None = None
-        self._cut: asyncio.TimerHandle | None = None
+        self._next_read: asyncio.Handle | None = None
+        self._abort_timer: asyncio.TimerHandle | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.raw, name)
 
     @property
     def is_paused(self) -> bool:
-        """Whether the protocol takes nothing now."""
         return self._is_paused
 
     def receive(self, data: bytes) -> None:
-        """Take what the network brought."""
-        if self._waiting or self._is_paused or len(data) > SLICE_BYTES:
-            self._waiting += data
-            if self._turn is None:
+        if self._buffer or self._is_paused or len(data) > SLICE_BYTES:
+            self._buffer += data
+            if self._next_read is None:
                 self._read()
         else:
-            self._take(data)
+            self._on_data(data)
 
     def hold(self) -> None:
-        """Hand on nothing until `resume_reading`, and notice when the peer leaves meanwhile."""
+        """Pause parsing until `resume_reading`, but keep reading so that a disconnect is detected."""
         self._is_paused = True
 
     def pause_reading(self) -> None:
-        """Hand on nothing, and leave what comes to the network."""
+        """Pause both parsing and reading from the network."""
         self._is_paused = True
         self._pause_raw()
 
     def resume_reading(self) -> None:
-        """Go on where reading stopped."""
         self._is_paused = False
         self.resumed_at = self._loop.time()
-        if self._waiting:
+        if self._buffer:
             self._schedule()
         else:
             self._resume_raw()
 
     def close(self) -> None:
-        """Close, and cut what the peer does not read in time."""
         self.raw.close()
-        if self._cut_seconds is not None and self._cut is None:
-            self._cut = self._loop.call_later(self._cut_seconds, self.raw.abort)
+        if self._close_timeout_seconds is not None and self._abort_timer is None:
+            self._abort_timer = self._loop.call_later(self._close_timeout_seconds, self.raw.abort)
 
-    def cut(self) -> None:
-        """End the connection now, with all that the peer has not read, be it here or in the kernel."""
-        link = self.raw.get_extra_info("socket")
-        with suppress(OSError, ValueError):  # it may be closed already, of which each loop tells in its way
-            if link is not None:
-                link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGERING)
+    def reset(self) -> None:
+        """Reset the connection, discarding unsent data in this process and in the kernel."""
+        raw_socket = self.raw.get_extra_info("socket")
+        with suppress(OSError, ValueError):  # The error for a closed socket depends on the event loop.
+            if raw_socket is not None:
+                raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGERING)
         self.raw.abort()
 
-    def forget(self) -> None:
-        """Let go of what waits: the connection is over, or somebody else's."""
-        self._waiting.clear()
-        for handle in (self._turn, self._cut):
+    def release(self) -> None:
+        """Discard buffered input and cancel timers after a disconnect or a protocol upgrade."""
+        self._buffer.clear()
+        for handle in (self._next_read, self._abort_timer):
             if handle is not None:
                 handle.cancel()
 
     def _read(self) -> None:
-        self._turn = None
+        self._next_read = None
         ends_at = self._loop.time() + TURN_SECONDS
-        while self._waiting and not self._is_paused:
+        while self._buffer and not self._is_paused:
             if self.raw.is_closing():
-                self._waiting.clear()
+                self._buffer.clear()
                 return
-            piece = bytes(self._waiting[:SLICE_BYTES])
-            del self._waiting[:SLICE_BYTES]
-            self._take(piece)
+            piece = bytes(self._buffer[:SLICE_BYTES])
+            del self._buffer[:SLICE_BYTES]
+            self._on_data(piece)
             if self._loop.time() >= ends_at:
                 break
-        self._settle()
+        self._update_flow_control()
 
-    def _settle(self) -> None:
-        if self._waiting:
+    def _update_flow_control(self) -> None:
+        if self._buffer:
             self._pause_raw()
             if not self._is_paused:
                 self._schedule()
@@ -120,8 +115,8 @@ class PacedTransport:
             self._resume_raw()
 
     def _schedule(self) -> None:
-        if self._turn is None:
-            self._turn = self._loop.call_soon(self._read)
+        if self._next_read is None:
+            self._next_read = self._loop.call_soon(self._read)
 
     def _pause_raw(self) -> None:
         if not self._is_raw_paused and not self.raw.is_closing():

@@ -1,8 +1,8 @@
-"""WebSocket (RFC 6455) as uvicorn speaks it, with bounds for peers that send odd things or read nothing.
+"""Uvicorn's WebSocket protocol (RFC 6455) with limits for misbehaving clients.
 
-`BoundedHttp` takes it for each upgrade. The server itself parses frames before the handshake is answered,
-answers each ping, be it read or not, waits for ever for the end of a message, and leaves a traceback for each
-frame that it does not expect.
+`BoundedHttp` uses it for every upgrade. Uvicorn alone parses frames before the handshake completes,
+buffers pongs without limit, waits indefinitely for an incomplete message and logs a traceback for each
+invalid frame.
 """
 
 import asyncio
@@ -18,20 +18,20 @@ from scalable.api.middleware.body_limits import body_limit_seconds
 from scalable.api.server.transport import PacedTransport
 
 FRAGMENTS_MAX = 4_096
-"""Of one message; each costs memory, also an empty one."""
+"""Per message. Even an empty fragment uses memory."""
 
 CONTROLS_PER_SECOND_MAX = 256
-"""Pings and pongs."""
+"""The rate limit for pings and pongs together."""
 
-CUT = "scalable.cut"
-"""The extension of the ASGI scope by which a socket ends its connection at once."""
+RESET_EXTENSION = "scalable.reset"
+"""The ASGI scope extension that lets a consumer reset its connection."""
 
 
 class BoundedSocket(WebSocketsSansIOProtocol):
-    """Serves one socket."""
+    """Limits fragments, control frames and the time to receive a message."""
 
     _paced: PacedTransport
-    _late: asyncio.TimerHandle | None = None
+    _message_timer: asyncio.TimerHandle | None = None
     _pong = b""
     _message_bytes = 0
     _message_since = 0.0
@@ -40,15 +40,14 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         raw, limit_seconds = cast(asyncio.Transport, transport), settings.SCALABLE_SOCKET_SEND_SECONDS
-        self._paced = PacedTransport(raw, self.loop, self._take, cut_seconds=limit_seconds)
+        self._paced = PacedTransport(raw, self.loop, self._parse, close_timeout_seconds=limit_seconds)
         super().connection_made(cast(asyncio.Transport, self._paced))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._stop_clock()
-        self._paced.forget()
-        # The parser and what it parses refer to each other: what came of a message would stay until the
-        # next full collection.
+        self._cancel_message_timer()
+        self._paced.release()
+        # The parser has reference cycles. Free partial messages now instead of at the next full collection.
         self.frames.clear()
         self.conn.parser.close()
         self.conn.reader.buffer.clear()
@@ -57,15 +56,15 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         if self.handshake_initiated:
             self._paced.receive(data)
         else:
-            self._shake_hands(data)
+            self._parse_handshake(data)
 
     def start_keepalive(self) -> None:
-        """The handshake is answered, and frames may come."""
+        """Start parsing frames. Uvicorn calls this once the handshake is accepted."""
         super().start_keepalive()
         self._paced.resume_reading()
 
     async def send(self, message: ASGISendEvent) -> None:
-        """Send; a refusal ends the handshake, which the server else learns of from its own close alone."""
+        """Mark a rejected handshake as complete, which uvicorn does not do for a custom response."""
         await super().send(message)
         if message["type"] == "websocket.http.response.body" and not message.get("more_body"):
             self.handshake_complete = True
@@ -79,10 +78,8 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     def shutdown(self) -> None:
         try:
             super().shutdown()
-        except InvalidState:  # the peer is leaving; an error here would keep the node from ending in order
+        except InvalidState:  # The client is already closing. This must not fail the node's shutdown.
             self.transport.close()
-
-    # What the parser found.
 
     def handle_cont(self, event: Frame) -> None:
         if len(self.frames) >= FRAGMENTS_MAX:
@@ -91,77 +88,76 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             super().handle_cont(event)
 
     def handle_ping(self) -> None:
-        """Answer; of the pings of a peer that does not read the last one (RFC 6455, section 5.5.3)."""
-        if self._is_one_too_many():
+        """Send a pong. If the client is not reading, keep only the latest (RFC 6455, section 5.5.3)."""
+        if self._exceeds_control_rate():
             return
-        answers = self.conn.data_to_send()  # of all pings that were read together, and of a close behind them
+        replies = self.conn.data_to_send()  # May hold several pongs, followed by a close frame.
         if self.writable.is_set():
-            self.transport.write(b"".join(answers))
-        elif self.conn.close_sent is None and answers:
-            self._pong = answers[-1]
-        elif answers:
-            self.transport.write(answers[-1] or answers[-2])  # the close
+            self.transport.write(b"".join(replies))
+        elif self.conn.close_sent is None and replies:
+            self._pong = replies[-1]
+        elif replies:
+            self.transport.write(replies[-1] or replies[-2])  # The close frame.
 
     def handle_pong(self, event: Frame) -> None:
-        if not self._is_one_too_many():
+        if not self._exceeds_control_rate():
             super().handle_pong(event)
 
     def handle_parser_exception(self) -> None:
-        if self.conn.close_sent is None:  # the peer had closed before it broke the protocol
+        if self.conn.close_sent is None:  # The client closed before it sent the invalid data.
             self.transport.close()
         else:
             super().handle_parser_exception()
 
     def send_receive_event_to_app(self) -> None:
         self._begin_message()
-        if self.curr_msg_data_type == "text" and not self.close_sent and not _is_text(self.frames):
+        if self.curr_msg_data_type == "text" and not self.close_sent and not _is_utf8(self.frames):
             self.frames.clear()
             self._fail(CloseCode.INVALID_DATA, "invalid UTF-8")
         else:
             super().send_receive_event_to_app()
 
-    # Bounds.
-
-    def _shake_hands(self, head: bytes) -> None:
+    def _parse_handshake(self, head: bytes) -> None:
         super().data_received(head)
-        if self.conn.handshake_exc is not None:  # the answer lies ready, and the server forgets it
+        if self.conn.handshake_exc is not None:  # Uvicorn builds the error response but never sends it.
             self.transport.write(b"".join(self.conn.data_to_send()))
             self.transport.close()
         elif not self.close_sent:
             self._paced.hold()
             extensions = cast("dict[str, Any]", self.scope["extensions"])
-            extensions[CUT] = self._paced.cut
+            extensions[RESET_EXTENSION] = self._paced.reset
 
-    def _take(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         super().data_received(data)
         if self.frames or self.conn.reader.buffer:
             self._message_bytes += len(data)
-            if self._late is None:
+            if self._message_timer is None:
                 self._begin_message()
-                self._check_clock()
-        elif self._late is not None:
-            self._stop_clock()
+                self._check_message_timeout()
+        elif self._message_timer is not None:
+            self._cancel_message_timer()
 
     def _begin_message(self) -> None:
-        """What came before does not count for the message that comes next."""
         self._message_bytes, self._message_since = 0, self.loop.time()
 
-    def _check_clock(self) -> None:
-        """End a message that takes too long; the time in which nothing is read does not count."""
-        begun = max(self._message_since, self._paced.resumed_at)
+    def _check_message_timeout(self) -> None:
+        """Close the connection if a message arrives too slowly. Time spent paused does not count."""
+        started_at = max(self._message_since, self._paced.resumed_at)
         limit_seconds = body_limit_seconds(self._message_bytes)
-        left_seconds = limit_seconds if self._paced.is_paused else begun + limit_seconds - self.loop.time()
-        if left_seconds > 0:
-            self._late = self.loop.call_later(left_seconds, self._check_clock)
+        remaining_seconds = (
+            limit_seconds if self._paced.is_paused else started_at + limit_seconds - self.loop.time()
+        )
+        if remaining_seconds > 0:
+            self._message_timer = self.loop.call_later(remaining_seconds, self._check_message_timeout)
         else:
-            self._fail(CloseCode.POLICY_VIOLATION, "the message takes too long")
+            self._fail(CloseCode.POLICY_VIOLATION, "message timeout")
 
-    def _stop_clock(self) -> None:
-        if self._late is not None:
-            self._late.cancel()
-            self._late = None
+    def _cancel_message_timer(self) -> None:
+        if self._message_timer is not None:
+            self._message_timer.cancel()
+            self._message_timer = None
 
-    def _is_one_too_many(self) -> bool:
+    def _exceeds_control_rate(self) -> bool:
         if not self.frames:
             self._begin_message()
         now = self.loop.time()
@@ -177,7 +173,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self.handle_parser_exception()
 
 
-def _is_text(pieces: list[bytes]) -> bool:
+def _is_utf8(pieces: list[bytes]) -> bool:
     data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
     try:
         data.decode()

@@ -1,4 +1,4 @@
-"""Every WebSocket door of a node, all under `/ws/v2/scalable/`."""
+"""URL routes of the WebSocket endpoints."""
 
 from typing import Any
 
@@ -12,36 +12,36 @@ from scalable.api.ws.core.handshake import deny
 from scalable.api.ws.produce import ProduceSocket
 from scalable.api.ws.queue.consumer import QueueSocket
 from scalable.api.ws.stream.consumer import ConsumeSocket
-from scalable.api.ws.watch import LookupSocket, NamespaceWatchSocket
+from scalable.api.ws.watch import NamespaceWatchConsumer, TopicWatchConsumer
 
 ROOT = "ws/v2/scalable"
 NAMESPACE = "<str:tenant>/<str:namespace>"
 TOPIC = f"{NAMESPACE}/<str:topic>"
 
 
-def door(route: str, socket: type[Socket]) -> Any:
-    """A socket at a path below the root; to the type checker, `path` leads to views alone."""
+def endpoint(route: str, socket: type[Socket]) -> Any:
+    """Route a path to a consumer. `Any` is needed because Django's `path` is typed for views."""
     application: Any = socket.as_asgi()
     return path(f"{ROOT}/{route}", application)
 
 
-async def no_door(scope: Any, receive: Any, send: Any) -> None:
-    """Turn away whoever knocks where no socket is."""
+async def not_found(scope: Any, receive: Any, send: Any) -> None:
+    """Reject a handshake for an unknown path."""
     await receive()
     await deny(scope, send, no_such_path(scope["path"]))
 
 
-def _elsewhere() -> Any:
-    application: Any = no_door
+def _fallback() -> Any:
+    application: Any = not_found
     return re_path("", application)
 
 
-doors: list[Any] = [
-    door(f"lookup/{TOPIC}", LookupSocket),
-    door(f"topics/{NAMESPACE}", NamespaceWatchSocket),
-    door(f"produce/{TOPIC}", ProduceSocket),
-    door(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
-    door(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
-    door(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),
+endpoints: list[Any] = [
+    endpoint(f"lookup/{TOPIC}", TopicWatchConsumer),
+    endpoint(f"topics/{NAMESPACE}", NamespaceWatchConsumer),
+    endpoint(f"produce/{TOPIC}", ProduceSocket),
+    endpoint(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
+    endpoint(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
+    endpoint(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),
 ]
-websocket_urlpatterns = [*(doors if settings.SCALABLE_TOPICS_ENABLED else ()), _elsewhere()]
+websocket_urlpatterns = [*(endpoints if settings.SCALABLE_TOPICS_ENABLED else ()), _fallback()]

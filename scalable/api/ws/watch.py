@@ -1,6 +1,7 @@
-"""The DAG watch of a topic (PIP-468, DAG Watch Sessions), served by any node.
+"""Channels consumers for the topic watch (PIP-468, DAG Watch Sessions) and the namespace watch (PR-25648).
 
-The watch of a namespace's topics (PR-25648), served by any node.
+Any node can serve a watch. Consumers join a feed in `scalable.node.watch`. All feeds of a node share one
+subscription to the channel layer.
 """
 
 from collections import deque
@@ -10,14 +11,13 @@ from typing import ClassVar
 import msgspec
 from django.conf import settings
 
-from scalable.api.core.errors import close_code_of
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.send_queue import SendQueue
 from scalable.domain.errors import FrameInvalid, ReaderTooSlow, TooManyRequests, TopicDeleted
 from scalable.domain.names import NamespaceName
-from scalable.node.watch.namespaces import NamespaceFeed, Numbered, namespace_feeds, size_of
-from scalable.node.watch.topics import Feed, feeds
-from scalable.wire.frames.control import (
+from scalable.node.watch.namespaces import NamespaceFeed, NumberedFrame, filter_size_bytes, namespace_feeds
+from scalable.node.watch.topics import TopicFeed, feeds
+from scalable.wire.frames import (
     Frame,
     Hello,
     NamespaceClientFrame,
@@ -28,12 +28,12 @@ from scalable.wire.frames.control import (
 from scalable.wire.frames.namespace import MAX_FILTER_BYTES
 
 
-class LookupSocket(Socket):
-    """Tells a topic's state whole, then each change, until the client closes or the topic is deleted."""
+class TopicWatchConsumer(Socket):
+    """Sends a snapshot of a topic, then a delta for each change."""
 
-    _feed: Feed | None = None
+    _feed: TopicFeed | None = None
 
-    def make_outbox(self) -> SendQueue:
+    def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
@@ -44,17 +44,17 @@ class LookupSocket(Socket):
 
     async def closed(self) -> None:
         if self._feed is not None:
-            feeds.part(self, self._feed)
+            feeds.leave(self, self._feed)
 
-    def gone(self, incarnation: int) -> None:
-        """Say that the topic was deleted, and close for good."""
+    def topic_deleted(self, incarnation: int) -> None:
+        """Send `topic_deleted` and close."""
         error = TopicDeleted(topic=str(self.topic))
         self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=incarnation))
-        self.end(close_code_of(error), error.code)
+        self.end_with_error(error)
 
 
-class NamespaceWatchSocket(Socket):
-    """Tells which topics match, unless the client holds that list already, and then each change."""
+class NamespaceWatchConsumer(Socket):
+    """Sends the list of matching topics, unless the client already has it, then a diff for each change."""
 
     frames: ClassVar["msgspec.json.Decoder[Frame]"] = decoder(NamespaceClientFrame)
 
@@ -64,13 +64,13 @@ class NamespaceWatchSocket(Socket):
     def __init__(self) -> None:
         super().__init__()
         self._generation = 0
-        self._waiting: deque[Sequence[Numbered]] = deque()
+        self._waiting: deque[Sequence[NumberedFrame]] = deque()
         self._sending = False
 
-    def make_outbox(self) -> SendQueue:
+    def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=settings.SCALABLE_WATCH_QUEUE_FRAMES)
 
-    def read_path(self) -> None:
+    def parse_path(self) -> None:
         parts = self.scope["url_route"]["kwargs"]
         self._namespace = NamespaceName(parts["tenant"], parts["namespace"])
 
@@ -79,9 +79,9 @@ class NamespaceWatchSocket(Socket):
 
     async def frame_received(self, frame: Frame) -> None:
         if not isinstance(frame, WatchTopics) or self._feed is not None:
-            raise FrameInvalid(problem="this socket watches something already")
-        if (size := size_of(frame.filters)) > MAX_FILTER_BYTES:
-            raise FrameInvalid(problem=f"its filters have {size} bytes, more than {MAX_FILTER_BYTES}")
+            raise FrameInvalid(problem="a watch is already active on this socket")
+        if (size := filter_size_bytes(frame.filters)) > MAX_FILTER_BYTES:
+            raise FrameInvalid(problem=f"the filters take {size} bytes but the limit is {MAX_FILTER_BYTES}")
         try:
             self._feed = namespace_feeds.join(
                 self, name=self._namespace, filters=frame.filters, known_hash=frame.hash
@@ -91,12 +91,12 @@ class NamespaceWatchSocket(Socket):
 
     async def closed(self) -> None:
         if self._feed is not None:
-            namespace_feeds.part(self, self._feed)
+            namespace_feeds.leave(self, self._feed)
 
-    def tell(self, frames: Sequence[Numbered]) -> None:
-        """Send these frames in order, as the client reads them, or close a reader that is too far behind.
+    def push_update(self, frames: Sequence[NumberedFrame]) -> None:
+        """Send the frames of one update in order. Drop the client if too many updates are pending.
 
-        A long list may wait whole, for all sockets share its text; changes behind it must not pile.
+        An update counts once regardless of its size, because all sockets share its encoded frames.
         """
         if not self._sending and len(frames) == 1:
             self.push(self._next_text(frames[0]))
@@ -112,9 +112,9 @@ class NamespaceWatchSocket(Socket):
     async def _send_waiting(self) -> None:
         while self._waiting:
             for frame in self._waiting.popleft():
-                await self.push_when_room(self._next_text(frame))
+                await self.push_when_ready(self._next_text(frame))
         self._sending = False
 
-    def _next_text(self, frame: Numbered) -> str:
+    def _next_text(self, frame: NumberedFrame) -> str:
         self._generation += 1
         return frame.text(self._generation)

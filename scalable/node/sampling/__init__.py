@@ -1,0 +1,1 @@
+"""Load sampling for the autoscaler."""

@@ -1,4 +1,4 @@
-"""Numbers, keeps and publishes messages of load samples: none is lost silently, a repeat is recognised."""
+"""Publish load samples with sequence numbers, so that readers can detect gaps and duplicates."""
 
 import asyncio
 import logging
@@ -14,15 +14,12 @@ from scalable.wire.records.batch import Record, encode_batch
 logger = logging.getLogger(__name__)
 
 MAX_SAMPLES = 800
-"""Samples in one message; more make several messages, the last of which is the complete one.
-
-So many fit into a batch whatever the names of topics and the keys are like.
-"""
+"""Samples per message. This many fit in a batch even with the longest topic names and keys."""
 MAX_BACKLOG = 1_000
 
 
 class KeyCounts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Hot keys of the messages that were looked at, see `scalable.domain.load.hot_keys`."""
+    """The most frequent sampled keys. See `scalable.domain.load.hot_keys`."""
 
     seen: int
     error: int
@@ -30,10 +27,10 @@ class KeyCounts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """What went through one segment in the `interval_ms` that end with its message.
+    """A segment's traffic during the `interval_ms` before the message's timestamp.
 
-    `every_ms` is the interval of the topic's policy, at whose multiples it is sampled. `parts` are the
-    messages in by 1/32 of the segment's range.
+    `every_ms` is the topic's sampling interval. `parts` counts the incoming messages for each 1/32 of the
+    segment's hash range.
     """
 
     topic: str
@@ -51,9 +48,10 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_def
 
 
 class SampleMessage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """All samples of a node for the interval that ends at `at_ms`, or a part of them.
+    """A node's samples for the interval ending at `at_ms`.
 
-    The next message follows within `every_ms`, if the node is well.
+    If they span several messages, only the last is `complete`. A healthy node publishes again within
+    `every_ms`.
     """
 
     node: str
@@ -64,8 +62,8 @@ class SampleMessage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     samples: Sequence[Sample]
 
 
-class SampleFeed:
-    """The messages of one life of a node: numbered from 0, published in order, kept until they are stored."""
+class SamplePublisher:
+    """Numbers a node's sample messages from 0 and buffers them until they are stored."""
 
     def __init__(self, *, node_id: str) -> None:
         self.node_id = node_id
@@ -75,7 +73,7 @@ class SampleFeed:
         self._failing = False
 
     def add(self, samples: Sequence[Sample], *, at_ms: int, every_ms: int) -> None:
-        """Number the samples of an interval, also when there are none; more follow within `every_ms`."""
+        """Queue the samples of an interval. An empty interval also produces a message."""
         for start in range(0, max(1, len(samples)), MAX_SAMPLES):
             message = SampleMessage(
                 node=self.node_id,
@@ -88,13 +86,13 @@ class SampleFeed:
             self._backlog.append((self._sequence, _encode(message)))
             self._sequence += 1
         while len(self._backlog) > MAX_BACKLOG:
-            # Readers see the gap in the numbers.
+            # Readers detect the gap in the sequence.
             logger.error(
-                "Load samples %d are lost: they could not be stored for long", self._backlog.popleft()[0]
+                "Dropping load sample message %d because the backlog is full", self._backlog.popleft()[0]
             )
 
     async def publish(self, call: Call) -> None:
-        """Store what waits, in order; what cannot be stored now is tried again with the next message."""
+        """Store the queued messages in order. After a failure, the rest wait for the next call."""
         async with self._publishing:
             while self._backlog:
                 if not await self._store(call, self._backlog[0][1]):
@@ -106,7 +104,7 @@ class SampleFeed:
             await call(load_samples.publish_samples, node_id=self.node_id, batch=batch)
         except Exception:
             if not self._failing:
-                logger.warning("Load samples wait: they cannot be stored", exc_info=True)
+                logger.warning("Could not store load samples. Retrying with the next interval", exc_info=True)
             self._failing = True
             return False
         self._failing = False

@@ -1,0 +1,1 @@
+"""Feeds that fan topic and namespace changes out to watchers."""

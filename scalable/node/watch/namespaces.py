@@ -1,7 +1,7 @@
-"""One feed per watched namespace and node: reads once for all its watchers and builds each frame once.
+"""Share one database read and one encoded frame among a node's watchers of a namespace.
 
-A feed joins the hub before it reads, so that no change falls between reading and listening. What follows a
-hint within 50 ms is told together. It looks again at a slow pace without any, because hints may be lost.
+A feed subscribes before its first read, so it misses no change. Changes within 50 ms of a notification are
+sent together. The feed also polls, because the channel layer can lose messages.
 """
 
 import asyncio
@@ -14,10 +14,10 @@ from django.conf import settings
 
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topics.topic_list import Difference, difference, hash_of, matches
+from scalable.domain.topics.topic_list import Difference, difference, hash_topic_list, matches
 from scalable.node.notifier import Watch, namespace_key, notifier
 from scalable.node.runtime import node
-from scalable.services.topics import watch as namespace_watching
+from scalable.services.topics import watch as watch_service
 from scalable.services.topics.watch import Change, Position, TopicList
 from scalable.wire.frames.base import encode
 from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot
@@ -28,99 +28,95 @@ logger = logging.getLogger(__name__)
 
 COALESCING_SECONDS = 0.05
 PART_BYTES = 256 * 1024
-"""How large the names of one frame may be together."""
-LISTED_MAX = 5_000_000
-"""How many names the lists of one namespace may have together: with each filter goes a list of its own."""
+"""The maximum total size of the topic names in one frame."""
+MAX_CACHED_NAMES = 5_000_000
+"""The maximum number of names cached per namespace. Each distinct filter has its own list."""
 FILTER_BYTES_MAX = 16 * 1024 * 1024
-"""How large the filters of one namespace may be together, each as often as it is held."""
-READ_AT_ONCE = 64
-"""So many lists of new filters are read before changes are told again."""
+"""The maximum total size of the filters of a namespace's watchers."""
+MAX_LOADS_PER_REFRESH = 64
+"""Lists loaded per refresh, so that new filters do not delay updates to existing watchers."""
 RETRY_AFTER_SECONDS = 30.0
 LONG_LIST = 1_000
-"""A list that is longer is sorted and encoded beside the event loop."""
+"""Longer lists are hashed and encoded in a thread."""
 
-_NEWCOMER = "newcomer"
+_NEW_WATCHER = "newcomer"
 _GENERATION_FIELD = '"generation":0'
 
 Filters = frozenset[tuple[str, str]]
-Newcomers = Mapping["ListWatcher", str | None]
-"""Who was told nothing yet, each with the hash of the list that it holds."""
+NewWatchers = Mapping["ListWatcher", str | None]
+"""Watchers that await their first update, with the hash of the list each already has."""
 
 
-class Numbered:
-    """A frame that was encoded once; each socket puts its own generation in."""
+class NumberedFrame:
+    """A frame that is encoded once. Each socket inserts its own generation."""
 
     def __init__(self, frame: TopicsSnapshot | TopicsDiff) -> None:
         self._head, self._tail = encode(frame).split(_GENERATION_FIELD, 1)
 
     def text(self, generation: int) -> str:
-        """The frame for one socket."""
         return f'{self._head}"generation":{generation}{self._tail}'
 
 
 class ListWatcher(Protocol):
-    """Who is told: a socket."""
+    """The socket interface that a namespace feed needs."""
 
-    def tell(self, frames: Sequence[Numbered]) -> None:
-        """Send these frames in order, or close a reader that is too far behind."""
+    def push_update(self, frames: Sequence[NumberedFrame]) -> None:
+        """Send the frames in order without blocking."""
 
     def fail(self, error: BaseException) -> None:
-        """Say that there is nothing to watch, and close."""
+        """Send the error and close."""
 
 
-class Group:
-    """The watchers of one namespace with the same filters, who all hold the same list."""
+class FilterGroup:
+    """Watchers that use the same filters and therefore share a topic list."""
 
     def __init__(self, name: NamespaceName, filters: Mapping[str, str]) -> None:
         self.filters = filters
         self._prefix = f"topic://{name}/"
         self._watchers: set[ListWatcher] = set()
-        self._newcomers: dict[ListWatcher, str | None] = {}
+        self._new_watchers: dict[ListWatcher, str | None] = {}
         self._topics: dict[str, int] | None = None
-        self._is_old = False
-        self._snapshot: Sequence[Numbered] | None = None
+        self._is_stale = False
+        self._snapshot: Sequence[NumberedFrame] | None = None
         self._hash: str | None = None
 
     def __len__(self) -> int:
-        return len(self._watchers) + len(self._newcomers)
+        return len(self._watchers) + len(self._new_watchers)
 
     @property
-    def is_read(self) -> bool:
-        """True once the list is known, and while changes keep it so."""
-        return self._topics is not None and not self._is_old
+    def is_loaded(self) -> bool:
+        """Whether the list is loaded and has missed no changes."""
+        return self._topics is not None and not self._is_stale
 
     @property
     def size(self) -> int:
-        """How many topics are on the list."""
+        """The number of topics in the list."""
         return len(self._topics or ())
 
     @property
-    def newcomers(self) -> Newcomers:
-        """Those who were told nothing yet, each with the hash of the list that it holds."""
-        return dict(self._newcomers)
+    def new_watchers(self) -> NewWatchers:
+        return dict(self._new_watchers)
 
     def join(self, watcher: ListWatcher, known_hash: str | None) -> None:
-        """Take in somebody who holds the list of this hash, if it is one."""
-        self._newcomers[watcher] = known_hash
+        self._new_watchers[watcher] = known_hash
 
-    def part(self, watcher: ListWatcher) -> None:
-        """Tell no more."""
+    def leave(self, watcher: ListWatcher) -> None:
         self._watchers.discard(watcher)
-        self._newcomers.pop(watcher, None)
+        self._new_watchers.pop(watcher, None)
 
-    def adopt(self, found: TopicList) -> None:
-        """Take a list that was read whole, and tell those who hold an earlier one what differs."""
-        before, self._is_old = self._topics, False
-        self._topics = {self._prefix + name: life for name, life in found.topics.items()}
+    def replace(self, found: TopicList) -> None:
+        """Replace the list and send the difference to existing watchers."""
+        before, self._is_stale = self._topics, False
+        self._topics = {self._prefix + name: incarnation for name, incarnation in found.topics.items()}
         if before is not None:
-            self._tell(difference(before, self._topics))
+            self._broadcast(difference(before, self._topics))
 
-    def outdate(self) -> None:
-        """Note that changes were missed: the list must be read whole again."""
-        self._is_old = True
+    def invalidate(self) -> None:
+        """Mark the list for a full reload."""
+        self._is_stale = True
 
     def apply(self, changes: Iterable[Change]) -> None:
-        """Take changes over, each the newest state of a topic, and tell what they come to."""
+        """Apply the latest state of each changed topic and send the difference."""
         topics = self._topics
         if topics is None:
             return
@@ -132,46 +128,46 @@ class Group:
                 before[name] = held
             if change.incarnation is not None and matches(change.properties, self.filters):
                 topics[name] = after[name] = change.incarnation
-        self._tell(difference(before, after))
+        self._broadcast(difference(before, after))
 
-    async def welcome(self, newcomers: Newcomers) -> None:
-        """Tell the list to those who do not hold it; the others hear nothing until it changes."""
+    async def activate(self, new_watchers: NewWatchers) -> None:
+        """Activate new watchers, and send a snapshot to those whose hash does not match."""
         topics = self._topics
-        if topics is None or not newcomers:
+        if topics is None or not new_watchers:
             return
-        if any(newcomers.values()) and self._hash is None:
-            self._hash = await _beside(topics, hash_of)
-        strangers = [each for each, known in newcomers.items() if known is None or known != self._hash]
-        if strangers and self._snapshot is None:
-            self._snapshot = await _beside(topics, partial(_snapshot_of, limit_bytes=_part_bytes()))
-        for watcher in newcomers:
-            if watcher in self._newcomers:  # else it left meanwhile
-                del self._newcomers[watcher]
+        if any(new_watchers.values()) and self._hash is None:
+            self._hash = await _offload(topics, hash_topic_list)
+        outdated = [each for each, known in new_watchers.items() if known is None or known != self._hash]
+        if outdated and self._snapshot is None:
+            self._snapshot = await _offload(topics, partial(_encode_snapshot, limit_bytes=_part_bytes()))
+        for watcher in new_watchers:
+            if watcher in self._new_watchers:  # It may have disconnected meanwhile.
+                del self._new_watchers[watcher]
                 self._watchers.add(watcher)
-        for watcher in strangers:
+        for watcher in outdated:
             if watcher in self._watchers and self._snapshot is not None:
-                watcher.tell(self._snapshot)
+                watcher.push_update(self._snapshot)
 
     def fail(self, error: Exception) -> None:
-        """Tell everybody that there is nothing to watch."""
-        for watcher in (*self._watchers, *self._newcomers):
+        """Close all watchers with this error."""
+        for watcher in (*self._watchers, *self._new_watchers):
             watcher.fail(error)
 
-    def _tell(self, what: Difference) -> None:
-        if not what:
+    def _broadcast(self, diff: Difference) -> None:
+        if not diff:
             return
         self._snapshot = self._hash = None
-        frames = _diff_of(what, limit_bytes=_part_bytes())
+        frames = _encode_diff(diff, limit_bytes=_part_bytes())
         for watcher in tuple(self._watchers):
-            watcher.tell(frames)
+            watcher.push_update(frames)
 
 
 class NamespaceFeed:
-    """All who watch one namespace on this node."""
+    """Serves this node's watchers of one namespace."""
 
     def __init__(self, name: NamespaceName) -> None:
         self.name = name
-        self._groups: dict[Filters, Group] = {}
+        self._groups: dict[Filters, FilterGroup] = {}
         self._members: dict[ListWatcher, Filters] = {}
         self._filter_bytes = 0
         self._position: Position | None = None
@@ -183,27 +179,24 @@ class NamespaceFeed:
         return len(self._members)
 
     def join(self, watcher: ListWatcher, *, filters: Mapping[str, str], known_hash: str | None) -> None:
-        """Tell the topics with these properties, as soon as they are known, and then each change.
-
-        Raises TooManyRequests where the filters are too large together.
-        """
-        size = size_of(filters)
+        """Add a watcher. Raises TooManyRequests if the namespace's filters would exceed their size limit."""
+        size = filter_size_bytes(filters)
         if self._filter_bytes + size > FILTER_BYTES_MAX:
             raise TooManyRequests(limit=FILTER_BYTES_MAX, retry_after_seconds=RETRY_AFTER_SECONDS)
         self._filter_bytes += size
         key = self._members[watcher] = frozenset(filters.items())
-        self._groups.setdefault(key, Group(self.name, filters)).join(watcher, known_hash)
+        self._groups.setdefault(key, FilterGroup(self.name, filters)).join(watcher, known_hash)
         if self._watch is not None:
-            self._watch.notify(_NEWCOMER)
+            self._watch.notify(_NEW_WATCHER)
         if self._task is None:
             self._task = asyncio.create_task(self._follow(), name=f"watch of namespace {self.name}")
 
-    def part(self, watcher: ListWatcher) -> None:
-        """Tell no more; a group without watchers is forgotten, and a feed without any reads no more."""
+    def leave(self, watcher: ListWatcher) -> None:
+        """Remove a watcher. The feed stops after the last one."""
         key = self._members.pop(watcher, None)
         if key is not None:
-            self._filter_bytes -= size_of(dict(key))
-            self._groups[key].part(watcher)
+            self._filter_bytes -= filter_size_bytes(dict(key))
+            self._groups[key].leave(watcher)
             if not self._groups[key]:
                 del self._groups[key]
         if not self._members and self._task is not None:
@@ -217,54 +210,54 @@ class NamespaceFeed:
                     await asyncio.sleep(COALESCING_SECONDS)
 
     async def _refresh(self, watch: Watch) -> bool:
-        """Read what changed and tell it; False once the namespace is gone."""
-        watch.forget()
-        waiting = [(group, group.newcomers) for group in self._groups.values()]
+        """Read and send changes. Return False if the namespace no longer exists."""
+        watch.clear()
+        waiting = [(group, group.new_watchers) for group in self._groups.values()]
         try:
-            await self._tell(watch, waiting)
+            await self._broadcast(watch, waiting)
         except NamespaceNotFound as error:
             self._end(error)
         except Exception:
-            # The watchers hold what they have; the slow pace goes on trying.
+            # Keep the watchers connected. The next poll retries.
             logger.exception("Cannot read the topics of %s for its watchers", self.name)
         return not self.ended
 
-    async def _tell(self, watch: Watch, waiting: Iterable[tuple[Group, Newcomers]]) -> None:
-        """Tell changes, then each list to its newcomers: first those that need not be read."""
+    async def _broadcast(self, watch: Watch, waiting: Iterable[tuple[FilterGroup, NewWatchers]]) -> None:
+        """Send changes, then initialize new watchers, starting with those whose list is already loaded."""
         await self._catch_up()
         reads = 0
-        for group, newcomers in sorted(waiting, key=lambda each: not each[0].is_read):
-            if not group.is_read:
-                if reads == READ_AT_ONCE:
-                    watch.notify(_NEWCOMER)
+        for group, new_watchers in sorted(waiting, key=lambda each: not each[0].is_loaded):
+            if not group.is_loaded:
+                if reads == MAX_LOADS_PER_REFRESH:
+                    watch.notify(_NEW_WATCHER)
                     return
                 reads += 1
-                await self._read_whole(group)
-            await group.welcome(newcomers)
+                await self._load_list(group)
+            await group.activate(new_watchers)
 
     async def _catch_up(self) -> None:
-        """Read and tell what changed; where that is forgotten already, all lists must be read again."""
+        """Apply the change log. If it was pruned past our position, invalidate all lists."""
         if self._position is None:
             return
-        found = await node.call(namespace_watching.changes_since, position=self._position)
+        found = await node.call(watch_service.changes_since, position=self._position)
         self._position = None if found is None else found.position
         for group in self._groups.values():
-            group.outdate() if found is None else group.apply(found.changes)
+            group.invalidate() if found is None else group.apply(found.changes)
 
-    async def _read_whole(self, group: Group) -> None:
+    async def _load_list(self, group: FilterGroup) -> None:
         found = await node.call(
-            namespace_watching.topic_list,
+            watch_service.topic_list,
             tenant=self.name.tenant,
             namespace=self.name.namespace,
             filters=group.filters,
         )
         others = sum(each.size for each in self._groups.values() if each is not group)
-        if others + len(found.topics) > LISTED_MAX:
-            group.fail(TooManyRequests(limit=LISTED_MAX, retry_after_seconds=RETRY_AFTER_SECONDS))
+        if others + len(found.topics) > MAX_CACHED_NAMES:
+            group.fail(TooManyRequests(limit=MAX_CACHED_NAMES, retry_after_seconds=RETRY_AFTER_SECONDS))
             return
-        # The earliest position counts: what was read later takes the same changes twice without harm.
+        # Keep the earliest position. Applying a change twice is harmless.
         self._position = self._position or found.position
-        group.adopt(found)
+        group.replace(found)
 
     def _end(self, error: NamespaceNotFound) -> None:
         self.ended = True
@@ -273,7 +266,7 @@ class NamespaceFeed:
 
 
 class NamespaceFeeds:
-    """The feeds of this node, by namespace; a feed lives as long as it has watchers."""
+    """This node's namespace feeds. A feed exists for as long as it has watchers."""
 
     def __init__(self) -> None:
         self._feeds: dict[NamespaceName, NamespaceFeed] = {}
@@ -284,7 +277,7 @@ class NamespaceFeeds:
     def join(
         self, watcher: ListWatcher, *, name: NamespaceName, filters: Mapping[str, str], known_hash: str | None
     ) -> NamespaceFeed:
-        """Let a watcher follow the topics that have these properties; raises TooManyRequests."""
+        """Add a watcher to the namespace's feed. Raises TooManyRequests."""
         feed = self._feeds.get(name)
         if feed is None or feed.ended:
             feed = NamespaceFeed(name)
@@ -292,9 +285,8 @@ class NamespaceFeeds:
         self._feeds[name] = feed
         return feed
 
-    def part(self, watcher: ListWatcher, feed: NamespaceFeed) -> None:
-        """Let a watcher follow no more."""
-        feed.part(watcher)
+    def leave(self, watcher: ListWatcher, feed: NamespaceFeed) -> None:
+        feed.leave(watcher)
         if not feed and self._feeds.get(feed.name) is feed:
             del self._feeds[feed.name]
 
@@ -302,35 +294,35 @@ class NamespaceFeeds:
 namespace_feeds = NamespaceFeeds()
 
 
-async def _beside(topics: Mapping[str, int], work: Callable[[Iterable[str]], T]) -> T:
-    """Work on a list of names, which only the awaiting feed changes; on a thread if that takes long."""
+async def _offload(topics: Mapping[str, int], work: Callable[[Iterable[str]], T]) -> T:
+    """Run `work`, in a thread if the list is long. Only the awaiting feed modifies `topics`."""
     if len(topics) <= LONG_LIST:
         return work(topics)
     return await asyncio.to_thread(work, topics)
 
 
-def _snapshot_of(names: Iterable[str], *, limit_bytes: int) -> tuple[Numbered, ...]:
-    parts = list(_cut(names, limit_bytes)) or [[]]
+def _encode_snapshot(names: Iterable[str], *, limit_bytes: int) -> tuple[NumberedFrame, ...]:
+    parts = list(_chunk(names, limit_bytes)) or [[]]
     return tuple(
-        Numbered(TopicsSnapshot(generation=0, remaining=len(parts) - number, topics=part))
+        NumberedFrame(TopicsSnapshot(generation=0, remaining=len(parts) - number, topics=part))
         for number, part in enumerate(parts, start=1)
     )
 
 
-def _diff_of(what: Difference, *, limit_bytes: int) -> tuple[Numbered, ...]:
-    count = len(what.removed)
+def _encode_diff(diff: Difference, *, limit_bytes: int) -> tuple[NumberedFrame, ...]:
+    count = len(diff.removed)
     frames, done = [], 0
-    for part in _cut((*what.removed, *what.added), limit_bytes):
+    for part in _chunk((*diff.removed, *diff.added), limit_bytes):
         removed = part[: max(0, count - done)]
         frames.append(
-            Numbered(TopicsDiff(generation=0, removed=removed, added=part[len(removed) :])),
+            NumberedFrame(TopicsDiff(generation=0, removed=removed, added=part[len(removed) :])),
         )
         done += len(part)
     return tuple(frames)
 
 
-def _cut(names: Iterable[str], limit_bytes: int) -> Iterator[list[str]]:
-    """Cut names into lists of a bounded size, at least one name in each."""
+def _chunk(names: Iterable[str], limit_bytes: int) -> Iterator[list[str]]:
+    """Split names into non-empty chunks of limited size."""
     part: list[str] = []
     size = 0
     for name in names:
@@ -343,11 +335,11 @@ def _cut(names: Iterable[str], limit_bytes: int) -> Iterator[list[str]]:
         yield part
 
 
-def size_of(filters: Mapping[str, str]) -> int:
-    """Give the bytes of a filter, in UTF-8."""
+def filter_size_bytes(filters: Mapping[str, str]) -> int:
+    """Return the size of the filters in UTF-8 bytes."""
     return sum(len(text.encode()) for pair in filters.items() for text in pair)
 
 
 def _part_bytes() -> int:
-    # A name may be twice as long once it is quoted.
+    # JSON escaping can double the length of a name.
     return min(PART_BYTES, settings.SCALABLE_MAX_FRAME_BYTES // 4)

@@ -1,7 +1,7 @@
-"""One feed per watched topic and node: reads once for all its watchers and builds each frame once.
+"""Share one database read and one encoded frame among a node's watchers of a topic.
 
-A feed joins the hub before it reads, so that no change falls between reading and listening. It reads again at
-each hint, and at a slow pace without any, because hints may be lost.
+A feed subscribes before its first read, so it misses no change. It rereads the topic on each notification.
+It also polls, because the channel layer can lose messages.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from django.conf import settings
 
 from scalable.domain.names import TopicName
 from scalable.node.coalescing import ReadCoalescer
-from scalable.node.notifier import activity_key, notifier, topic_key
+from scalable.node.notifier import activity_key, notifier, topology_key
 from scalable.node.runtime import node
-from scalable.services.topics import watch as watching
+from scalable.services.topics import watch as watch_service
 from scalable.services.topics.watch import Topology
-from scalable.wire.frames.control import Delta, Snapshot, encode
+from scalable.wire.frames import Delta, Snapshot, encode
 
 logger = logging.getLogger(__name__)
 
@@ -25,40 +25,39 @@ _SESSION_FIELD = '"session_id":""'
 
 
 class Watcher(Protocol):
-    """Who is told: a socket with the name that its client gave to the session."""
+    """The socket interface that a topic feed needs."""
 
     def push(self, frame: str) -> None:
-        """Send a frame, or close a reader that is too far behind."""
+        """Send a frame without blocking."""
 
-    def gone(self, incarnation: int) -> None:
-        """Say that the topic was deleted, and close."""
+    def topic_deleted(self, incarnation: int) -> None:
+        """Send `topic_deleted` and close."""
 
 
-class Shared:
-    """A frame that was encoded once; each watcher's copy differs in the session id alone."""
+class SharedFrame:
+    """A frame that is encoded once. Each watcher's copy differs only in the session id."""
 
     def __init__(self, frame: Snapshot | Delta) -> None:
         self._head, self._tail = encode(frame).split(_SESSION_FIELD, 1)
 
     def text(self, session_field: str) -> str:
-        """The frame for one session."""
         return f"{self._head}{session_field}{self._tail}"
 
 
 def session_field(session_id: str) -> str:
-    """The part of a frame that names the session."""
+    """Encode the `session_id` member of a frame."""
     return f'"session_id":{msgspec.json.encode(session_id).decode()}'
 
 
-class Feed:
-    """The watchers of one topic at one level of detail, who all hold the same state."""
+class TopicFeed:
+    """Serves this node's watchers of one topic at one level of detail."""
 
     def __init__(self, incarnation: int, *, detail: bool) -> None:
         self.incarnation = incarnation
         self.detail = detail
         self._watchers: dict[Watcher, str] = {}
         self._state: Topology | None = None
-        self._snapshot: Shared | None = None
+        self._snapshot: SharedFrame | None = None
         self._task: asyncio.Task[None] | None = None
         self._ended = False
 
@@ -66,87 +65,90 @@ class Feed:
         return len(self._watchers)
 
     def join(self, watcher: Watcher, *, session_id: str) -> None:
-        """Tell the state, as soon as it is known, and then each change."""
+        """Add a watcher. It receives a snapshot as soon as the topic is loaded, then deltas."""
         if self._ended:
-            watcher.gone(self.incarnation)
+            watcher.topic_deleted(self.incarnation)
             return
         field = self._watchers[watcher] = session_field(session_id)
         if self._state is not None:
-            watcher.push(self._snapshot_of(self._state).text(field))
+            watcher.push(self._get_snapshot(self._state).text(field))
         if self._task is None:
             self._task = asyncio.create_task(self._follow(), name=f"watch of topic {self.incarnation}")
 
-    def part(self, watcher: Watcher) -> None:
-        """Tell no more; a feed without watchers reads no more."""
+    def leave(self, watcher: Watcher) -> None:
+        """Remove a watcher. The feed stops after the last one."""
         self._watchers.pop(watcher, None)
         if not self._watchers and self._task is not None:
             self._task.cancel()
 
     async def _follow(self) -> None:
-        keys = [topic_key(self.incarnation), *([activity_key(self.incarnation)] if self.detail else [])]
+        keys = [topology_key(self.incarnation), *([activity_key(self.incarnation)] if self.detail else [])]
         with notifier.watch(*keys) as watch:
             while await self._refresh():
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
     async def _refresh(self) -> bool:
-        """Read and tell what changed; False once the topic is gone."""
+        """Read the topic and send any change. Return False if it was deleted."""
         try:
             state = await node.call(
-                watching.topology, incarnation=self.incarnation, detail=self.detail, known=self._state
+                watch_service.topology, incarnation=self.incarnation, detail=self.detail, known=self._state
             )
         except Exception:
-            # The watchers hold what they have; the slow pace goes on trying.
+            # Keep the watchers connected. The next poll retries.
             logger.exception("Cannot read topic %s for its watchers", self.incarnation)
             return True
         if state is None:
             self._end()
         else:
-            self._tell(state)
+            self._broadcast(state)
         return state is not None
 
-    def _tell(self, state: Topology) -> None:
+    def _broadcast(self, state: Topology) -> None:
         before = self._state
-        if before is not None and before.looks_like(state):
+        if before is not None and before.is_equivalent(state):
             return
         self._state, self._snapshot = state, None
-        shared = self._snapshot_of(state) if before is None else Shared(watching.delta(before, state))
+        shared = (
+            self._get_snapshot(state) if before is None else SharedFrame(watch_service.delta(before, state))
+        )
         for watcher, field in tuple(self._watchers.items()):
             watcher.push(shared.text(field))
 
-    def _snapshot_of(self, state: Topology) -> Shared:
+    def _get_snapshot(self, state: Topology) -> SharedFrame:
         if self._snapshot is None:
-            self._snapshot = Shared(watching.snapshot(state))
+            self._snapshot = SharedFrame(watch_service.snapshot(state))
         return self._snapshot
 
     def _end(self) -> None:
         self._ended = True
         for watcher in tuple(self._watchers):
-            watcher.gone(self.incarnation)
+            watcher.topic_deleted(self.incarnation)
 
 
-class Feeds:
-    """The feeds of this node, by topic and level of detail; a feed lives as long as it has watchers."""
+class TopicFeeds:
+    """This node's topic feeds. A feed exists for as long as it has watchers."""
 
     def __init__(self) -> None:
-        self._feeds: dict[tuple[int, bool], Feed] = {}
+        self._feeds: dict[tuple[int, bool], TopicFeed] = {}
         self._names: ReadCoalescer[TopicName, int] = ReadCoalescer()
 
     def __len__(self) -> int:
         return len(self._feeds)
 
-    async def join(self, watcher: Watcher, *, name: TopicName, detail: bool, session_id: str) -> Feed:
-        """Let a watcher follow the topic of this name; raises TopicNotFound."""
-        incarnation = await self._names.read(name, lambda: node.call(watching.find_incarnation, name=name))
-        feed = self._feeds.setdefault((incarnation, detail), Feed(incarnation, detail=detail))
+    async def join(self, watcher: Watcher, *, name: TopicName, detail: bool, session_id: str) -> TopicFeed:
+        """Add a watcher to the topic's feed. Raises TopicNotFound."""
+        incarnation = await self._names.read(
+            name, lambda: node.call(watch_service.find_incarnation, name=name)
+        )
+        feed = self._feeds.setdefault((incarnation, detail), TopicFeed(incarnation, detail=detail))
         feed.join(watcher, session_id=session_id)
         return feed
 
-    def part(self, watcher: Watcher, feed: Feed) -> None:
-        """Let a watcher follow no more."""
-        feed.part(watcher)
+    def leave(self, watcher: Watcher, feed: TopicFeed) -> None:
+        feed.leave(watcher)
         key = (feed.incarnation, feed.detail)
         if not feed and self._feeds.get(key) is feed:
             del self._feeds[key]
 
 
-feeds = Feeds()
+feeds = TopicFeeds()

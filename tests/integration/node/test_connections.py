@@ -1,4 +1,4 @@
-"""Open sockets end when what let them in holds no longer: by expiry, revocation, loss of a grant, log-out."""
+"""Sockets close when a token expires or is revoked, a grant is removed or a user logs out."""
 
 import asyncio
 import time
@@ -19,11 +19,11 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.models.access import Grant
-from scalable.node.connections import ConnectionRegistry, Pass
+from scalable.node.connections import ConnectionRegistry, Credentials
 from scalable.services.access import authorization, grants, tenants, tokens
 from scalable.services.access.acl_cache import rules
-from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
-from tests.support.ws.peers import ROOT, Peer, ask, raw_socket
+from scalable.wire.frames import PROTOCOL_VERSION, Delta, ErrorFrame, Hello, Snapshot, Welcome
+from tests.support.ws.peers import ROOT, Peer, raw_socket, run_sync
 from tests.support.ws.topic_watcher import ACTOR, create, lookup_path, split
 
 NAME = TopicName("public", "default", "guarded")
@@ -35,36 +35,36 @@ PATHS = [f"{kind}/{NAME.path}" for kind in ("lookup", "produce")] + [
 
 
 def grant(role: str, *actions: str, scope: Scope = NAMESPACE) -> str:
-    """Let a role do this, and give a token of it."""
+    """Grant actions to a role and return a token for it."""
     grants.grant(scope=scope, role=role, actions=actions, actor=ACTOR)
     return authorization.mint_token(role=role)
 
 
 async def greet(peer: Peer) -> None:
-    """Say hello on a watch and take what is told first."""
+    """Send a hello and read the welcome and snapshot."""
     await peer.send(Hello(protocol=PROTOCOL_VERSION))
     await peer.expect(Welcome)
     await peer.expect(Snapshot)
 
 
 CLOSED_WITHIN_SECONDS = 5
-"""What docs/reference/websocket.md promises of every socket whose right is gone."""
+"""The limit documented in docs/reference/websocket.md."""
 
 
 async def ends_with(
     peer: Peer, close_code: int, code: str, *, within_seconds: float = CLOSED_WITHIN_SECONDS
 ) -> None:
-    """The last frame of a socket is the error, and so is its close code; and it comes in time."""
+    """Assert that the socket sends this error and closes in time."""
     async with asyncio.timeout(within_seconds):
         await peer.wait_for(ErrorFrame)
         assert await peer.frames_until_closed() == []
     assert (await peer.close_code(), peer.connection.close_reason) == (close_code, code)
 
 
-async def test_a_lost_grant_closes_every_kind_of_socket(live_node: LiveNode) -> None:
-    await ask(create, NAME)
-    token = await ask(grant, "worker", "admin")
-    other = await ask(grant, "other", "lookup")
+async def test_revoked_grant_closes_all_endpoints(live_node: LiveNode) -> None:
+    await run_sync(create, NAME)
+    token = await run_sync(grant, "worker", "admin")
+    other = await run_sync(grant, "other", "lookup")
     async with AsyncExitStack() as open_sockets:
         peers = [
             await open_sockets.enter_async_context(raw_socket(live_node, path, token=token)) for path in PATHS
@@ -74,44 +74,44 @@ async def test_a_lost_grant_closes_every_kind_of_socket(live_node: LiveNode) -> 
         )
         await greet(peers[0])
         await greet(staying)
-        await ask(grants.revoke, scope=NAMESPACE, role="worker", actor=ACTOR)
+        await run_sync(grants.revoke, scope=NAMESPACE, role="worker", actor=ACTOR)
         for peer in peers:
             await ends_with(peer, 4403, "forbidden")
-        await ask(split, NAME, 0)
+        await run_sync(split, NAME, 0)
         assert isinstance(await staying.receive(), Delta)
 
 
-async def test_fewer_actions_close_what_wants_the_others(live_node: LiveNode) -> None:
-    await ask(create, NAME)
-    token = await ask(grant, "worker", "produce", "consume", scope=TOPIC)
+async def test_reduced_grant_closes_only_affected_sockets(live_node: LiveNode) -> None:
+    await run_sync(create, NAME)
+    token = await run_sync(grant, "worker", "produce", "consume", scope=TOPIC)
     async with (
         raw_socket(live_node, f"produce/{NAME.path}", token=token) as producer,
         raw_socket(live_node, lookup_path(NAME), token=token) as watcher,
     ):
         await greet(watcher)
-        await ask(grants.grant, scope=TOPIC, role="worker", actions=["consume"], actor=ACTOR)
+        await run_sync(grants.grant, scope=TOPIC, role="worker", actions=["consume"], actor=ACTOR)
         await ends_with(producer, 4403, "forbidden")
-        await ask(split, NAME, 0)
+        await run_sync(split, NAME, 0)
         assert isinstance(await watcher.receive(), Delta)
 
 
-async def test_a_change_that_nobody_announced_is_noticed(live_node: LiveNode) -> None:
-    await ask(create, NAME)
-    token = await ask(grant, "worker", "lookup")
+async def test_polling_detects_deleted_grant(live_node: LiveNode) -> None:
+    await run_sync(create, NAME)
+    token = await run_sync(grant, "worker", "lookup")
     async with raw_socket(live_node, lookup_path(NAME), token=token) as peer:
         await greet(peer)
-        await ask(Grant.objects.filter(role="worker").delete)
+        await run_sync(Grant.objects.filter(role="worker").delete)
         await ends_with(peer, 4403, "forbidden")
 
 
-async def test_tokens_end_by_time_and_by_revocation_and_admins_with_their_tenant(
+async def test_expiry_revocation_and_admin_removal_close_sockets(
     live_node: LiveNode,
 ) -> None:
-    await ask(create, NAME)
-    issued = await ask(tokens.issue_token, role="admin", actor=ACTOR)
+    await run_sync(create, NAME)
+    issued = await run_sync(tokens.issue_token, role="admin", actor=ACTOR)
     expires_at = int(time.time()) + 6
     expiring = authorization.sign({"sub": "admin", "exp": expires_at})
-    await ask(tenants.update_tenant, tenant="public", admin_roles=["boss"], actor=ACTOR)
+    await run_sync(tenants.update_tenant, tenant="public", admin_roles=["boss"], actor=ACTOR)
     boss = authorization.mint_token(role="boss")
     path = lookup_path(NAME)
     async with (
@@ -121,18 +121,18 @@ async def test_tokens_end_by_time_and_by_revocation_and_admins_with_their_tenant
     ):
         for peer in (brief, revoked, administrator):
             await greet(peer)
-        await ask(tokens.revoke_token, token_id=issued.token_id, actor=ACTOR)
+        await run_sync(tokens.revoke_token, token_id=issued.token_id, actor=ACTOR)
         await ends_with(revoked, 4401, "unauthenticated")
-        await ask(tenants.update_tenant, tenant="public", admin_roles=[], actor=ACTOR)
+        await run_sync(tenants.update_tenant, tenant="public", admin_roles=[], actor=ACTOR)
         await ends_with(administrator, 4403, "forbidden")
         left_seconds = expires_at - time.time()
         await ends_with(brief, 4401, "unauthenticated", within_seconds=left_seconds + CLOSED_WITHIN_SECONDS)
         assert time.time() >= expires_at
 
 
-async def test_the_client_says_that_the_right_was_taken_away(live_node: LiveNode) -> None:
-    await ask(create, NAME)
-    token = await ask(grant, "worker", "produce", "consume")
+async def test_sdk_raises_forbidden_after_revocation(live_node: LiveNode) -> None:
+    await run_sync(create, NAME)
+    token = await run_sync(grant, "worker", "produce", "consume")
     sent, received = asyncio.Event(), asyncio.Event()
 
     async def produce() -> None:
@@ -150,7 +150,7 @@ async def test_the_client_says_that_the_right_was_taken_away(live_node: LiveNode
     clients = [asyncio.create_task(produce()), asyncio.create_task(consume())]
     async with asyncio.timeout(60):
         await asyncio.gather(sent.wait(), received.wait())
-        await ask(grants.revoke, scope=NAMESPACE, role="worker", actor=ACTOR)
+        await run_sync(grants.revoke, scope=NAMESPACE, role="worker", actor=ACTOR)
         ended = await asyncio.gather(*clients, return_exceptions=True)
     assert [type(error) for error in ended] == [Forbidden, Forbidden]
 
@@ -171,7 +171,7 @@ def log_in(name: str) -> tuple[User, SessionStore]:
 
 @asynccontextmanager
 async def page_socket(node: LiveNode, session: SessionStore) -> AsyncIterator[Peer]:
-    """A watch as a page of the dashboard opens it."""
+    """Open a watch with a session cookie, as the dashboard does."""
     async with connect(
         f"{node.socket_url}{ROOT}/{lookup_path(NAME)}",
         additional_headers={"Cookie": f"{settings.SESSION_COOKIE_NAME}={session.session_key}"},
@@ -193,7 +193,7 @@ def update(**fields: object) -> Callable[[User, SessionStore], object]:
     return lambda user, session: User.objects.filter(pk=user.pk).update(**fields)
 
 
-ENDS_OF_A_LOGIN: dict[str, Callable[[User, SessionStore], object]] = {
+LOGIN_INVALIDATIONS: dict[str, Callable[[User, SessionStore], object]] = {
     "leaver": lambda user, session: session.flush(),
     "changer": change_password,
     "loser": update(is_superuser=False),
@@ -203,29 +203,24 @@ ENDS_OF_A_LOGIN: dict[str, Callable[[User, SessionStore], object]] = {
 }
 
 
-async def test_the_end_of_a_login_closes_its_sockets(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_NODE_URL=settings.SCALABLE_NODE_URL)  # which names the cookie
-    await ask(create, NAME)
-    logins = {name: await ask(log_in, name) for name in (*ENDS_OF_A_LOGIN, "stayer")}
+async def test_ended_login_closes_its_sockets(processes: ProcessFactory) -> None:
+    node = processes.node(SCALABLE_NODE_URL=settings.SCALABLE_NODE_URL)  # Determines the cookie name.
+    await run_sync(create, NAME)
+    logins = {name: await run_sync(log_in, name) for name in (*LOGIN_INVALIDATIONS, "stayer")}
     async with AsyncExitStack() as open_sockets:
         peers = {
             name: await open_sockets.enter_async_context(page_socket(node, session))
             for name, (_, session) in logins.items()
         }
-        for name, end in ENDS_OF_A_LOGIN.items():
-            await ask(end, *logins[name])
-        for name in ENDS_OF_A_LOGIN:
+        for name, end in LOGIN_INVALIDATIONS.items():
+            await run_sync(end, *logins[name])
+        for name in LOGIN_INVALIDATIONS:
             await ends_with(peers[name], 4401, "unauthenticated")
-        await ask(split, NAME, 0)
+        await run_sync(split, NAME, 0)
         assert isinstance(await peers["stayer"].receive(), Delta)
 
 
-# The connection_registry by itself.
-
-
-class Visitor:
-    """Somebody who can be turned out."""
-
+class FakeSocket:
     def __init__(self) -> None:
         self.errors: list[ScalableError] = []
 
@@ -233,42 +228,42 @@ class Visitor:
         self.errors.append(error)
 
 
-def test_a_node_lets_in_no_more_sockets_than_it_may(settings: pytest.FixtureRequest) -> None:
+def test_connection_limits_are_enforced(settings: pytest.FixtureRequest) -> None:
     settings.SCALABLE_MAX_SOCKETS, settings.SCALABLE_MAX_SOCKETS_PER_ROLE = 3, 2  # type: ignore[attr-defined]
-    keeper = ConnectionRegistry()
+    registry = ConnectionRegistry()
 
-    def knock(role: str) -> Visitor:
-        visitor = Visitor()
-        keeper.admit(visitor, Pass(Subject(role, superuser=True), Permission.LOOKUP, TOPIC))
-        return visitor
+    def admit(role: str) -> FakeSocket:
+        socket = FakeSocket()
+        registry.admit(socket, Credentials(Subject(role, superuser=True), Permission.LOOKUP, TOPIC))
+        return socket
 
-    first = knock("one")
-    knock("one")
+    first = admit("one")
+    admit("one")
     with pytest.raises(TooManyRequests):
-        knock("one")
-    knock("two")
+        admit("one")
+    admit("two")
     with pytest.raises(TooManyRequests):
-        knock("two")
-    keeper.part(first)
-    keeper.part(first)
-    knock("one")
-    assert len(keeper) == 3
+        admit("two")
+    registry.remove(first)
+    registry.remove(first)
+    admit("one")
+    assert len(registry) == 3
 
 
-def test_a_check_costs_no_statement(db: None, django_assert_num_queries: DjangoAssertNumQueries) -> None:
+def test_authorization_needs_no_query(db: None, django_assert_num_queries: DjangoAssertNumQueries) -> None:
     grant("worker", "produce")
     worker = Subject("worker", token_id="t")
-    assert authorization.may(subject=worker, right=Permission.PRODUCE, scope=TOPIC)
+    assert authorization.has_permission(subject=worker, permission=Permission.PRODUCE, scope=TOPIC)
     with django_assert_num_queries(0):
         for _ in range(100):
             known = rules.latest
             authorization.check_revoked(subject=worker, known=known)
-            authorization.require(subject=worker, right=Permission.PRODUCE, scope=TOPIC, known=known)
+            authorization.require(subject=worker, permission=Permission.PRODUCE, scope=TOPIC, known=known)
             with pytest.raises(Forbidden):
-                authorization.require(subject=worker, right=Permission.ADMIN, scope=TOPIC, known=known)
+                authorization.require(subject=worker, permission=Permission.ADMIN, scope=TOPIC, known=known)
 
 
-def test_what_was_granted_is_read_only_when_it_changed(
+def test_acls_are_reloaded_only_after_change(
     db: None, django_assert_num_queries: DjangoAssertNumQueries
 ) -> None:
     grant("worker", "produce")

@@ -1,4 +1,4 @@
-"""The node's threads: connections stay open, broken ones are replaced, and the queue is bounded."""
+"""The service executor reuses connections, replaces broken ones and bounds its queue."""
 
 import asyncio
 import threading
@@ -18,19 +18,17 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest_asyncio.fixture
 async def executor() -> AsyncIterator[ServiceExecutor]:
-    """One thread."""
     made = ServiceExecutor(threads=1)
     yield made
     await asyncio.to_thread(made.close)
 
 
 def backend_pid() -> int:
-    """Name the server process behind this thread's connection."""
     return int(fetch("SELECT pg_backend_pid()"))
 
 
 def fetch(statement: str) -> str:
-    """Give the one value of a statement."""
+    """Run a query and return its single value."""
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return str(cursor.fetchone()[0])
@@ -40,7 +38,7 @@ async def test_a_thread_keeps_its_connection(executor: ServiceExecutor) -> None:
     assert await executor.call(backend_pid) == await executor.call(backend_pid)
 
 
-async def test_a_connection_that_was_cut_is_replaced(executor: ServiceExecutor) -> None:
+async def test_terminated_connection_is_replaced(executor: ServiceExecutor) -> None:
     pid = await executor.call(backend_pid)
     await asyncio.to_thread(terminate, pid)
     with pytest.raises(DatabaseError):
@@ -49,12 +47,11 @@ async def test_a_connection_that_was_cut_is_replaced(executor: ServiceExecutor) 
 
 
 def terminate(pid: int) -> None:
-    """Cut a connection from another one."""
     fetch(f"SELECT pg_terminate_backend({pid})")
     connection.close()
 
 
-async def test_a_connection_to_a_server_that_became_read_only_is_not_used_again(
+async def test_read_only_connection_is_replaced(
     executor: ServiceExecutor,
 ) -> None:
     pid = await executor.call(backend_pid)
@@ -65,29 +62,26 @@ async def test_a_connection_to_a_server_that_became_read_only_is_not_used_again(
 
 
 def write_read_only() -> None:
-    """Behave as after a fail-over that left this connection behind."""
+    """Simulate a connection to a server that was demoted in a failover."""
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
         cursor.execute("CREATE TABLE never (id int)")
 
 
-async def test_more_calls_than_may_wait_are_refused(
-    executor: ServiceExecutor, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_full_queue_rejects_calls(executor: ServiceExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "_limit", 3)
     go_on = threading.Event()
     calls = [asyncio.create_task(executor.call(go_on.wait, 10)) for _ in range(3)]
     await asyncio.sleep(0)
-    with pytest.raises(TooManyRequests) as refused:
+    with pytest.raises(TooManyRequests) as rejected:
         await executor.call(backend_pid)
-    assert refused.value.retry_after_seconds == module.RETRY_AFTER_SECONDS
+    assert rejected.value.retry_after_seconds == module.RETRY_AFTER_SECONDS
     go_on.set()
     assert await asyncio.gather(*calls) == [True, True, True]
     await executor.call(backend_pid)
 
 
-def test_what_the_pool_hands_out_is_alive(service_environment: dict[str, str]) -> None:
-    """A session that ended while nobody used it fails no call."""
+def test_pool_discards_dead_connections(service_environment: dict[str, str]) -> None:
     pid = backend_pid()
     with psycopg.connect(service_environment["DATABASE_URL"], autocommit=True) as other:
         other.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])

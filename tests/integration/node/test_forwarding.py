@@ -1,4 +1,4 @@
-"""Any node tells who is connected, though only the topic's leader remembers it."""
+"""Any node can report consumer sessions by forwarding the request to the leader."""
 
 from typing import Any
 
@@ -9,28 +9,28 @@ from tests.support.ws.peers import rest
 from tests.support.ws.stream_members import member
 
 TOPIC = "public/default/orders"
-DOORS = (f"{TOPIC}/subscriptions/s", f"{TOPIC}/subscriptions/s/assignments", f"{TOPIC}/stats")
+ENDPOINTS = (f"{TOPIC}/subscriptions/s", f"{TOPIC}/subscriptions/s/assignments", f"{TOPIC}/stats")
 
 
-def consumers(node: LiveNode, door: str) -> list[tuple[str, str]]:
-    """Name the consumers with what is known of their sessions."""
-    body: Any = rest(node, "GET", door).json()
+def consumers(node: LiveNode, endpoint: str) -> list[tuple[str, str]]:
+    """Return each consumer's name and session state."""
+    body: Any = rest(node, "GET", endpoint).json()
     found = body["subscriptions"]["s"] if "subscriptions" in body else body
     return [(each["consumerName"], each["session"]) for each in found["consumers"]]
 
 
-@pytest.mark.parametrize("door", DOORS)
-async def test_a_node_that_does_not_lead_asks_the_one_that_does(
-    live_node: LiveNode, processes: ProcessFactory, door: str
+@pytest.mark.parametrize("endpoint", ENDPOINTS)
+async def test_non_leader_forwards_to_leader(
+    live_node: LiveNode, processes: ProcessFactory, endpoint: str
 ) -> None:
     other = processes.node()
     rest(live_node, "PUT", TOPIC)
     async with member(live_node, "a"):
-        assert consumers(live_node, door) == [("a", "CONNECTED")]
-        assert consumers(other, door) == [("a", "CONNECTED")]
+        assert consumers(live_node, endpoint) == [("a", "CONNECTED")]
+        assert consumers(other, endpoint) == [("a", "CONNECTED")]
 
 
-async def test_without_an_answer_of_the_leader_it_is_unknown(
+async def test_node_responds_itself_if_leader_is_unreachable(
     live_node: LiveNode, processes: ProcessFactory
 ) -> None:
     other = processes.node()
@@ -38,4 +38,4 @@ async def test_without_an_answer_of_the_leader_it_is_unknown(
     async with member(live_node, "a"):
         pass
     live_node.process.kill_group()
-    assert consumers(other, DOORS[0]) in ([("a", "UNKNOWN")], [("a", "GRACE")])
+    assert consumers(other, ENDPOINTS[0]) in ([("a", "UNKNOWN")], [("a", "GRACE")])

@@ -1,4 +1,4 @@
-"""What Prometheus is told of the installation, and the alerts that are made of it."""
+"""Cluster metrics and the alert rules that use them."""
 
 import re
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from scalable.metadata import clock
 from scalable.metadata.topics import operations, retention
 from scalable.models import ControllerLease, Evaluation, Node, Operation, PrunedSegment, Segment, Subscription
 from scalable.node import metrics
-from scalable.node.metrics import COUNTED, ClusterCollector
+from scalable.node.metrics import TOPIC_COUNTERS, ClusterCollector
 from scalable.services import retention as pruning
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic
 from scalable.services.controller import sessions as controller
@@ -21,10 +21,17 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from tests.integration.services.autoscale.test_evaluate import COLD, EAGER, HOT, report, ruled, subscribe
+from tests.integration.services.autoscale.test_evaluate import (
+    COLD,
+    EAGER,
+    HOT,
+    report,
+    subscribe,
+    topic_with_policy,
+)
 from tests.support.paths import ROOT
-from tests.support.services.consumer_group import leader_of
-from tests.support.topology import ACTOR, append_everywhere, drive, layout_of, make_topic
+from tests.support.services.consumer_group import elect_leader
+from tests.support.topology import ACTOR, append_everywhere, drive, make_topic, read_layout
 
 pytestmark = pytest.mark.django_db
 
@@ -33,7 +40,7 @@ NAME = re.compile(r"\b(?:pulsar_)?scalable_\w+")
 
 
 def samples() -> dict[tuple[str, tuple[str, ...]], float]:
-    """Read all figures now, by name and values of labels."""
+    """Scrape all metrics, keyed by name and label values."""
     return {
         (sample.name, tuple(sample.labels.values())): sample.value
         for metric in ClusterCollector().collect()
@@ -41,8 +48,8 @@ def samples() -> dict[tuple[str, tuple[str, ...]], float]:
     }
 
 
-def test_a_topics_figures_have_the_names_of_pip_483() -> None:
-    topic = ruled("busy", segments=2, minSegments=3, maxSegments=3)
+def test_topic_metrics_use_pip_483_names() -> None:
+    topic = topic_with_policy("busy", segments=2, minSegments=3, maxSegments=3)
     subscribe(topic, "group", consumers=2)
     append_everywhere(topic, "waits")
     report(topic, {0: HOT, 1: COLD})
@@ -66,8 +73,8 @@ def test_a_topics_figures_have_the_names_of_pip_483() -> None:
 
 
 @pytest.mark.parametrize("enabled", [True, False])
-def test_a_cap_holds_nothing_back_where_the_autoscaler_is_off(enabled: bool) -> None:
-    topic = ruled("capped", segments=2, maxSegments=2, maxDagDepth=0, enabled=enabled)
+def test_caps_are_reported_only_with_autoscaling(enabled: bool) -> None:
+    topic = topic_with_policy("capped", segments=2, maxSegments=2, maxDagDepth=0, enabled=enabled)
     report(topic, {0: COLD, 1: COLD})
     evaluate_topic(incarnation=topic.incarnation)
     report(topic, {0: HOT})
@@ -78,7 +85,7 @@ def test_a_cap_holds_nothing_back_where_the_autoscaler_is_off(enabled: bool) -> 
     assert found["scalable_topic_split_capped", (name,)] == enabled
 
 
-def test_what_is_told_does_not_grow_with_the_topics() -> None:
+def test_series_count_is_bounded() -> None:
     for number in range(4):
         topic = make_topic(f"one of many {number}", segments=3)
         report(topic, dict.fromkeys(range(3), HOT))
@@ -90,12 +97,12 @@ def test_what_is_told_does_not_grow_with_the_topics() -> None:
     assert found["scalable_topics", ()] >= 4
 
 
-def test_figures_are_not_read_again_for_a_while() -> None:
+def test_metrics_are_cached() -> None:
     collector = ClusterCollector()
 
     def topics() -> float:
-        (told,) = [metric for metric in collector.collect() if metric.name == "scalable_topics"]
-        return told.samples[0].value
+        (reported,) = [metric for metric in collector.collect() if metric.name == "scalable_topics"]
+        return reported.samples[0].value
 
     before = topics()
     make_topic("later")
@@ -104,23 +111,23 @@ def test_figures_are_not_read_again_for_a_while() -> None:
         assert topics() == before + 1
 
 
-def test_an_operation_that_waits_is_told_with_its_age() -> None:
+def test_pending_operation_age_is_reported() -> None:
     assert samples()["scalable_operation_oldest_unfinished_seconds", ()] == 0
     operation_requests.request_split(name=make_topic("waiting").name, segment_id=0, actor=ACTOR)
     assert samples()["scalable_operation_oldest_unfinished_seconds", ()] > 0
 
 
 @pytest.mark.parametrize("read_only", [False, True])
-def test_nothing_is_overdue_where_nobody_is_to_evaluate(read_only: bool) -> None:
+def test_nothing_is_overdue_in_read_only_mode(read_only: bool) -> None:
     topic = make_topic("due")
-    Evaluation.objects.filter(topic=topic.incarnation).update(due_at=clock.moment(0))
+    Evaluation.objects.filter(topic=topic.incarnation).update(due_at=clock.to_datetime(0))
     with override_settings(SCALABLE_READ_ONLY=read_only):
         assert (samples()["scalable_autoscale_overdue_seconds", ()] > 60) is not read_only
 
 
-# Counters, as Prometheus reckons with them.
+# Counters.
 
-NEVER_FALL = {
+MONOTONIC = {
     *("scalable_segment_seals_total", "scalable_assignment_changes_total", "scalable_leader_failovers_total"),
     *("scalable_autoscale_flaps_total", "scalable_operations_total"),
 }
@@ -128,7 +135,7 @@ Scrape = dict[tuple[str, tuple[str, ...]], float]
 
 
 def counters() -> Scrape:
-    """Scrape what is told of the installation as counters."""
+    """Scrape the cluster-wide counters."""
     return {
         (sample.name, tuple(sample.labels.values())): sample.value
         for metric in ClusterCollector().collect()
@@ -139,31 +146,31 @@ def counters() -> Scrape:
 
 
 def increase(scrapes: list[Scrape]) -> Scrape:
-    """Do what Prometheus does with scrapes: a counter that fell began anew, and all of it is an increase."""
+    """Emulate PromQL's `increase`, which treats any decrease as a counter reset."""
     found: Scrape = {}
     for before, after in pairwise(scrapes):
         for series, value in after.items():
-            if series in before:  # a series that was not there before has no increase yet
+            if series in before:  # A new series has no increase.
                 began = value if value < before[series] else value - before[series]
                 found[series] = found.get(series, 0) + began
     return found
 
 
-def live(name: str) -> TopicRecord:
-    """Let a topic split and merge, undo both, change owners, pass to another leader, and fail."""
-    topic = ruled(name, segments=1, minSegments=1)
-    leader = leader_of(topic)
+def exercise_topic(name: str) -> TopicRecord:
+    """Create a topic and trigger every kind of counted event on it."""
+    topic = topic_with_policy(name, segments=1, minSegments=1)
+    leader = elect_leader(topic)
     found = controller.find_or_create(name=topic.name, subscription="group")
     controller.register_consumer(leader=leader, subscription_id=found.subscription_id, consumer="reader")
     for rates in (HOT, COLD, HOT):
-        report(topic, {segment.segment_id: rates for segment in layout_of(topic).active})
+        report(topic, {segment.segment_id: rates for segment in read_layout(topic).active})
         evaluate_topic(incarnation=topic.incarnation)
         for operation in operation_requests.list_operations(name=topic.name, limit=9, unfinished_only=True):
             drive(operation)
     for _ in range(3):
         Node.objects.filter(pk=leader.node_id).delete()
-        leader = leader_of(topic)
-    active = layout_of(topic).active[0].segment_id
+        leader = elect_leader(topic)
+    active = read_layout(topic).active[0].segment_id
     aborted = operation_requests.request_split(name=topic.name, segment_id=active, actor=ACTOR)
     operation_requests.abort_operation(name=topic.name, operation_id=aborted.operation_id, actor=ACTOR)
     lease = operations.take_lease(
@@ -184,7 +191,7 @@ def delete_subscription(topic: TopicRecord) -> None:
     subscriptions.delete_subscription(name=topic.name, subscription="group")
 
 
-def forget_what_is_old(topic: TopicRecord) -> None:
+def prune_history(topic: TopicRecord) -> None:
     delete_subscription(topic)
     Segment.objects.filter(state="SEALED").update(sealed_at="2000-01-01T00:00:00Z")
     pruning.sweep_topic(incarnation=topic.incarnation)
@@ -194,17 +201,17 @@ def forget_what_is_old(topic: TopicRecord) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("going", [delete_topic, delete_subscription, forget_what_is_old])
-def test_nothing_that_goes_is_an_increase(
+@pytest.mark.parametrize("going", [delete_topic, delete_subscription, prune_history])
+def test_deletions_do_not_change_counters(
     going: Callable[[TopicRecord], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A counter that is a sum over rows falls with them, and what is left looks like so many new events."""
-    monkeypatch.setattr(retention, "KEPT_OPERATIONS", 1)
+    """Prometheus would take a decrease for a reset and count the remainder as new events."""
+    monkeypatch.setattr(retention, "MAX_FINISHED_OPERATIONS", 1)
     for name in ("stays", "goes too"):
-        live(name)
-    topic = live("goes")
+        exercise_topic(name)
+    topic = exercise_topic("goes")
     before = counters()
-    assert {name for (name, _), value in before.items() if value >= 2} == NEVER_FALL
+    assert {name for (name, _), value in before.items() if value >= 2} == MONOTONIC
     rows = counted_rows()
     going(topic)
     assert counted_rows() != rows
@@ -214,23 +221,23 @@ def test_nothing_that_goes_is_an_increase(
 
 
 def counted_rows() -> list[int]:
-    """Count the rows that counters are sums over."""
+    """Count the rows from which the counters are derived."""
     return [table.objects.count() for table in (Operation, PrunedSegment, Subscription, ControllerLease)]
 
 
-def test_the_first_failure_is_an_increase() -> None:
-    """A series that comes into being with its first event never rises by it."""
+def test_first_failure_increases_counter() -> None:
+    """A series must start at zero, or Prometheus misses its first event."""
     before = counters()
     for kind in OperationKind:
         for outcome in Outcome:
             assert before["scalable_operations_total", (kind.value, outcome.value)] >= 0
-    live("fails")
+    exercise_topic("fails")
     risen = {series for series, n in increase([before, counters()]).items() if n}
     assert ("scalable_operations_total", ("SPLIT", "FAILED")) in risen
     assert ("scalable_operations_total", ("SPLIT", "ABORTED")) in risen
 
 
-def test_what_runs_is_no_counter() -> None:
+def test_running_operations_is_gauge() -> None:
     topic = make_topic("running")
     running = ("scalable_operations_running", ("SPLIT",))
     operation_requests.request_split(name=topic.name, segment_id=0, actor=ACTOR)
@@ -249,19 +256,19 @@ SIMPLE = re.compile(r"max by \(topic\) \((?P<name>\w+)\) == 1")
 
 
 def fires(alert: str, topic: TopicRecord) -> bool:
-    """Tell whether an alert's expression, which asks whether a gauge of a topic is 1, holds now."""
-    asked = SIMPLE.fullmatch(ALERTS[alert]["expr"])
-    assert asked
-    return samples()[asked["name"], (str(topic.name),)] == 1
+    """Evaluate an alert of the form `max by (topic) (gauge) == 1`."""
+    match = SIMPLE.fullmatch(ALERTS[alert]["expr"])
+    assert match
+    return samples()[match["name"], (str(topic.name),)] == 1
 
 
-def test_a_steady_topic_at_its_cap_is_told_for_as_long_as_it_is() -> None:
-    topic = ruled("at its cap", maxSegments=1)
+def test_capped_alert_fires_until_cap_is_lifted() -> None:
+    topic = topic_with_policy("at its cap", maxSegments=1)
     report(topic, {0: HOT})
     assert not fires("ScalableTopicCapped", topic)
     evaluate_due_topics()
     for _ in range(3):
-        assert evaluate_due_topics() == [], "nothing changes, so nobody looks"
+        assert evaluate_due_topics() == [], "an unchanged topic is not evaluated"
         assert fires("ScalableTopicCapped", topic)
     topics.set_auto_scale_policy(name=topic.name, override={"enabled": False, "maxSegments": 1}, actor=ACTOR)
     evaluate_due_topics()
@@ -271,8 +278,8 @@ def test_a_steady_topic_at_its_cap_is_told_for_as_long_as_it_is() -> None:
     assert not fires("ScalableTopicCapped", topic)
 
 
-def test_a_steady_topic_of_deep_lineage_is_told_for_as_long_as_it_is() -> None:
-    topic = ruled("deep", segments=2, maxDagDepth=0)
+def test_depth_alert_fires_until_limit_is_raised() -> None:
+    topic = topic_with_policy("deep", segments=2, maxDagDepth=0)
     report(topic, {0: COLD, 1: COLD})
     evaluate_due_topics()
     assert fires("ScalableTopicDeep", topic)
@@ -284,24 +291,24 @@ def test_a_steady_topic_of_deep_lineage_is_told_for_as_long_as_it_is() -> None:
 
 
 def test_no_alert_counts_evaluations() -> None:
-    """Where nothing changes a topic is looked at once an hour: a number of looks tells nothing of it."""
-    counted_by_looks = {f"{COUNTED[name][0]}_total" for name in ("splits_capped", "merges_capped")}
+    """An unchanged topic is evaluated only hourly, so such an alert would stop firing."""
+    evaluation_counters = {f"{TOPIC_COUNTERS[name][0]}_total" for name in ("splits_capped", "merges_capped")}
     for alert, rule in ALERTS.items():
-        assert counted_by_looks.isdisjoint(NAME.findall(rule["expr"])), alert
+        assert evaluation_counters.isdisjoint(NAME.findall(rule["expr"])), alert
 
 
-def test_every_increase_is_of_a_counter() -> None:
+def test_alerts_use_increase_only_on_counters() -> None:
     types = {f"{metric.name}_total" for metric in ClusterCollector().collect() if metric.type == "counter"}
-    told = [name for rule in ALERTS.values() for name in re.findall(r"increase\((\w+)", rule["expr"])]
-    assert told
-    assert set(told) <= types
+    reported = [name for rule in ALERTS.values() for name in re.findall(r"increase\((\w+)", rule["expr"])]
+    assert reported
+    assert set(reported) <= types
 
 
-def test_every_alert_names_figures_that_exist() -> None:
+def test_alerts_reference_existing_metrics() -> None:
     assert len(ALERTS) > 8
-    told = {match[0] for match in NAME.finditer(metrics.exposition().decode())}
+    reported = {match[0] for match in NAME.finditer(metrics.exposition().decode())}
     for alert, rule in ALERTS.items():
         named = set(NAME.findall(rule["expr"]))
         assert named, alert
-        assert named <= told, (alert, named - told)
+        assert named <= reported, (alert, named - reported)
         assert rule["annotations"]["summary"]

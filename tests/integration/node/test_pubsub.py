@@ -1,4 +1,4 @@
-"""Hints between processes over a real Valkey, and over none."""
+"""Notifications between processes, with and without a reachable Valkey."""
 
 import asyncio
 import json
@@ -18,18 +18,18 @@ from pytest_django.fixtures import Settings
 from scalable import events
 from scalable.node import pubsub
 from scalable.node.notifier import notifier
-from scalable.node.pubsub import Publisher
+from scalable.node.pubsub import DirectPublisher, LayerPublisher
 from tests.support.processes import Sandbox
 
 SOON_SECONDS = 10.0
 
 
 @pytest.fixture
-async def following(redis_url: str) -> AsyncIterator[None]:
-    """This process follows the others."""
+async def subscribed(redis_url: str) -> AsyncIterator[None]:
+    """Subscribe this process to notifications."""
     with redis.Redis.from_url(redis_url) as server, notifier.watch("any") as watch:
         task = asyncio.create_task(pubsub.run())
-        await asyncio.wait_for(watch.wait(), SOON_SECONDS)  # everybody wakes when the link is up
+        await asyncio.wait_for(watch.wait(), SOON_SECONDS)  # Subscribing wakes all waiters.
         assert server.pubsub_numsub(pubsub.channel()) == [(pubsub.channel().encode(), 1)]
         yield
         task.cancel()
@@ -42,37 +42,38 @@ def publish(redis_url: str, origin: str, *keys: str) -> None:
         server.publish(pubsub.channel(), json.dumps({"origin": origin, "keys": keys}))
 
 
-async def test_what_others_publish_wakes_waiters_here(following: None, redis_url: str) -> None:
+async def test_remote_message_wakes_waiters(subscribed: None, redis_url: str) -> None:
     with notifier.watch("topic:1", "topic:2") as watch:
         await asyncio.to_thread(publish, redis_url, "another process", "topic:1", "unwatched")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
 
 @pytest.mark.parametrize("strange", ["{", "[]", '{"origin": "x", "keys": [], "more": ' + "[" * 60_000])
-async def test_what_cannot_be_read_is_passed_over(following: None, redis_url: str, strange: str) -> None:
+async def test_malformed_json_is_ignored(subscribed: None, redis_url: str, strange: str) -> None:
     with notifier.watch("topic:1", "any") as watch, redis.Redis.from_url(redis_url) as server:
         server.publish(pubsub.channel(), strange)
         await asyncio.to_thread(publish, redis_url, "another process", "topic:1")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
 
-async def test_another_process_is_heard(following: None, sandbox: Sandbox) -> None:
+async def test_other_process_notifies_on_both_paths(subscribed: None, sandbox: Sandbox) -> None:
     program = (
         "import django; django.setup()\n"
-        "from scalable import announce\n"
-        "from scalable.api import bus\n"
-        "bus.publish(announce.TopicChanged(7, 'topic://a/b/c', 1))\n"
+        "from scalable import events\n"
+        "from scalable.node import pubsub\n"
+        "pubsub.publish(events.TopicChanged(7, 'topic://a/b/c', 1))\n"
     )
-    with notifier.watch("topic:7") as watch:
+    with notifier.watch("topic:7") as watch, notifier.watch("topology:7") as layer_watch:
         environment = {**os.environ, **sandbox.environment()}
         await asyncio.to_thread(
             subprocess.run, [sys.executable, "-c", program], env=environment, check=True, timeout=60
         )
-        # It published on its way out: a process that ends at once is heard all the same.
+        # The process flushed its notifications at exit.
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:7"}
+        assert await layer_watch.wait(SOON_SECONDS) == {"topology:7"}
 
 
-async def test_a_message_nobody_understands_does_no_harm(following: None, redis_url: str) -> None:
+async def test_message_with_wrong_schema_is_ignored(subscribed: None, redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as server, notifier.watch("topic:1") as watch:
         for odd in (b"\xff", b"[]", b'{"origin":"x"}', b'{"origin":"x","keys":7}'):
             server.publish(pubsub.channel(), odd)
@@ -80,36 +81,36 @@ async def test_a_message_nobody_understands_does_no_harm(following: None, redis_
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"topic:1"}
 
 
-def test_nobody_waits_for_a_server_that_is_not_there(
+def test_unreachable_redis_does_not_block_publisher(
     settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings.SCALABLE_REDIS_URL = "redis://127.0.0.1:1/0"
-    publisher = Publisher()
+    publisher = DirectPublisher()
     with caplog.at_level(logging.WARNING):
         started = time.monotonic()
         for number in range(10_000):
             publisher.offer([f"topic:{number}"])
         assert time.monotonic() - started < 1.0
         publisher.close()
-    assert caplog.text.count("Hints do not leave") == 1
+    assert caplog.text.count("Cannot publish notifications") == 1
 
 
-def test_what_waits_to_be_published_is_bounded(settings: Settings) -> None:
+def test_pending_keys_are_bounded(settings: Settings) -> None:
     settings.SCALABLE_REDIS_URL = "redis://127.0.0.1:1/0"
-    publisher = Publisher()
+    publisher = DirectPublisher()
     publisher.offer(f"topic:{number}" for number in range(pubsub.PENDING_KEYS_MAX * 2))
     assert publisher.pending <= pubsub.PENDING_KEYS_MAX
     publisher.close()
 
 
-def test_a_commit_wakes_this_process_without_any_server(settings: Settings) -> None:
+def test_local_waiters_are_notified_without_redis(settings: Settings) -> None:
     settings.SCALABLE_PUBSUB_ENABLED = False
     woken: list[bool | None] = []
-    asked = threading.Event()
+    called = threading.Event()
     values = iter([None, True])
 
     def predicate() -> bool | None:
-        asked.set()
+        called.set()
         return next(values)
 
     waiter = threading.Thread(
@@ -118,7 +119,19 @@ def test_a_commit_wakes_this_process_without_any_server(settings: Settings) -> N
         )
     )
     waiter.start()
-    asked.wait(SOON_SECONDS)
+    called.wait(SOON_SECONDS)
     pubsub.publish(events.TopicChanged(9, "topic://a/b/c", 1))
     waiter.join(SOON_SECONDS)
     assert woken == [True]
+
+
+async def test_layer_publisher_replaces_stale_connection(subscribed: None, redis_url: str) -> None:
+    publisher = LayerPublisher()
+    with redis.Redis.from_url(redis_url) as server, notifier.watch("topology:1") as watch:
+        for _ in range(2):
+            before = {client["id"] for client in server.client_list()}
+            await asyncio.to_thread(publisher.send, ["topology:1"])
+            assert await watch.wait(SOON_SECONDS) == {"topology:1"}
+            for client_id in {client["id"] for client in server.client_list()} - before:
+                server.client_kill_filter(_id=client_id)
+    await asyncio.to_thread(publisher.close)

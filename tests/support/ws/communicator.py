@@ -1,4 +1,4 @@
-"""A typed face of asgiref's communicator: speaks ASGI to an application inside this process."""
+"""A typed wrapper around asgiref's ApplicationCommunicator."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -16,21 +16,19 @@ class Session:
         self._communicator: Any = ApplicationCommunicator(application, scope)  # type: ignore[no-untyped-call]
 
     async def send(self, **message: object) -> None:
-        """Send a message to the application."""
         await self._communicator.send_input(message)
 
     async def receive(self, timeout_seconds: float = 10) -> Message:
-        """The next message of the application."""
         message: Message = await self._communicator.receive_output(timeout_seconds)
         return message
 
     async def ended(self, timeout_seconds: float = 15) -> None:
-        """Wait until the application has returned; raises what it raised."""
+        """Wait for the application to return, and re-raise its exception if it failed."""
         await self._communicator.wait(timeout_seconds)
 
 
 def socket_scope(path: str, *, headers: dict[str, str], subprotocols: list[str]) -> Message:
-    """The scope of a WebSocket handshake, for this machine unless the headers name another host."""
+    """Build a WebSocket scope. The Host header defaults to localhost."""
     address, _, query = path.partition("?")
     headers = {"host": "localhost", **headers}
     return {

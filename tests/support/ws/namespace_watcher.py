@@ -1,4 +1,4 @@
-"""A bare peer of the namespace watch for tests, that holds what its frames add up to."""
+"""A minimal test client for the namespace watch."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -8,7 +8,7 @@ from launch.sandbox import LiveNode
 from scalable.client.watch.namespace import TopicsFeed
 from scalable.domain.names import TopicName
 from scalable.services.topics import lifecycle as topics
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Frame,
     Hello,
@@ -24,7 +24,7 @@ WITHIN_SECONDS = 30.0
 
 
 class ListPeer:
-    """One watch socket, and the list of names that its frames add up to."""
+    """Maintains the topic list from the frames of a watch."""
 
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
@@ -34,11 +34,10 @@ class ListPeer:
 
     @property
     def diffs(self) -> list[TopicsDiff]:
-        """The differences that came."""
         return [frame for frame in self.frames if isinstance(frame, TopicsDiff)]
 
     async def next(self) -> Frame:
-        """The next frame, applied to the list."""
+        """Receive a frame and apply it to the list."""
         frame = await self.peer.receive()
         assert isinstance(frame, Frame)
         if isinstance(frame, TopicsSnapshot | TopicsDiff):
@@ -47,13 +46,13 @@ class ListPeer:
         return frame
 
     async def next_diff(self) -> TopicsDiff:
-        """The next frame, which must be a difference."""
+        """Receive a frame and assert that it is a diff."""
         frame = await self.next()
         assert isinstance(frame, TopicsDiff), frame
         return frame
 
     async def snapshot(self) -> set[str]:
-        """Take the whole list."""
+        """Receive all parts of a snapshot."""
         while True:
             frame = await self.next()
             assert isinstance(frame, TopicsSnapshot), frame
@@ -61,13 +60,13 @@ class ListPeer:
                 return self.names
 
     async def until(self, names: set[str]) -> None:
-        """Receive until exactly these are held."""
+        """Receive frames until the list equals `names`."""
         async with asyncio.timeout(WITHIN_SECONDS):
             while self.names != names:
                 await self.next()
 
     async def stays_silent(self, seconds: float) -> bool:
-        """True when no frame comes for so long."""
+        """Return whether no frame arrives within `seconds`."""
         try:
             async with asyncio.timeout(seconds):
                 await self.next()
@@ -85,7 +84,7 @@ async def list_socket(
     known_hash: str | None = None,
     token: str | None = None,
 ) -> AsyncIterator[ListPeer]:
-    """Open a watch and take its welcome."""
+    """Open a watch and read the welcome."""
     async with raw_socket(node, f"topics/{namespace}", token=token) as peer:
         await peer.send(Hello(protocol=PROTOCOL_VERSION))
         await peer.send(WatchTopics(filters=dict(filters or {}), hash=known_hash))
@@ -98,24 +97,22 @@ async def list_socket(
 async def listing(
     node: LiveNode, namespace: str, *, filters: Mapping[str, str] | None = None
 ) -> AsyncIterator[ListPeer]:
-    """Open a watch and take its list."""
+    """Open a watch and read the snapshot."""
     async with list_socket(node, namespace, filters=filters) as watcher:
         await watcher.snapshot()
         yield watcher
 
 
 def name_in(namespace: str, name: str) -> TopicName:
-    """The full name of a topic."""
     return TopicName.parse(f"topic://{namespace}/{name}")
 
 
 def create(namespace: str, name: str, **properties: str) -> str:
-    """Create a topic and give its full name."""
+    """Create a topic and return its full name."""
     found = name_in(namespace, name)
     topics.create_topic(name=found, properties=properties, actor=ACTOR)
     return str(found)
 
 
 def delete(namespace: str, name: str) -> None:
-    """Delete a topic."""
     topics.delete_topic(name=name_in(namespace, name), actor=ACTOR)

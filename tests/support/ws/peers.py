@@ -1,4 +1,4 @@
-"""A bare WebSocket peer for tests: frames in, frames out, nothing kept from the server."""
+"""A minimal WebSocket test client that sends and receives individual frames."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -13,7 +13,7 @@ from websockets.typing import Subprotocol
 
 from launch.sandbox import LiveNode
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     QUEUE_DELIVERY,
     SUBPROTOCOL,
@@ -42,8 +42,6 @@ _decoder = decoder(ServerFrame)
 
 
 class Peer:
-    """One open socket."""
-
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
 
@@ -62,27 +60,27 @@ class Peer:
         return decode(_decoder, data)
 
     async def expect(self, kind: type[F]) -> F:
-        """The next frame, which must be of this kind."""
+        """Receive a frame and assert its type."""
         frame = await self.receive()
         assert isinstance(frame, kind), f"expected {kind.__name__}, got {frame}"
         return frame
 
     async def wait_for(self, kind: type[F]) -> F:
-        """The next frame of this kind; others are skipped."""
+        """Skip frames until one of this type arrives."""
         while True:
             frame = await self.receive()
             if isinstance(frame, kind):
                 return frame
 
     async def close_code(self) -> int:
-        """The code with which the connection ends; frames until then are skipped."""
+        """Wait for the connection to close and return the close code."""
         async with asyncio.timeout(WAIT_SECONDS):
             await self.connection.wait_closed()
         assert self.connection.close_code is not None
         return self.connection.close_code
 
     async def frames_until_closed(self) -> list[str | bytes]:
-        """What was on its way when the connection ended."""
+        """Receive all remaining frames."""
         found: list[str | bytes] = []
         async with asyncio.timeout(WAIT_SECONDS):
             with suppress(ConnectionClosed):
@@ -116,15 +114,15 @@ async def socket(
     consumer: str | None = None,
     session_id: str = "",
 ) -> AsyncIterator[Peer]:
-    """Open a socket and say hello."""
+    """Open a socket and send the hello."""
     hello = Hello(protocol=PROTOCOL_VERSION, producer=producer, consumer=consumer, session_id=session_id)
     async with raw_socket(node, path) as peer:
         await peer.send(hello)
         yield peer
 
 
-async def ask(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a service beside the event loop, and leave no connection behind."""
+async def run_sync(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a synchronous function in a thread, then close the thread's database connections."""
 
     def call() -> T:
         try:
@@ -135,11 +133,11 @@ async def ask(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     return await asyncio.to_thread(call)
 
 
-async def eventually(look: Callable[[], Awaitable[T]]) -> T:
-    """What a look at another process gives, once it gives something."""
+async def eventually(poll: Callable[[], Awaitable[T]]) -> T:
+    """Poll until the result is truthy and return it."""
     async with asyncio.timeout(WAIT_SECONDS):
         while True:
-            if found := await look():
+            if found := await poll():
                 return found
             await asyncio.sleep(0.05)
 
@@ -147,7 +145,7 @@ async def eventually(look: Callable[[], Awaitable[T]]) -> T:
 def batch(
     keys: Iterable[str], *, first_sequence: int = 0, value: bytes = b"", codec: Codec = Codec.NONE
 ) -> bytes:
-    """An encoded batch of records with consecutive sequences; a value names key and sequence by default."""
+    """Encode a batch with consecutive sequence ids. Values default to `key:sequence`."""
     records = [
         Record(key, value or f"{key}:{sequence}".encode(), sequence, 0)
         for sequence, key in enumerate(keys, first_sequence)
@@ -156,7 +154,7 @@ def batch(
 
 
 def keys_in(hash_range: HashRange, count: int, *, prefix: str = "k") -> list[str]:
-    """Different keys whose segment hash lies in the range."""
+    """Return distinct keys whose segment hash is in the range."""
     found: list[str] = []
     number = 0
     while len(found) < count:
@@ -168,7 +166,6 @@ def keys_in(hash_range: HashRange, count: int, *, prefix: str = "k") -> list[str
 
 
 def any_keys(count: int) -> list[str]:
-    """Different keys, wherever they lie."""
     return keys_in(FULL_RANGE, count)
 
 

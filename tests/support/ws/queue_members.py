@@ -1,4 +1,4 @@
-"""Consumers of the QUEUE subscription `q` of the topic `orders`, as bare peers."""
+"""Test consumers for the QUEUE subscription `q` of the topic `orders`."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -10,7 +10,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Frame,
     NegativeAck,
     QueueAck,
@@ -21,15 +21,13 @@ from scalable.wire.frames.control import (
 )
 from scalable.wire.records.batch import decode_batch
 from tests.support.topology import make_topic
-from tests.support.ws.peers import Peer, ask, socket
+from tests.support.ws.peers import Peer, run_sync, socket
 
 F = TypeVar("F", bound=Frame)
 QUEUE = "queue/public/default/orders/q"
 
 
-class Taken(NamedTuple):
-    """One message that a peer was given."""
-
+class ReceivedMessage(NamedTuple):
     segment_id: int
     offset: int
     deliveries: int
@@ -38,42 +36,41 @@ class Taken(NamedTuple):
 
 
 class QueuePeer:
-    """One consumer, and what it was given so far and has not taken out of here."""
+    """A queue consumer that buffers the messages and control frames it receives."""
 
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
         self.frames: list[Frame] = []
-        self._taken: list[Taken] = []
+        self._taken: list[ReceivedMessage] = []
 
     async def attach(
         self, segment_id: int = 0, *, permits: int = 1_000, ack_timeout_ms: int | None = None
     ) -> None:
-        """Ask for a segment's messages."""
         attach = QueueAttach(segment_id=segment_id, permits=permits, ack_timeout_ms=ack_timeout_ms)
         await self.peer.send(attach)
 
-    async def take(self, count: int) -> list[Taken]:
-        """The next so many messages; control frames on the way are kept in `frames`."""
+    async def take(self, count: int) -> list[ReceivedMessage]:
+        """Receive `count` messages, buffering control frames in `frames`."""
         while len(self._taken) < count:
             frame = await self.peer.receive()
             if isinstance(frame, QueueDelivery):
-                self._taken += taken_of(frame)
+                self._taken += unpack_delivery(frame)
             elif isinstance(frame, Frame):
                 self.frames.append(frame)
         found, self._taken = self._taken[:count], self._taken[count:]
         return found
 
-    async def nothing_comes(self, seconds: float = 0.5) -> None:
-        """No message is sent for a while; control frames may be."""
+    async def assert_no_delivery(self, seconds: float = 0.5) -> None:
+        """Assert that no message arrives within `seconds`. Control frames are allowed."""
         assert not self._taken
         try:
             async with asyncio.timeout(seconds):
                 found = await self.take(1)
         except TimeoutError:
             return
-        raise AssertionError(f"nothing was to come, but {found} did")
+        raise AssertionError(f"unexpected delivery: {found}")
 
-    async def acknowledge(self, *taken: Taken) -> None:
+    async def acknowledge(self, *taken: ReceivedMessage) -> None:
         """Acknowledge messages of one segment and wait until that is durable."""
         await self.peer.send(
             QueueAck(
@@ -87,8 +84,8 @@ class QueuePeer:
             frame = await self.wait_for(QueueAcked)
             left -= {offset for first, end in frame.ranges for offset in range(first, end)}
 
-    async def give_back(self, *taken: Taken, delay_ms: int = 0, counted: bool = True) -> None:
-        """Give messages of one segment back."""
+    async def negative_ack(self, *taken: ReceivedMessage, delay_ms: int = 0, counted: bool = True) -> None:
+        """Negatively acknowledge messages of one segment."""
         ranges = [(each.offset, each.offset + 1) for each in taken]
         await self.peer.send(
             NegativeAck(
@@ -97,7 +94,7 @@ class QueuePeer:
         )
 
     async def wait_for(self, kind: type[F]) -> F:
-        """The next control frame of a kind; messages on the way are kept."""
+        """Return the next control frame of this type, buffering any messages."""
         while True:
             for frame in self.frames:
                 if isinstance(frame, kind):
@@ -105,16 +102,16 @@ class QueuePeer:
                     return frame
             received = await self.peer.receive()
             if isinstance(received, QueueDelivery):
-                self._taken += taken_of(received)
+                self._taken += unpack_delivery(received)
             elif isinstance(received, Frame):
                 self.frames.append(received)
 
 
-def taken_of(delivery: QueueDelivery) -> list[Taken]:
-    """The messages of a delivery that are for its receiver."""
+def unpack_delivery(delivery: QueueDelivery) -> list[ReceivedMessage]:
+    """Return the messages in a delivery's claimed ranges."""
     records = decode_batch(delivery.batch)
     return [
-        Taken(
+        ReceivedMessage(
             delivery.segment_id,
             offset,
             deliveries,
@@ -126,29 +123,28 @@ def taken_of(delivery: QueueDelivery) -> list[Taken]:
     ]
 
 
-def offsets(taken: Iterable[Taken]) -> list[int]:
-    """Where messages lie, in the order in which they came."""
+def offsets(taken: Iterable[ReceivedMessage]) -> list[int]:
     return [each.offset for each in taken]
 
 
 @asynccontextmanager
 async def queue_peer(node: LiveNode, name: str) -> AsyncIterator[QueuePeer]:
-    """A consumer with nothing attached."""
+    """Connect a consumer without attaching a segment."""
     async with socket(node, QUEUE, consumer=name) as peer:
         await peer.expect(Welcome)
         yield QueuePeer(peer)
 
 
 def make_queue(*, segments: int = 1) -> TopicRecord:
-    """The topic `orders` with its subscription `q`."""
+    """Create the topic `orders` and its subscription `q`."""
     topic = make_topic("orders", segments=segments)
     subscriptions.create_subscription(name=topic.name, subscription="q", kind=SubscriptionType.QUEUE)
     return topic
 
 
 async def publish(topic: TopicRecord, *batches: bytes, segment_id: int = 0) -> None:
-    """Append from the test's own process, which is no node."""
-    await ask(
+    """Append directly from the test process."""
+    await run_sync(
         streams.append,
         name=topic.name,
         incarnation=topic.incarnation,

@@ -1,4 +1,4 @@
-"""A WebSocket peer on a plain socket, which sends what no library would."""
+"""A WebSocket client on a plain TCP socket, for sending invalid frames."""
 
 import socket
 from collections.abc import Mapping
@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from scalable.wire.frames.control import PROTOCOL_VERSION, Hello
+from scalable.wire.frames import PROTOCOL_VERSION, Hello
 from tests.integration.api.middleware.test_hosts import UPGRADE, request
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import ROOT
@@ -15,50 +15,52 @@ TEXT, BINARY, CONTINUATION, CLOSE, PING = 0x1, 0x2, 0x0, 0x8, 0x9
 HELLO = msgspec.json.encode(Hello(protocol=PROTOCOL_VERSION))
 
 
-def piece(opcode: int, data: bytes = b"", *, final: bool = True) -> bytes:
-    """A frame of a client, with a mask of nothing."""
+def raw_frame(opcode: int, data: bytes = b"", *, final: bool = True) -> bytes:
+    """Encode a client frame with an all-zero mask."""
     size = len(data)
     length = bytes((0x80 | size,)) if size < 126 else bytes((0xFE, *size.to_bytes(2)))
     return bytes((0x80 * final | opcode,)) + length + bytes(4) + data
 
 
 def handshake(node: LiveNode, path: str, headers: Mapping[str, str]) -> bytes:
-    """The request for a socket."""
-    place = urlsplit(node.url).netloc
-    return request(f"{ROOT}/{path}", (place,), {**UPGRADE, **headers}).sent
+    """Encode an upgrade request."""
+    address = urlsplit(node.url).netloc
+    return request(f"{ROOT}/{path}", (address,), {**UPGRADE, **headers}).sent
 
 
-def link_to(node: LiveNode, *, receive_bytes: int | None = None) -> socket.socket:
-    """Connect, and take little of what comes."""
-    place = urlsplit(node.url)
-    link = socket.socket()
+def connect_tcp(node: LiveNode, *, receive_bytes: int | None = None) -> socket.socket:
+    """Connect, optionally with a small receive buffer."""
+    address = urlsplit(node.url)
+    sock = socket.socket()
     if receive_bytes is not None:
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
-    link.settimeout(20)
-    link.connect((place.hostname, place.port))
-    return link
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
+    sock.settimeout(20)
+    sock.connect((address.hostname, address.port))
+    return sock
 
 
 def accepted(
     node: LiveNode, path: str, *, token: str | None = None, receive_bytes: int | None = None
 ) -> socket.socket:
-    """Open a socket, as the superuser unless another token is given, and say hello."""
-    link = link_to(node, receive_bytes=receive_bytes)
-    link.sendall(handshake(node, path, {"Authorization": f"Bearer {token or node.admin_token}"}))
-    assert link.recv(12) == b"HTTP/1.1 101"
-    link.sendall(piece(TEXT, HELLO))
-    return link
+    """Complete the handshake and send the hello. The token defaults to the superuser's."""
+    sock = connect_tcp(node, receive_bytes=receive_bytes)
+    sock.sendall(handshake(node, path, {"Authorization": f"Bearer {token or node.admin_token}"}))
+    assert sock.recv(12) == b"HTTP/1.1 101"
+    sock.sendall(raw_frame(TEXT, HELLO))
+    return sock
 
 
-def code_at_the_end(link: socket.socket) -> int | None:
-    """Read until the connection is closed; give the code of the close frame, None where there was none."""
-    came = bytearray()
+def read_close_code(sock: socket.socket) -> int | None:
+    """Read until the connection closes. Return the close frame's code, or None if there was none."""
+    received = bytearray()
     try:
-        while part := link.recv(65_536):
-            came += part
+        while part := sock.recv(65_536):
+            received += part
     except ConnectionResetError:
         pass
-    return _close_code(bytes(came).partition(b"\r\n\r\n")[2] if b"\r\n\r\n" in came else bytes(came))
+    return _close_code(
+        bytes(received).partition(b"\r\n\r\n")[2] if b"\r\n\r\n" in received else bytes(received)
+    )
 
 
 def _close_code(frames: bytes) -> int | None:

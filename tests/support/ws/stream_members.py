@@ -1,10 +1,10 @@
-"""Consumers of the subscription `s` of the topic `orders`, as bare peers."""
+"""Test consumers for the stream subscription `s` of the topic `orders`."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from launch.sandbox import LiveNode
-from scalable.wire.frames.control import Assignment, Attach, Register, Welcome
+from scalable.wire.frames import Assignment, Attach, Register, Welcome
 from tests.support.ws.peers import Peer, socket
 
 PRODUCE = "produce/public/default/orders"
@@ -13,7 +13,7 @@ CONTROL = "controller/public/default/orders/s"
 
 
 class Member:
-    """A registered consumer, and the newest assignment that it was told."""
+    """A registered consumer and its latest assignment."""
 
     def __init__(self, peer: Peer, assignment: Assignment) -> None:
         self.peer = peer
@@ -25,7 +25,7 @@ class Member:
         return {segment.segment_id: segment.generation for segment in self.assignment.segments}
 
     async def next_assignment(self) -> Assignment:
-        """The next assignment, which must be newer."""
+        """Receive an assignment and assert that it is newer."""
         newer = await self.peer.expect(Assignment)
         before = self.assignment
         assert version(newer) > version(before)
@@ -33,13 +33,13 @@ class Member:
         return newer
 
     async def until_owned(self, *segment_ids: int) -> None:
-        """Take assignments until these are the owned segments and none is asked back."""
+        """Wait until the consumer owns exactly these segments and is releasing none."""
         while set(self.owned) != set(segment_ids) or self.assignment.releasing:
             await self.next_assignment()
 
 
 def version(assignment: Assignment) -> tuple[int, int, int]:
-    """What assignments are ordered by."""
+    """Return the key by which assignments are ordered."""
     return assignment.term, assignment.generation, assignment.epoch
 
 
@@ -47,7 +47,7 @@ def version(assignment: Assignment) -> tuple[int, int, int]:
 async def member(
     node: LiveNode, name: str, *, session_id: str = "", register: Register | None = None
 ) -> AsyncIterator[Member]:
-    """A consumer with its controller session."""
+    """Open a controller session and register a consumer."""
     async with socket(node, CONTROL, consumer=name, session_id=session_id) as peer:
         await peer.expect(Welcome)
         await peer.send(register or Register())
@@ -56,12 +56,12 @@ async def member(
 
 @asynccontextmanager
 async def reader(node: LiveNode, name: str) -> AsyncIterator[Peer]:
-    """A consume socket, with nothing attached."""
+    """Open a consume socket without attaching a segment."""
     async with socket(node, CONSUME, consumer=name) as peer:
         await peer.expect(Welcome)
         yield peer
 
 
 async def attach(peer: Peer, owner: Member, segment_id: int, *, permits: int = 1_000) -> None:
-    """Attach a segment under the generation that its owner was told."""
+    """Attach a segment with the generation from its owner's assignment."""
     await peer.send(Attach(segment_id=segment_id, generation=owner.owned[segment_id], permits=permits))

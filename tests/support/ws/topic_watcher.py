@@ -1,4 +1,4 @@
-"""A watcher for tests: a bare peer of the DAG watch that holds what its frames add up to."""
+"""A minimal test client for the topic watch."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -17,14 +17,15 @@ from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
+from scalable.services.topics.provisioning import create_stores
+from scalable.wire.frames import PROTOCOL_VERSION, Delta, Frame, Hello, Snapshot, Welcome
 from tests.support.ws.peers import Peer, raw_socket
 
 ACTOR = "test"
 
 
 class Watcher:
-    """One watch socket, and the topology that its frames add up to."""
+    """Maintains the topology from the frames of a watch."""
 
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
@@ -33,12 +34,11 @@ class Watcher:
 
     @property
     def topology(self) -> Topology:
-        """What is known by now."""
-        assert self._topology is not None, "no snapshot came yet"
+        assert self._topology is not None, "no snapshot received"
         return self._topology
 
     async def next(self) -> Frame:
-        """The next frame, applied to the topology."""
+        """Receive a frame and apply it to the topology."""
         frame = await self.peer.receive()
         if isinstance(frame, Snapshot):
             self._topology = from_snapshot(frame)
@@ -60,7 +60,7 @@ class Watcher:
         return await self.until(lambda topology: topology.epoch >= epoch, within_seconds=within_seconds)
 
     async def stays_silent(self, seconds: float) -> bool:
-        """True when no frame comes for so long."""
+        """Return whether no frame arrives within `seconds`."""
         try:
             async with asyncio.timeout(seconds):
                 await self.next()
@@ -77,7 +77,7 @@ async def watching(
     detail: Literal["layout", "full"] = "layout",
     session_id: str = "session",
 ) -> AsyncIterator[Watcher]:
-    """Open a watch and take its welcome and its snapshot."""
+    """Open a watch and read the welcome and snapshot."""
     async with raw_socket(node, lookup_path(name)) as peer:
         await peer.send(Hello(protocol=PROTOCOL_VERSION, session_id=session_id, detail=detail))
         watcher = Watcher(peer)
@@ -87,20 +87,18 @@ async def watching(
 
 
 def lookup_path(name: TopicName) -> str:
-    """The path of a topic's watch below the root of all sockets."""
     return f"lookup/{name.path}"
 
 
 def create(name: TopicName, *, segments: int = 1) -> TopicRecord:
-    """Create a topic."""
     return topics.create_topic(name=name, initial_segments=segments, actor=ACTOR)
 
 
 def create_with_history(name: TopicName, layout: Layout) -> TopicRecord:
-    """Create a topic that has this layout already, with a store for each active segment."""
+    """Create a topic with this layout and storage for its active segments."""
     with transaction.atomic():
         topic = metadata.insert(name=name, layout=layout, properties={}, created_at=database_now())
-    topics.heal_topic(incarnation=topic.incarnation)
+        create_stores(topic, layout.active)
     return topic
 
 
@@ -116,14 +114,14 @@ def grown_layout(*, active: int, sealed: int) -> Layout:
 
 
 def split(name: TopicName, segment_id: int) -> int:
-    """Split a segment here and now, and give the new epoch."""
+    """Run a split in this process and return the new epoch."""
     operation = operation_requests.request_split(name=name, segment_id=segment_id, actor=ACTOR)
     executor.drive_operation(operation_id=operation.operation_id, runner=ACTOR)
     return topics.get_topic(name=name).epoch
 
 
 def merge(name: TopicName, *segment_ids: int) -> int:
-    """Merge segments here and now, and give the new epoch."""
+    """Run a merge in this process and return the new epoch."""
     operation = operation_requests.request_merge(name=name, segment_ids=segment_ids, actor=ACTOR)
     executor.drive_operation(operation_id=operation.operation_id, runner=ACTOR)
     return topics.get_topic(name=name).epoch

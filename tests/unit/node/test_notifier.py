@@ -1,4 +1,4 @@
-"""Waking up: keys fire, waiters come back; nothing is lost, nothing grows."""
+"""The notifier merges notifications without losing any."""
 
 import asyncio
 import threading
@@ -7,46 +7,46 @@ import pytest
 
 from scalable import events
 from scalable.node.notifier import RECHECK_SECONDS, Notifier
-from scalable.node.pubsub import keys_of
+from scalable.node.pubsub import direct_keys, watch_keys
 
 SOON_SECONDS = 5.0
 FOR_WORKERS = {events.OperationRequested, events.ConsumersChanged, events.JobRequested}
 
 
-async def test_keys_that_fire_between_two_waits_come_together() -> None:
-    hub = Notifier()
-    with hub.watch("a", "b") as watch:
+async def test_notifications_between_waits_are_merged() -> None:
+    notifier = Notifier()
+    with notifier.watch("a", "b") as watch:
         for _ in range(1_000):
-            hub.fire("a")
-        hub.fire("b", "unwatched")
+            notifier.fire("a")
+        notifier.fire("b", "unwatched")
         assert await watch.wait() == {"a", "b"}
         assert await watch.wait(0.01) == frozenset()
 
 
-async def test_a_key_that_fires_before_the_wait_is_not_lost() -> None:
-    hub = Notifier()
-    with hub.watch("a") as watch:
-        hub.fire("a")
+async def test_notification_before_wait_is_kept() -> None:
+    notifier = Notifier()
+    with notifier.watch("a") as watch:
+        notifier.fire("a")
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"a"}
 
 
 async def test_a_thread_wakes_the_loop() -> None:
-    hub = Notifier()
-    with hub.watch("a") as watch:
-        thread = threading.Thread(target=hub.fire_threadsafe, args=("a", "unwatched"))
+    notifier = Notifier()
+    with notifier.watch("a") as watch:
+        thread = threading.Thread(target=notifier.fire_threadsafe, args=("a", "unwatched"))
         thread.start()
         assert await asyncio.wait_for(watch.wait(), SOON_SECONDS) == {"a"}
         thread.join()
 
 
-async def test_who_is_woken_and_cancelled_at_once_is_cancelled() -> None:
-    """A socket ends by cancelling its tasks, often for what wakes them: one that went on would keep it."""
-    hub = Notifier()
-    with hub.watch("a") as watch:
+async def test_cancellation_wins_over_notification() -> None:
+    """A task that swallowed its cancellation would keep its socket from closing."""
+    notifier = Notifier()
+    with notifier.watch("a") as watch:
         waiting = asyncio.create_task(watch.wait(60.0))
         await asyncio.sleep(0)
         for turns in range(4):
-            hub.fire("a")
+            notifier.fire("a")
             for _ in range(turns):
                 await asyncio.sleep(0)
             if waiting.done():
@@ -54,60 +54,60 @@ async def test_who_is_woken_and_cancelled_at_once_is_cancelled() -> None:
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-            watch.forget()
+            watch.clear()
             waiting = asyncio.create_task(watch.wait(60.0))
             await asyncio.sleep(0)
         waiting.cancel()
 
 
-async def test_keys_come_and_go() -> None:
-    hub = Notifier()
-    with hub.watch() as watch:
+async def test_discarded_key_does_not_fire() -> None:
+    notifier = Notifier()
+    with notifier.watch() as watch:
         watch.add("a")
-        hub.fire("a")
+        notifier.fire("a")
         watch.discard("a")
-        hub.fire("a")
+        notifier.fire("a")
         assert await watch.wait(0.01) == frozenset()
 
 
-async def test_a_lost_link_wakes_everybody() -> None:
-    hub = Notifier()
-    with hub.watch("a", "b") as one, hub.watch("c") as other:
-        hub.resync()
+async def test_resync_wakes_all_waiters() -> None:
+    notifier = Notifier()
+    with notifier.watch("a", "b") as one, notifier.watch("c") as other:
+        notifier.resync()
         assert await one.wait() == {"a", "b"}
         assert await other.wait() == {"c"}
 
 
-async def test_nothing_is_kept_of_those_who_left() -> None:
-    hub = Notifier()
-    with hub.watch("a"), hub.watch("a", "b"):
+async def test_closed_watches_leak_nothing() -> None:
+    notifier = Notifier()
+    with notifier.watch("a"), notifier.watch("a", "b"):
         pass
-    hub.fire_threadsafe("a")
-    assert not hub.is_watched
+    notifier.fire_threadsafe("a")
+    assert not notifier.is_watched
 
 
-def test_a_thread_waits_until_the_predicate_gives_a_value() -> None:
-    hub, values = Notifier(), iter([None, None, "done"])
-    asked = threading.Semaphore(0)
+def test_blocking_wait_returns_predicate_value() -> None:
+    notifier, values = Notifier(), iter([None, None, "done"])
+    called = threading.Semaphore(0)
 
     def predicate() -> str | None:
-        asked.release()
+        called.release()
         return next(values)
 
     found: list[str | None] = []
     waiter = threading.Thread(
-        target=lambda: found.append(hub.wait_blocking("a", timeout_seconds=60, predicate=predicate))
+        target=lambda: found.append(notifier.wait_blocking("a", timeout_seconds=60, predicate=predicate))
     )
     waiter.start()
     for _ in range(2):
-        asked.acquire()
-        hub.fire_threadsafe("a")
+        called.acquire()
+        notifier.fire_threadsafe("a")
     waiter.join(SOON_SECONDS)
     assert found == ["done"]
-    assert not hub.is_watched
+    assert not notifier.is_watched
 
 
-def test_a_thread_asks_again_although_no_hint_comes() -> None:
+def test_blocking_wait_polls_without_notification() -> None:
     values = iter([None, "done"])
     assert (
         Notifier().wait_blocking("a", timeout_seconds=RECHECK_SECONDS * 5, predicate=lambda: next(values))
@@ -115,11 +115,11 @@ def test_a_thread_asks_again_although_no_hint_comes() -> None:
     )
 
 
-def test_a_thread_gives_up_when_time_is_up() -> None:
+def test_blocking_wait_times_out() -> None:
     assert Notifier().wait_blocking("a", timeout_seconds=0.05, predicate=lambda: None) is None
 
 
-NOTICES: list[events.Event] = [
+EVENTS: list[events.Event] = [
     events.NamespacePolicyChanged("public", "default"),
     events.TopicChanged(1, "topic://a/b/c", 2),
     events.TopicDeleted(1, "topic://a/b/c"),
@@ -133,13 +133,13 @@ NOTICES: list[events.Event] = [
 ]
 
 
-@pytest.mark.parametrize("notice", NOTICES, ids=lambda notice: type(notice).__name__)
-def test_a_notice_fires_keys(notice: events.Event) -> None:
-    assert keys_of(notice)
+@pytest.mark.parametrize("event", EVENTS, ids=lambda event: type(event).__name__)
+def test_event_fires_keys(event: events.Event) -> None:
+    assert direct_keys(event) + watch_keys(event)
 
 
-def test_every_notice_is_thought_of() -> None:
-    known = {type(notice) for notice in NOTICES} | FOR_WORKERS
-    # By name: a class with slots is made twice, and both makes count as subclasses.
+def test_all_event_types_are_covered() -> None:
+    known = {type(event) for event in EVENTS} | FOR_WORKERS
+    # Compare names, because `dataclass(slots=True)` creates each class twice.
     names = {subclass.__name__ for subclass in events.Event.__subclasses__()}
-    assert {notice.__name__ for notice in known} == names
+    assert {event.__name__ for event in known} == names

@@ -1,16 +1,16 @@
-"""Counts by part of the range: exact where producers counted, spread evenly where they did not."""
+"""Distribution of message counts over the parts of a hash range."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.node.sampling.sampler import MAX_SPANS, SegmentCounts
-from scalable.wire.frames.control import PARTS
+from scalable.wire.frames import PARTS
 
 
 @st.composite
 def spans(draw: st.DrawFn) -> tuple[int, int]:
-    """Least and greatest hash of a batch."""
+    """Generate the minimum and maximum hash of a batch."""
     start = draw(st.integers(0, 65_535))
     return start, draw(st.integers(start, 65_535))
 
@@ -28,7 +28,7 @@ def test_parts_always_add_up_to_the_messages(
     assert len(counts.spans) <= MAX_SPANS
 
 
-def test_what_the_producer_counted_stays_where_it_was() -> None:
+def test_producer_counts_are_kept_exactly() -> None:
     counts = SegmentCounts()
     counts.add_in(3, 10, parts=[3, *[0] * (PARTS - 1)], span=(0, 65_535))
     counts.add_in(PARTS, 10, parts=None, span=(0, 65_535))

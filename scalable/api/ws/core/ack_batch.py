@@ -1,46 +1,43 @@
-"""What consumers say of the messages of one segment, gathered for a moment and written together."""
+"""Batch a queue consumer's acknowledgements, negative acknowledgements and renewals."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from scalable.wire.frames.control import NegativeAck, QueueAck, Renew
+from scalable.wire.frames import NegativeAck, QueueAck, Renew
 
 Range = tuple[int, int]
 
 
 @dataclass(slots=True)
-class Outcomes:
-    """Acknowledgements, returns and renewals of one segment that wait to be written."""
+class AckBatch:
+    """The pending writes for one segment."""
 
     acknowledged: dict[int, list[Range]] = field(default_factory=dict)
-    """By the incarnation of the cursor."""
+    """Keyed by cursor incarnation."""
     returned: dict[tuple[int, bool], list[Range]] = field(default_factory=dict)
-    """By delay (milliseconds), and whether the delivery counts."""
+    """Keyed by (redelivery delay in milliseconds, whether the delivery counts)."""
     renewed: list[Range] = field(default_factory=list)
     renewals: list[int] = field(default_factory=list)
-    """The renewals that want an answer, by their numbers."""
+    """Request ids of the renewals that expect a response."""
 
     def acknowledge(self, frame: QueueAck) -> None:
-        """Note messages that were processed."""
         self.acknowledged.setdefault(frame.incarnation, []).extend(frame.ranges)
 
-    def give_back(self, frame: NegativeAck) -> None:
-        """Note messages that were not processed."""
+    def return_claims(self, frame: NegativeAck) -> None:
         self.returned.setdefault((frame.delay_ms, frame.count_delivery), []).extend(frame.ranges)
 
     def renew(self, frame: Renew) -> None:
-        """Note messages that are still waited with."""
         self.renewed.extend(frame.ranges)
         if frame.request_id:
             self.renewals.append(frame.request_id)
 
 
-def united(ranges: Iterable[Range]) -> list[Range]:
-    """Order ranges and unite those that touch or overlap."""
-    found: list[Range] = []
+def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
+    """Sort ranges and merge those that touch or overlap."""
+    merged: list[Range] = []
     for first, end in sorted(ranges):
-        if found and first <= found[-1][1]:
-            found[-1] = found[-1][0], max(end, found[-1][1])
+        if merged and first <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
         else:
-            found.append((first, end))
-    return found
+            merged.append((first, end))
+    return merged

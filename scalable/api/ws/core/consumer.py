@@ -1,27 +1,25 @@
-"""What every socket has in common: handshake, hello, strict frames, a bounded way out, and an orderly end.
+"""Base consumers for the WebSocket endpoints: authentication, frame decoding, sending and shutdown.
 
-Handlers of frames must not wait for anything long: while one runs, neither further frames nor the end of the
-connection are seen. Long work belongs in `spawn`, what is sent goes through `push` or `push_when_room`.
-
-Sockets that live and die with a topic: when it is deleted they say `gone` and close.
+Frame handlers must return quickly, because no other frame or disconnect is processed while one runs. Run
+long work with `spawn`. Send frames with `push` or `push_when_ready`.
 """
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, ClassVar, cast
 
 import msgspec
-from channels.consumer import AsyncConsumer
 from channels.exceptions import StopConsumer
+from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 
-from scalable.api.core.errors import close_code_of, internal_error
+from scalable.api.core.errors import close_code_for, internal_error
 from scalable.api.core.request import check_scope
-from scalable.api.server.websocket import CUT
-from scalable.api.ws.core.handshake import deny, pass_of, subprotocol_of, topic_of
-from scalable.api.ws.core.send_queue import Ending, Entry, FrameWriter, Message, Perishable, Send, SendQueue
+from scalable.api.server.websocket import RESET_EXTENSION
+from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
+from scalable.api.ws.core.send_queue import CloseRequest, Entry, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     FrameInvalid,
@@ -44,7 +42,7 @@ from scalable.node.connections import connection_registry
 from scalable.node.notifier import notifier, topic_key
 from scalable.node.runtime import node
 from scalable.utils import log_context
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Close,
     ErrorFrame,
@@ -57,11 +55,14 @@ from scalable.wire.frames.control import (
     encode,
 )
 
-logger = logging.getLogger(__name__)
+Message = dict[str, Any]
 
 NORMAL = 1000
-TURN_OUT_SECONDS = 2.0
-CLOCK_SECONDS = 60.0
+EVICTION_TIMEOUT_SECONDS = 2.0
+EXPIRY_RECHECK_SECONDS = 60.0
+RECHECK_SECONDS = 30.0
+DISCONNECT_ERRORS = (OSError, RuntimeError)
+"""Raised by ASGI servers on a send to a closed connection. A disconnect message follows."""
 PROTOCOL_ERRORS = (
     FrameInvalid,
     FrameTooLarge,
@@ -70,81 +71,79 @@ PROTOCOL_ERRORS = (
     PermitsExceeded,
     ProtocolUnsupported,
 )
-"""Errors after which a peer cannot be trusted to keep to the protocol: an error frame, then a close."""
+"""Errors that close the connection. Other errors only produce an error frame."""
 
 
-class Socket(AsyncConsumer):
-    """A socket; subclasses answer `opened`, `frame_received`, `data_received` and `closed`."""
+class Socket(AsyncWebsocketConsumer):
+    """A Channels consumer that speaks the frame protocol.
 
-    right: ClassVar[Permission] = Permission.LOOKUP
+    Subclasses override `opened`, `frame_received`, `data_received` and `closed`. One writer task sends the
+    queued frames, so a slow client never blocks the code that pushes them.
+    """
+
+    permission: ClassVar[Permission] = Permission.LOOKUP
     frames: ClassVar["msgspec.json.Decoder[Frame]"] = decoder(Hello | Close)
 
     scope: Any
-    _send: Send
     subject: Subject
     topic: TopicName
     hello: Hello | None = None
 
     def __init__(self) -> None:
-        self.outbox = self.make_outbox()
+        super().__init__()
+        self.send_queue = self.make_send_queue()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._sender: asyncio.Task[None] | None = None
         self._main: asyncio.Task[Any] | None = None
-        self._lane: FrameWriter | None = None
+        self._sending_since: float | None = None
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._dropped = self._turned_out = self._is_torn_down = False
+        self._dropped = self._evicted = self._is_torn_down = False
 
-    # For subclasses.
-
-    def make_outbox(self) -> SendQueue:
-        """The bounds of what may wait to be sent."""
+    def make_send_queue(self) -> SendQueue:
         return SendQueue()
 
-    def read_path(self) -> None:
-        """Read what the path names; raises InvalidName."""
-        self.topic = topic_of(self.scope)
+    def parse_path(self) -> None:
+        """Parse the URL parameters. Raises InvalidName."""
+        self.topic = parse_topic(self.scope)
 
     async def opened(self, hello: Hello) -> None:
-        """The client said hello in a version that is spoken here."""
+        """Handle a valid hello frame."""
 
     async def frame_received(self, frame: Frame) -> None:
-        """A control frame came after the hello."""
+        """Handle a control frame that follows the hello."""
 
     async def data_received(self, data: bytes) -> None:
-        """A binary frame came after the hello; raises FrameInvalid where none is expected."""
-        raise FrameInvalid(problem="binary frames have no meaning on this socket")
+        """Handle a binary frame that follows the hello."""
+        raise FrameInvalid(problem="this endpoint does not accept binary frames")
 
     async def closed(self) -> None:
-        """The socket ended, whichever way; called once, also when it never opened."""
+        """Release resources. Called exactly once, even if the handshake failed."""
 
-    def welcome(self, **more: Any) -> None:
-        """Answer the hello: what every socket tells, and `more` fields of the frame."""
+    def welcome(self, **fields: Any) -> None:
+        """Send the welcome frame with additional endpoint-specific fields."""
         self.push(
             Welcome(
                 protocol=PROTOCOL_VERSION,
                 node=node.url,
                 max_frame_bytes=settings.SCALABLE_MAX_FRAME_BYTES,
                 max_message_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES,
-                **more,
+                **fields,
             )
         )
 
     def push(self, frame: Frame | str | bytes) -> None:
-        """Send a frame as soon as those before it left; a reader that is too far behind is closed."""
+        """Queue a frame without waiting. Drop the client if it is too far behind."""
         data = encode(frame) if isinstance(frame, Frame) else frame
-        if self._lane is not None and self._lane.is_free and self.outbox.is_idle:
-            self._lane.start(_message(data))
-            return
         try:
-            self.outbox.put(data)
+            # A burst that the writer task has not seen yet does not mean that the client is slow.
+            self.send_queue.put(data, force=self._sending_since is None)
         except ReaderTooSlow as error:
             self.drop(error)
 
-    async def push_when_room(self, frame: Entry) -> None:
-        """Send a bulky frame; waits while too much stands before it."""
-        await self.outbox.put_when_room(frame)
+    async def push_when_ready(self, frame: Entry) -> None:
+        """Queue a frame once the send queue has capacity."""
+        await self.send_queue.put_when_ready(frame)
 
-    def refuse(
+    def send_error(
         self,
         error: ScalableError,
         *,
@@ -152,117 +151,101 @@ class Socket(AsyncConsumer):
         bucket: int = 0,
         request_id: int | None = None,
     ) -> None:
-        """Send an error frame; the socket stays open."""
+        """Send an error frame and keep the socket open."""
         self.push(error_frame(error, segment_id=segment_id, bucket=bucket, request_id=request_id))
 
     def fail(self, error: BaseException) -> None:
         """Send an error frame and close with the error's code."""
         known = error if isinstance(error, ScalableError) else internal_error(error)
-        self.refuse(known)
-        self.end_by(known)
+        self.send_error(known)
+        self.end_with_error(known)
 
-    def end_by(self, error: ScalableError) -> None:
-        """Close with an error's code once everything that waits was sent."""
-        self.end(close_code_of(error), error.code)
+    def end_with_error(self, error: ScalableError) -> None:
+        """Send the queued frames, then close with the error's code."""
+        self.end(close_code_for(error), error.code)
 
     def end(self, code: int = NORMAL, reason: str = "") -> None:
-        """Close once everything that waits was sent."""
-        self.outbox.end(Ending(code, reason))
+        """Send the queued frames, then close."""
+        self.send_queue.end(CloseRequest(code, reason))
 
     def drop(self, error: ScalableError) -> None:
-        """Close a peer that does not read: what waits is thrown away, the close itself gets little time."""
+        """Discard the queued frames and close. Abort the connection if the close times out."""
         if not self._dropped:
             self._dropped = True
-            self.outbox.end(Ending(close_code_of(error), error.code), drop=True)
-            self._call_later("linger", self._linger_seconds, self._cut)
+            self.send_queue.end(CloseRequest(close_code_for(error), error.code), drop=True)
+            self._call_later("abort", self._send_timeout_seconds, self._abort)
 
     def evict(self, error: ScalableError) -> None:
-        """Close whoever may stay no longer: what waits is thrown away, and nothing more is taken in."""
+        """Disconnect a client that is no longer authorized, discarding its queued frames."""
         if not self._dropped:
             self._dropped = True
-            self.outbox.end_with(encode(error_frame(error)), Ending(close_code_of(error), error.code))
-        if not self._turned_out:  # also one that was dropped before, and may still be reading
-            self._turned_out = True
-            # Not one of its timers: the socket may have ended, and what it sent still waits for the peer.
-            asyncio.get_running_loop().call_later(TURN_OUT_SECONDS, self._cut)
+            self.send_queue.end_with(
+                encode(error_frame(error)), CloseRequest(close_code_for(error), error.code)
+            )
+        if not self._evicted:  # A client that was already dropped may still be reading.
+            self._evicted = True
+            # This timer outlives the consumer, because the kernel may still hold unsent data.
+            asyncio.get_running_loop().call_later(EVICTION_TIMEOUT_SECONDS, self._abort)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work beside the frames; the socket's end cancels it, and its failure ends the socket."""
-        task = self.keep(work)
+        """Start a task that is cancelled on disconnect. If the task fails, the socket closes."""
+        task = self.spawn_detached(work)
         self._tasks.add(task)
         return task
 
-    def keep(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work that the socket's end does not cancel but `closed`; its failure ends the socket."""
+    def spawn_detached(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Like `spawn`, but the task survives the disconnect. The subclass must stop it in `closed`."""
         task = asyncio.create_task(work)
         task.add_done_callback(self._task_done)
         return task
 
-    # The ASGI application.
-
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        """Serve one connection.
-
-        Not the base class's loop: that one wants a channel layer, which costs a subscription a socket and a
-        hop a frame, and visits a thread before each frame for Django's connections.
-        """
-        self.scope, self._send = scope, send
         self._main = asyncio.current_task()
         try:
-            while True:
-                await self.dispatch(await receive())
-        except StopConsumer:
-            pass
+            await self._serve(scope, receive, send)
         except asyncio.CancelledError:
             if not self._dropped:
                 raise
         finally:
             await self._tear_down()
 
-    async def dispatch(self, message: Message) -> None:
-        """Hand an ASGI message to its handler."""
-        await getattr(self, message["type"].replace(".", "_"))(message)
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        await super().__call__(scope, receive, send)
 
-    async def websocket_connect(self, message: Message) -> None:
-        """Let the peer in, or answer the handshake with the error."""
+    async def connect(self) -> None:
+        """Authenticate and authorize the client, then accept or reject the handshake."""
         try:
-            shown = await pass_of(self.scope, right=self.right)
-            connection_registry.admit(self, shown)
-            self.subject = shown.subject
-            if settings.SCALABLE_READ_ONLY and self.right is not Permission.LOOKUP:
+            credentials = await authenticate(self.scope, permission=self.permission)
+            connection_registry.admit(self, credentials)
+            self.subject = credentials.subject
+            if settings.SCALABLE_READ_ONLY and self.permission is not Permission.LOOKUP:
                 raise ReadOnly
-            log_context.name_actor(self.subject.role)
+            log_context.set_actor(self.subject.role)
             check_scope(self.scope)
-            self.read_path()
+            self.parse_path()
         except Exception as error:
             known = error if isinstance(error, ScalableError) else internal_error(error)
-            await deny(self.scope, self._send, known)
+            await deny(self.scope, self.base_send, known)
             raise StopConsumer from error
-        await self._send({"type": "websocket.accept", "subprotocol": subprotocol_of(self.scope)})
-        self._lane = FrameWriter(self._send, on_stall=self._lane_stalled)
-        self._sender = asyncio.create_task(self._send_frames(self._lane))
+        await self.accept(select_subprotocol(self.scope))
+        self.spawn(self._write_frames())
         self._call_later("hello", settings.SCALABLE_SOCKET_HELLO_SECONDS, self._check_hello)
         self._watch_expiry()
 
-    async def websocket_receive(self, message: Message) -> None:
-        """Take one frame; an error that breaks the protocol closes, any other is answered."""
-        if self.outbox.ending is not None:
+    async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
+        if self.send_queue.close_request is not None:
             return
         try:
-            await self._take(message.get("text"), message.get("bytes"))
+            await self._handle_frame(text_data, bytes_data)
         except PROTOCOL_ERRORS as error:
             self.fail(error)
         except ScalableError as error:
-            self.refuse(error)
+            self.send_error(error)
         except Exception as error:
             self.fail(error)
 
-    async def websocket_disconnect(self, message: Message) -> None:
-        """The connection is over."""
-        raise StopConsumer
-
-    async def _take(self, text: str | None, data: bytes | None) -> None:
-        size = _size_of(text, data)
+    async def _handle_frame(self, text: str | None, data: bytes | None) -> None:
+        size = _size_bytes(text, data)
         if size > settings.SCALABLE_MAX_FRAME_BYTES:
             raise FrameTooLarge(size_bytes=size, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
         if text is None:
@@ -274,60 +257,67 @@ class Socket(AsyncConsumer):
         if isinstance(frame, Close):
             self.end()
         elif isinstance(frame, Hello):
-            await self._greet(frame)
+            await self._handle_hello(frame)
         elif self.hello is None:
             raise HelloMissing(limit_seconds=settings.SCALABLE_SOCKET_HELLO_SECONDS)
         else:
             await self.frame_received(frame)
 
-    async def _greet(self, hello: Hello) -> None:
+    async def _handle_hello(self, hello: Hello) -> None:
         if self.hello is not None:
-            raise FrameInvalid(problem="there was a hello already")
+            raise FrameInvalid(problem="hello may only be sent once")
         if hello.protocol != PROTOCOL_VERSION:
             raise ProtocolUnsupported(version=hello.protocol, supported=[PROTOCOL_VERSION])
         self.hello = hello
         try:
             await self.opened(hello)
-        except ScalableError as error:  # without what it was opened for, a socket has no use
+        except ScalableError as error:  # The socket is useless without its topic or subscription.
             self.fail(error)
 
-    async def _send_frames(self, lane: FrameWriter) -> None:
-        while not isinstance(entry := await self.outbox.take(), Ending):
-            await lane.turn()  # only what leaves now can be told to be in time
-            frame = entry.if_in_time() if isinstance(entry, Perishable) else entry
-            if frame is not None:
-                await lane.send(_message(frame))
-        await lane.send({"type": "websocket.close", "code": entry.code, "reason": entry.reason})
+    async def _write_frames(self) -> None:
+        while True:
+            entry = await self.send_queue.take()
+            frame = entry.unless_expired() if isinstance(entry, ExpiringFrame) else entry
+            if frame is None:
+                continue
+            self._sending_since = time.monotonic()
+            if "send" not in self._timers:
+                self._check_send_timeout()
+            try:
+                await self.base_send(_message(frame))
+            except DISCONNECT_ERRORS:
+                pass  # Keep draining: a frame handler may be waiting for capacity.
+            finally:
+                self._sending_since = None
+            if isinstance(frame, CloseRequest):
+                return
 
-    def _watch_lane(self) -> None:
-        """Drop the peer when one frame takes too long to leave; no timer runs while frames leave at once."""
-        since = self._lane.busy_since if self._lane else None
-        if since is None:
-            self._timers.pop("lane", None)
-        elif asyncio.get_running_loop().time() - since > self._linger_seconds:
-            self.drop(ReaderTooSlow(limit=len(self.outbox)))
+    def _check_send_timeout(self) -> None:
+        """Drop the client if a send blocks for too long. Sends share one timer to keep fan-out cheap."""
+        if self._sending_since is None:
+            del self._timers["send"]
+            return
+        remaining_seconds = self._sending_since + self._send_timeout_seconds - time.monotonic()
+        if remaining_seconds > 0:
+            self._call_later("send", remaining_seconds, self._check_send_timeout)
         else:
-            self._call_later("lane", self._linger_seconds / 4, self._watch_lane)
-
-    def _lane_stalled(self) -> None:
-        if "lane" not in self._timers:
-            self._watch_lane()
+            self.drop(ReaderTooSlow(limit=len(self.send_queue)))
 
     @property
-    def _linger_seconds(self) -> float:
+    def _send_timeout_seconds(self) -> float:
         return float(settings.SCALABLE_SOCKET_SEND_SECONDS)
 
     def _call_later(self, name: str, seconds: float, callback: Callable[[], None]) -> None:
         self._timers[name] = asyncio.get_running_loop().call_later(seconds, callback)
 
     def _watch_expiry(self) -> None:
-        """Turn the peer out when its token expires; the clock may be set, so it is looked at at times."""
+        """Evict the client when its token expires. Recheck periodically in case the clock is adjusted."""
         expires_at = self.subject.expires_at_seconds
         if expires_at is None:
             return
-        left = expires_at - time.time()
-        if left > 0:
-            self._call_later("expiry", min(left, CLOCK_SECONDS), self._watch_expiry)
+        remaining_seconds = expires_at - time.time()
+        if remaining_seconds > 0:
+            self._call_later("expiry", min(remaining_seconds, EXPIRY_RECHECK_SECONDS), self._watch_expiry)
         else:
             self.evict(Unauthenticated(problem="the token has expired"))
 
@@ -335,17 +325,17 @@ class Socket(AsyncConsumer):
         if self.hello is None:
             self.fail(HelloMissing(limit_seconds=settings.SCALABLE_SOCKET_HELLO_SECONDS))
 
-    def _abandon(self) -> None:
+    def _cancel_main(self) -> None:
         if self._main is not None:
             self._main.cancel()
 
-    def _cut(self) -> None:
-        """End at once: who may stay no longer, or does not read, gets nothing of what waits in the kernel."""
-        cut = self.scope.get("extensions", {}).get(CUT)
-        if cut is not None:
-            cut()
-        if not self._is_torn_down:  # what it does at its end takes the time that it takes
-            self._abandon()
+    def _abort(self) -> None:
+        """Abort the connection, discarding any data in the kernel's send buffer."""
+        reset = self.scope.get("extensions", {}).get(RESET_EXTENSION)
+        if reset is not None:
+            reset()
+        if not self._is_torn_down:  # Do not interrupt the clean-up in `closed`.
+            self._cancel_main()
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -357,23 +347,25 @@ class Socket(AsyncConsumer):
         self._is_torn_down = True
         for timer in self._timers.values():
             timer.cancel()
-        tasks = [*self._tasks, *([self._sender] if self._sender else [])]
+        tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         try:
             await asyncio.gather(*tasks, return_exceptions=True)
-            if self._lane is not None:
-                await self._lane.close()
         finally:
-            connection_registry.part(self)
+            connection_registry.remove(self)
             await self.closed()
 
 
-def _message(frame: str | bytes) -> Message:
-    return {"type": "websocket.send", "bytes" if isinstance(frame, bytes) else "text": frame}
+def _message(frame: str | bytes | CloseRequest) -> Message:
+    if isinstance(frame, str):
+        return {"type": "websocket.send", "text": frame}
+    if isinstance(frame, bytes):
+        return {"type": "websocket.send", "bytes": frame}
+    return {"type": "websocket.close", "code": frame.code, "reason": frame.reason}
 
 
-def _size_of(text: str | None, data: bytes | None) -> int:
+def _size_bytes(text: str | None, data: bytes | None) -> int:
     if text is None:
         return len(data or b"")
     return len(text) if text.isascii() else len(text.encode())
@@ -386,7 +378,6 @@ def error_frame(
     bucket: int = 0,
     request_id: int | None = None,
 ) -> ErrorFrame:
-    """The frame that tells a client of an error."""
     fields = cast("dict[str, object]", error.fields)
     return ErrorFrame(
         code=error.code,
@@ -399,51 +390,56 @@ def error_frame(
     )
 
 
-RECHECK_SECONDS = 30.0
-
-
-class FollowingSocket(Socket):
-    """A socket bound to one incarnation of its topic, once it is opened."""
+class TopicSocket(Socket):
+    """Base of the producer and consumer endpoints. The socket closes when its topic is deleted."""
 
     incarnation: int = 0
 
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        # Channels' loop costs a task and a thread switch per incoming frame, too much for the data path.
+        self.scope, self.base_send = scope, send
+        with suppress(StopConsumer):
+            while (message := await receive())["type"] != "websocket.disconnect":
+                if message["type"] == "websocket.connect":
+                    await self.connect()
+                else:
+                    await self.receive(message.get("text"), message.get("bytes"))
+            await self.disconnect(message["code"])
+
     def follow(self, incarnation: int) -> None:
-        """Bind the socket to this life of the topic's name."""
+        """Bind the socket to a topic incarnation and watch for its deletion."""
         self.incarnation = incarnation
         self.spawn(self._watch_topic())
 
     def end_with_topic(self) -> None:
-        """Say that the topic is gone, and close."""
+        """Send `topic_deleted` and close."""
         error = TopicDeleted(topic=str(self.topic))
         self.push(TopicDeletedFrame(topic=str(self.topic), incarnation=self.incarnation))
-        self.end_by(error)
+        self.end_with_error(error)
 
     def fail(self, error: BaseException) -> None:
-        """Send an error frame and close; a deleted subscription is called by its name.
-
-        Its row is gone, so that whoever looked for it had a number alone.
-        """
+        """Close with an error. Services report a deleted subscription by id, so substitute its name."""
         if isinstance(error, SubscriptionNotFound):
             error = SubscriptionNotFound(subscription=self.scope["url_route"]["kwargs"]["subscription"])
         super().fail(error)
 
-    async def unless_gone(self, work: Awaitable[None]) -> None:
-        """Do work for a subscription; when that is missing because the topic is, end with the topic.
+    async def run_unless_deleted(self, work: Awaitable[None]) -> None:
+        """Await `work`, and send `topic_deleted` if it fails because the topic was deleted.
 
-        Nobody leads a topic that is gone. Raises SubscriptionNotFound when the subscription alone is gone,
-        TermSuperseded when another node leads the topic, TopicNotFound when the socket had never met it.
+        A deletion can surface as SubscriptionNotFound, TermSuperseded or TopicNotFound. These errors
+        propagate if the topic still exists. TopicNotFound also propagates if the socket is not bound yet.
         """
         try:
             await work
         except (SubscriptionNotFound, TermSuperseded, TopicNotFound) as error:
             if isinstance(error, TopicNotFound) and not self.incarnation:
                 raise
-            if await node.crowds.topic_exists(self.incarnation):
+            if await node.coalesced.topic_exists(self.incarnation):
                 raise
             self.end_with_topic()
 
     async def _watch_topic(self) -> None:
         with notifier.watch(topic_key(self.incarnation)) as watch:
-            while await node.crowds.topic_exists(self.incarnation):
+            while await node.coalesced.topic_exists(self.incarnation):
                 await watch.wait(RECHECK_SECONDS)
         self.end_with_topic()

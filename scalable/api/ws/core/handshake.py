@@ -1,4 +1,4 @@
-"""Who opens a socket: a bearer token (header or sub-protocol), or the dashboard's session."""
+"""Authenticate a WebSocket handshake by bearer token or dashboard session."""
 
 import json
 from collections.abc import Awaitable, Callable, Mapping
@@ -10,84 +10,84 @@ from django.contrib.auth import SESSION_KEY, get_user
 from django.http import HttpRequest, parse_cookie
 from django.http.request import split_domain_port, validate_host
 
-from scalable.api.core.authentication import subject_of_user
-from scalable.api.core.errors import close_code_of, headers_of, response_for
+from scalable.api.core.authentication import user_to_subject
+from scalable.api.core.errors import close_code_for, headers_for, response_for
 from scalable.api.core.sessions import SessionStore
 from scalable.domain.access import Permission, Subject
-from scalable.domain.access import Scope as Reach
+from scalable.domain.access import Scope as AccessScope
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, Unauthenticated
 from scalable.domain.names import TopicName
-from scalable.node.connections import Pass, Session
+from scalable.node.connections import Credentials, Session
 from scalable.node.runtime import node
 from scalable.services.access import authorization
 from scalable.services.access.acl_cache import rules
-from scalable.wire.frames.control import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
+from scalable.wire.frames import SUBPROTOCOL, TOKEN_SUBPROTOCOL_PREFIX
 
 Scope = Mapping[str, Any]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
-ORIGIN_RIGHT = "sockets of this site's own pages"
+ORIGIN_PERMISSION = "cross-origin WebSocket"
 
 
-async def pass_of(scope: Scope, *, right: Permission) -> Pass:
-    """What a handshake shows at the door; raises InvalidParameter, Unauthenticated, Forbidden.
+async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
+    """Identify the client and load the ACLs needed to authorize it without another query.
 
-    The rules are at hand then, so that the door can be opened without a wait.
+    Raises InvalidParameter, Unauthenticated or Forbidden.
     """
     check_host(scope)
-    reach = Reach.of_path(scope["url_route"]["kwargs"])
-    token = token_of(scope)
+    access_scope = AccessScope.from_path(scope["url_route"]["kwargs"])
+    token = get_token(scope)
     if token is not None:
-        shown = Pass(authorization.read_token(token=token), right, reach)
+        credentials = Credentials(authorization.read_token(token=token), permission, access_scope)
     else:
-        shown = await _pass_of_session(scope, right, reach)
-    check_origin(scope, shown.subject)
-    await _read_rules(shown)
-    return shown
+        credentials = await _authenticate_session(scope, permission, access_scope)
+    check_origin(scope, credentials.subject)
+    await _load_acls(credentials)
+    return credentials
 
 
 async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
-    """Answer a handshake with an error: as REST does, or by a close where the server cannot send answers."""
+    """Reject a handshake with a REST-style error, or with a close code if the server cannot send one."""
     if "websocket.http.response" not in scope.get("extensions", {}):
-        await send({"type": "websocket.close", "code": close_code_of(error), "reason": error.code})
+        await send({"type": "websocket.close", "code": close_code_for(error), "reason": error.code})
         return
     status = response_for(error).status
-    told = {"Content-Type": "application/json", **headers_of(error, status)}
-    headers = [(name.lower().encode(), value.encode()) for name, value in told.items()]
+    response_headers = {"Content-Type": "application/json", **headers_for(error, status)}
+    headers = [(name.lower().encode(), value.encode()) for name, value in response_headers.items()]
     await send({"type": "websocket.http.response.start", "status": status, "headers": headers})
     await send({"type": "websocket.http.response.body", "body": json.dumps(error.to_json()).encode()})
 
 
-async def _read_rules(shown: Pass) -> None:
-    """Have the rules at hand; a refusal compares them first, for the grant may be of a moment ago."""
-    subject, right = shown.subject, shown.right
-    depends = authorization.needs_rules(subject, right)
+async def _load_acls(credentials: Credentials) -> None:
+    """Load the ACL cache. Refresh it before a denial, in case the permission was just granted."""
+    subject, permission = credentials.subject, credentials.permission
+    depends = authorization.needs_rules(subject, permission)
     if rules.fresh is None and (subject.token_id or depends):
         await node.call(rules.current)
-    elif depends and not authorization.may(
-        subject=subject, right=right, scope=shown.scope, known=rules.latest
+    elif depends and not authorization.has_permission(
+        subject=subject, permission=permission, scope=credentials.scope, known=rules.latest
     ):
         await node.call(rules.refresh)
 
 
 def check_host(scope: Scope) -> None:
-    """Refuse a handshake for a foreign host, or for none or two, as requests are; raises InvalidParameter."""
+    """Raise InvalidParameter unless there is exactly one Host header and it is in ALLOWED_HOSTS."""
     host = ",".join(
         value.decode("latin-1") for key, value in scope.get("headers", ()) if key.lower() == b"host"
     )
     domain, _ = split_domain_port(host)
     if not domain or not validate_host(domain, settings.ALLOWED_HOSTS):
-        raise InvalidParameter(parameter="Host", value=host[:255], problem="this node is not called so")
+        raise InvalidParameter(parameter="Host", value=host[:255], problem="this host name is not allowed")
 
 
 def check_origin(scope: Scope, subject: Subject) -> None:
-    """Refuse a page of another site, which might ride on a login of this one; raises Forbidden."""
-    if header_of(scope, b"origin") is not None and not is_own_origin(scope):
-        raise Forbidden(role=subject.role, right=ORIGIN_RIGHT)
+    """Raise Forbidden for an untrusted origin, to prevent cross-site WebSocket hijacking."""
+    if get_header(scope, b"origin") is not None and not is_own_origin(scope):
+        raise Forbidden(role=subject.role, permission=ORIGIN_PERMISSION)
 
 
-def token_of(scope: Scope) -> str | None:
-    """The bearer token of a handshake, from the header before the sub-protocol; raises Unauthenticated."""
-    header = header_of(scope, b"authorization")
+def get_token(scope: Scope) -> str | None:
+    """Return the token from the Authorization header, or else from a subprotocol. Raises Unauthenticated."""
+    header = get_header(scope, b"authorization")
     if header is not None:
         scheme, _, token = header.partition(" ")
         if scheme.lower() != "bearer" or not token:
@@ -99,19 +99,19 @@ def token_of(scope: Scope) -> str | None:
     return None
 
 
-def subprotocol_of(scope: Scope) -> str | None:
-    """The sub-protocol to answer with: ours if it was offered; a browser wants none that it did not offer."""
+def select_subprotocol(scope: Scope) -> str | None:
+    """Return our subprotocol only if the client offered it. Browsers reject any other."""
     return SUBPROTOCOL if SUBPROTOCOL in scope.get("subprotocols", ()) else None
 
 
-def topic_of(scope: Scope) -> TopicName:
-    """The topic that the path names; raises InvalidName."""
+def parse_topic(scope: Scope) -> TopicName:
+    """Return the topic named in the URL. Raises InvalidName."""
     parts = scope["url_route"]["kwargs"]
     return TopicName(parts["tenant"], parts["namespace"], parts["topic"])
 
 
-def header_of(scope: Scope, name: bytes) -> str | None:
-    """A header of the handshake; `name` in lower case."""
+def get_header(scope: Scope, name: bytes) -> str | None:
+    """Return a request header. `name` must be lowercase."""
     for key, value in scope.get("headers", ()):
         if key.lower() == name:
             return str(value.decode("latin-1"))
@@ -119,39 +119,41 @@ def header_of(scope: Scope, name: bytes) -> str | None:
 
 
 def is_own_origin(scope: Scope) -> bool:
-    """True when the page that opens the socket is this site's, or one that the settings trust."""
-    origin = header_of(scope, b"origin")
+    """Return whether the Origin header is this site or one of CSRF_TRUSTED_ORIGINS."""
+    origin = get_header(scope, b"origin")
     if origin is None:
         return False
     try:
-        shown = urlsplit(origin)
-    except ValueError:  # no address at all
+        url = urlsplit(origin)
+    except ValueError:
         return False
-    is_own = (shown.scheme, shown.netloc) == (_page_scheme(scope), header_of(scope, b"host"))
+    is_own = (url.scheme, url.netloc) == (_page_scheme(scope), get_header(scope, b"host"))
     return is_own or origin in settings.CSRF_TRUSTED_ORIGINS
 
 
 def _page_scheme(scope: Scope) -> str:
-    """The scheme of pages that open such sockets; behind a proxy that is believed, what it forwards."""
+    """Return the HTTP scheme that corresponds to the socket's scheme."""
     return "https" if scope.get("scheme") in {"wss", "https"} else "http"
 
 
-async def _pass_of_session(scope: Scope, right: Permission, reach: Reach) -> Pass:
-    key = parse_cookie(header_of(scope, b"cookie") or "").get(settings.SESSION_COOKIE_NAME)
+async def _authenticate_session(
+    scope: Scope, permission: Permission, access_scope: AccessScope
+) -> Credentials:
+    key = parse_cookie(get_header(scope, b"cookie") or "").get(settings.SESSION_COOKIE_NAME)
     found = await node.call(_read_session, session_key=key) if key else None
     if found is None:
-        raise Unauthenticated(problem="there is none")
+        raise Unauthenticated(problem="no credentials were provided")
     subject, session = found
-    if not is_own_origin(scope):  # a browser always tells, and others have tokens
-        raise Forbidden(role=subject.role, right=ORIGIN_RIGHT)
-    return Pass(subject, right, reach, session)
+    if not is_own_origin(scope):  # Browsers always send Origin. Other clients must use a token.
+        raise Forbidden(role=subject.role, permission=ORIGIN_PERMISSION)
+    return Credentials(subject, permission, access_scope, session)
 
 
 def _read_session(*, session_key: str) -> tuple[Subject, Session] | None:
     request = HttpRequest()
     request.session = SessionStore(session_key)
     user = get_user(request)
-    subject = subject_of_user(user)
+    subject = user_to_subject(user)
     if subject is None or user.is_anonymous:
         return None
     session = Session(session_key, str(request.session[SESSION_KEY]), user.get_session_auth_hash())

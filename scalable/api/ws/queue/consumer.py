@@ -1,7 +1,7 @@
-"""`queue/{tenant}/{namespace}/{topic}/{subscription}`: every segment's messages, shared among the consumers.
+"""The queue endpoint: distributes messages among the consumers of a QUEUE subscription.
 
-Any node serves any segment. A delivered message is claimed in the database until it is acknowledged, given
-back, or the claim's time is over; the end of the socket gives everything back at once.
+Any node can serve any segment. A delivered message stays claimed in the database until it is acknowledged,
+it is returned or the claim expires. A disconnect returns all of the consumer's claims.
 """
 
 import asyncio
@@ -12,11 +12,11 @@ from functools import partial
 from django.conf import settings
 
 from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.ack_batch import Outcomes, Range, united
-from scalable.api.ws.core.concurrency import some_at_once
-from scalable.api.ws.core.consumer import FollowingSocket
-from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, Message, SendQueue
-from scalable.api.ws.queue.dispatcher import Pages, QueueContext, QueueReader, gates
+from scalable.api.ws.core.ack_batch import AckBatch, Range, merge_ranges
+from scalable.api.ws.core.concurrency import run_limited
+from scalable.api.ws.core.consumer import TopicSocket
+from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
+from scalable.api.ws.queue.dispatcher import PageLimiter, QueueContext, QueueReader, dispatch_queues
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     FrameInvalid,
@@ -32,7 +32,7 @@ from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messaging import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,
     Detached,
@@ -52,15 +52,15 @@ from scalable.wire.frames.control import (
     decoder,
 )
 
-GATHERING_SECONDS = 0.003
+BATCH_DELAY_SECONDS = 0.003
 RECHECK_SECONDS = 30.0
 GOING_AWAY, SERVICE_RESTART = 1001, 1012
 MAX_PAGES = 4
 MAX_WAITING_RANGES = 100_000
-"""When so many wait to be written, the next frame waits, too."""
+"""At this many unwritten ranges the socket flushes before it reads another frame."""
 
 
-class QueueSocket(FollowingSocket):
+class QueueSocket(TopicSocket):
     """One consumer of a QUEUE subscription."""
 
     right = Permission.CONSUME
@@ -72,22 +72,20 @@ class QueueSocket(FollowingSocket):
         self._readers: dict[int, QueueReader] = {}
         self._leaving: set[QueueReader] = set()
         self._done: set[int] = set()
-        self._outcomes: dict[tuple[int, QueueReader | None], Outcomes] = {}
-        self._outcomes_waiting = asyncio.Event()
+        self._ack_batches: dict[tuple[int, QueueReader | None], AckBatch] = {}
+        self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None
         self._waiting_ranges = 0
         self._session = uuid.uuid4().hex
         self._attachments = 0
         self._context: QueueContext | None = None
-        self._node_ends = False
+        self._node_stopping = False
 
-    def make_outbox(self) -> SendQueue:
-        """Deliveries wait for room; answers go in at once."""
+    def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
-        """Check the subscription and begin to follow it."""
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.call(
             subscriptions.find_subscription,
@@ -101,12 +99,12 @@ class QueueSocket(FollowingSocket):
             topic=self.topic,
             subscription=self.subscription,
             consumer=consumer,
-            pages=Pages(MAX_PAGES),
-            deliver=self.push_when_room,
+            pages=PageLimiter(MAX_PAGES),
+            deliver=self.push_when_ready,
         )
         self.follow(self.subscription.incarnation)
         self.spawn(self._watch_subscription())
-        self._writer = self.keep(self._write_outcomes())
+        self._writer = self.spawn_detached(self._flush_loop())
         self.welcome(
             permits=settings.SCALABLE_CONSUME_MAX_PERMITS,
             ack_timeout_ms=_default_timeout_ms(),
@@ -115,40 +113,36 @@ class QueueSocket(FollowingSocket):
         )
 
     async def frame_received(self, frame: Frame) -> None:
-        """Change what is delivered, or note an outcome; raises FrameInvalid, PermitsExceeded."""
         if self._waiting_ranges >= MAX_WAITING_RANGES:
-            await self._write_waiting()
+            await self._flush()
         match frame:
             case QueueAttach():
                 self._attach(frame)
             case QueueFlow():
                 reader = self._readers.get(frame.segment_id)
-                if reader is not None:  # else its detaching crossed this frame
+                if reader is not None:  # The segment may have been detached while the frame was in flight.
                     self._grant(reader, frame.permits)
             case QueueDetach():
                 self._detach(frame.segment_id)
             case QueueAck():
-                self._outcomes_of(frame.segment_id, frame.ranges).acknowledge(frame)
+                self._pending_batch(frame.segment_id, frame.ranges).acknowledge(frame)
             case NegativeAck():
-                self._outcomes_of(frame.segment_id, frame.ranges).give_back(frame)
+                self._pending_batch(frame.segment_id, frame.ranges).return_claims(frame)
             case Renew():
-                self._outcomes_of(frame.segment_id, frame.ranges).renew(frame)
+                self._pending_batch(frame.segment_id, frame.ranges).renew(frame)
 
-    async def websocket_disconnect(self, message: Message) -> None:
-        """Note whether the node ends, which no message is to blame for."""
-        self._node_ends = message.get("code") in {GOING_AWAY, SERVICE_RESTART}
-        await super().websocket_disconnect(message)
+    async def disconnect(self, code: int) -> None:
+        """Detect a node shutdown, which must not increase delivery counts."""
+        self._node_stopping = code in {GOING_AWAY, SERVICE_RESTART}
 
     async def closed(self) -> None:
-        """Give back at once what this consumer still holds; if that fails, the claims run out."""
-        await self._write_waiting()  # also what is being written: else it would be given back otherwise
+        """Return the consumer's remaining claims. If this fails, they expire on their own."""
+        await self._flush()  # Flush first, or acknowledged messages would be redelivered.
         if self._writer is not None:
             self._writer.cancel()
         readers = [*self._readers.values(), *self._leaving]
-        counted = not self._node_ends
-        await some_at_once(partial(reader.give_back, count_delivery=counted) for reader in readers)
-
-    # Readers.
+        counted = not self._node_stopping
+        await run_limited(partial(reader.return_claims, count_delivery=counted) for reader in readers)
 
     def _attach(self, frame: QueueAttach) -> None:
         if self._context is None:
@@ -175,39 +169,39 @@ class QueueSocket(FollowingSocket):
         reader.grant(permits)
 
     def _detach(self, segment_id: int) -> None:
-        if not self._remove_reader(segment_id, answer=True):
+        if not self._remove_reader(segment_id, confirm=True):
             self.push(Detached(segment_id=segment_id))
 
-    def _remove_reader(self, segment_id: int, *, answer: bool = False) -> bool:
+    def _remove_reader(self, segment_id: int, *, confirm: bool = False) -> bool:
         reader = self._readers.pop(segment_id, None)
         if reader is None:
             return False
         self._leaving.add(reader)
-        self.spawn(self._part_with(reader, answer=answer))
+        self.spawn(self._close_reader(reader, confirm=confirm))
         return True
 
-    async def _part_with(self, reader: QueueReader, *, answer: bool) -> None:
+    async def _close_reader(self, reader: QueueReader, *, confirm: bool) -> None:
         if reader.task is not None:
             reader.task.cancel()
             await asyncio.wait([reader.task])
-        # What was said of its messages comes before the rest is given back, and is written to its end.
-        await asyncio.shield(self.keep(self._write_waiting()))
-        await reader.give_back()
+        # Finish writing pending acknowledgements before returning the remaining claims.
+        await asyncio.shield(self.spawn_detached(self._flush()))
+        await reader.return_claims()
         self._leaving.discard(reader)
-        if answer:
+        if confirm:
             self.push(Detached(segment_id=reader.segment_id))
 
     async def _read(self, reader: QueueReader) -> None:
         try:
-            if await self._unless_gone(reader.run()):
+            if await self._run_unless_deleted(reader.run()):
                 await self._finish(reader)
         except ScalableError as error:
-            self.refuse(error, segment_id=reader.segment_id)
+            self.send_error(error, segment_id=reader.segment_id)
             if self._readers.get(reader.segment_id) is reader:
                 self._detach(reader.segment_id)
 
-    async def _unless_gone(self, work: Awaitable[None]) -> bool:
-        """Do work and give True; with the topic or the subscription gone, end the socket."""
+    async def _run_unless_deleted(self, work: Awaitable[None]) -> bool:
+        """Await `work` and return True. If the topic or subscription was deleted, close and return False."""
         try:
             await work
         except TopicDeleted:
@@ -219,20 +213,20 @@ class QueueSocket(FollowingSocket):
         return False
 
     async def _finish(self, reader: QueueReader) -> None:
-        """The segment needs no consumer any more, here or on any other socket."""
+        """Report a drained segment to the client and to the other consumers."""
         if self._readers.get(reader.segment_id) is reader:
             del self._readers[reader.segment_id]
             self._done.add(reader.segment_id)
             self.push(SegmentDone(segment_id=reader.segment_id))
             await node.call(
-                queues.announce_drained, subscription=self.subscription, segment_id=reader.segment_id
+                queues.publish_drained, subscription=self.subscription, segment_id=reader.segment_id
             )
 
     async def _watch_subscription(self) -> None:
-        await self._unless_gone(self._tell_reopened())
+        await self._run_unless_deleted(self._report_reopened())
 
-    async def _tell_reopened(self) -> None:
-        """Tell of drained segments that a seek opened again; raises SubscriptionNotFound, TopicDeleted."""
+    async def _report_reopened(self) -> None:
+        """Notify the client when a seek reopens a drained segment."""
         with notifier.watch(subscription_key(self.subscription.subscription_id)) as watch:
             while True:
                 reopened = await node.call(
@@ -246,47 +240,47 @@ class QueueSocket(FollowingSocket):
                     self.push(SegmentReopened(segment_id=segment_id))
                 await watch.wait(RECHECK_SECONDS)
 
-    # Outcomes.
-
-    def _outcomes_of(self, segment_id: int, ranges: list[Range]) -> Outcomes:
+    def _pending_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
         if any(first >= end for first, end in ranges):
-            raise FrameInvalid(problem="a range ends before it begins")
+            raise FrameInvalid(problem="the end of a range must be greater than its start")
         self._waiting_ranges += len(ranges)
-        self._outcomes_waiting.set()
-        return self._outcomes.setdefault((segment_id, self._readers.get(segment_id)), Outcomes())
+        self._has_pending.set()
+        return self._ack_batches.setdefault((segment_id, self._readers.get(segment_id)), AckBatch())
 
-    async def _write_outcomes(self) -> None:
+    async def _flush_loop(self) -> None:
         while True:
-            await self._outcomes_waiting.wait()
-            await asyncio.sleep(GATHERING_SECONDS)
-            await self._write_waiting()
+            await self._has_pending.wait()
+            await asyncio.sleep(BATCH_DELAY_SECONDS)
+            await self._flush()
 
-    async def _write_waiting(self) -> None:
+    async def _flush(self) -> None:
         async with self._writing:
-            self._outcomes_waiting.clear()
-            outcomes, self._outcomes = self._outcomes, {}
+            self._has_pending.clear()
+            acks, self._ack_batches = self._ack_batches, {}
             self._waiting_ranges = 0
-            writes = (partial(self._write, *key, each) for key, each in outcomes.items())
-            for failure in await some_at_once(writes):
+            writes = (partial(self._write, *key, each) for key, each in acks.items())
+            for failure in await run_limited(writes):
                 raise failure
 
-    async def _write(self, segment_id: int, reader: QueueReader | None, outcomes: Outcomes) -> None:
-        for incarnation, ranges in outcomes.acknowledged.items():
-            await self._try(segment_id, self._acknowledge(segment_id, incarnation, united(ranges)))
-        if reader is None:  # what was claimed is given back by now, or everything is acknowledged
-            self._answer_renewals(segment_id, outcomes.renewals, complete=False)
+    async def _write(self, segment_id: int, reader: QueueReader | None, acks: AckBatch) -> None:
+        for incarnation, ranges in acks.acknowledged.items():
+            await self._report_errors(
+                segment_id, self._acknowledge(segment_id, incarnation, merge_ranges(ranges))
+            )
+        if reader is None:  # The claims were already returned, or the segment is drained.
+            self._confirm_renewals(segment_id, acks.renewals, complete=False)
             return
-        for (delay_ms, counted), ranges in outcomes.returned.items():
-            await self._try(segment_id, self._give_back(reader, ranges, delay_ms, counted))
-        await self._try(segment_id, self._renew(reader, united(outcomes.renewed), outcomes.renewals))
+        for (delay_ms, counted), ranges in acks.returned.items():
+            await self._report_errors(segment_id, self._return_claims(reader, ranges, delay_ms, counted))
+        await self._report_errors(segment_id, self._renew(reader, merge_ranges(acks.renewed), acks.renewals))
 
-    async def _try(self, segment_id: int, writing: Awaitable[None]) -> None:
+    async def _report_errors(self, segment_id: int, writing: Awaitable[None]) -> None:
         try:
             await writing
         except ScalableError as error:
-            self.refuse(error, segment_id=segment_id)
+            self.send_error(error, segment_id=segment_id)
         except Exception as error:
-            self.refuse(internal_error(error), segment_id=segment_id)
+            self.send_error(internal_error(error), segment_id=segment_id)
 
     async def _acknowledge(self, segment_id: int, incarnation: int, ranges: list[Range]) -> None:
         await node.call(
@@ -296,20 +290,20 @@ class QueueSocket(FollowingSocket):
             incarnation=incarnation,
             ranges=ranges,
         )
-        gates.acknowledged(self.subscription, segment_id)
+        dispatch_queues.acknowledged(self.subscription, segment_id)
         for start in range(0, len(ranges), MAX_RANGES):
             page = ranges[start : start + MAX_RANGES]
             self.push(QueueAcked(segment_id=segment_id, incarnation=incarnation, ranges=page))
 
-    async def _give_back(
+    async def _return_claims(
         self, reader: QueueReader, ranges: list[Range], delay_ms: int, count_delivery: bool
     ) -> None:
         await node.call(
-            queues.give_back,
+            queues.release,
             subscription=self.subscription,
             segment_id=reader.segment_id,
             session=reader.session,
-            ranges=united(ranges),
+            ranges=merge_ranges(ranges),
             delay_seconds=delay_ms / 1_000,
             count_delivery=count_delivery,
         )
@@ -325,9 +319,9 @@ class QueueSocket(FollowingSocket):
                 lease_seconds=reader.lease_seconds,
             )
             complete = held == sum(end - first for first, end in ranges)
-            self._answer_renewals(reader.segment_id, renewals, complete=complete)
+            self._confirm_renewals(reader.segment_id, renewals, complete=complete)
 
-    def _answer_renewals(self, segment_id: int, renewals: list[int], *, complete: bool) -> None:
+    def _confirm_renewals(self, segment_id: int, renewals: list[int], *, complete: bool) -> None:
         for request_id in renewals:
             self.push(Renewed(segment_id=segment_id, request_id=request_id, complete=complete))
 

@@ -1,11 +1,7 @@
-"""Delivers one segment's messages to one consumer of a QUEUE subscription, as long as it has permits.
+"""Claim and deliver the messages of a QUEUE subscription.
 
-Where the consumers of one segment on this node queue up for its next messages.
-
-Whoever stands first waits for something to be there and claims a small part of it, then goes to the end of
-the line: consumers get their turns fairly, and however many wait, the data plane is asked once.
-
-How many claims the readers of one socket may hold in memory at once.
+The consumers of a segment on this node take turns. The first waits for messages, claims a chunk and moves
+to the back of the queue. This is fair, and it needs one query however many consumers are waiting.
 """
 
 import asyncio
@@ -20,7 +16,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 
-from scalable.api.ws.core.send_queue import Perishable
+from scalable.api.ws.core.send_queue import ExpiringFrame
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
@@ -29,27 +25,32 @@ from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import queues
 from scalable.storage.base import ClaimedBatch, ClaimedRange, ClaimResult
-from scalable.wire.frames.control import DeliveredRange, QueueDelivery, encode_queue_delivery
+from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
+
+logger = logging.getLogger(__name__)
 
 ACKNOWLEDGED = "acknowledged"
 COALESCING_SECONDS = 0.005
 RECHECKS_PER_SECOND = 100
-"""Of segments that a node was told nothing about: with more than a few hundred each is asked more seldom."""
+"""The node's budget for polling idle segments."""
 CHUNK_ALONE = 500
 CHUNK_SHARED = 50
-"""How many messages one turn may claim, depending on whether others on this node want some."""
+"""The most messages claimed per turn when the segment has several consumers on this node."""
+PAGE_BYTES = 1024 * 1024
+MAX_LEASE_FRACTION = 1 / 2
+"""The fraction of a lease that may pass before delivery. The client's timer only starts on receipt."""
 
 
 class Turn:
-    """The right to claim once; `result` is what came of it."""
+    """Permission to claim once. The reader stores the outcome in `result`."""
 
     def __init__(self, max_messages: int) -> None:
         self.max_messages = max_messages
         self.result: ClaimResult | None = None
 
 
-class SegmentGate:
-    """One segment of one subscription, for as long as any consumer on this node has it attached."""
+class DispatchQueue:
+    """Gives this node's consumers of one segment and subscription their turns."""
 
     def __init__(
         self, subscription: SubscriptionRecord, segment_id: int, *, resync_seconds: Callable[[], float]
@@ -61,42 +62,41 @@ class SegmentGate:
             notifier.watch(
                 segment_key(subscription.incarnation, segment_id),
                 queue_key(subscription.subscription_id, segment_id),
-                subscription_key(subscription.subscription_id),  # it was sought, in any segment
+                subscription_key(subscription.subscription_id),  # Fires after a seek.
             )
         )
-        self._first = asyncio.Lock()
+        self._turn_lock = asyncio.Lock()
         self._empty = self._at_end = False
         self._due_at: float | None = None
-        self._asked_at = 0.0
+        self._queried_at = 0.0
 
     def close(self) -> None:
-        """Hear no more of the segment."""
         self._watching.close()
 
     def acknowledged(self) -> None:
-        """Look whether the segment is drained, if all of it was handed out."""
+        """Trigger a drain check if all messages have been delivered."""
         if self._at_end:
             self._watch.notify(ACKNOWLEDGED)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[Turn]:
-        """Wait in line, then for something to claim; put the outcome into the turn's `result`."""
-        async with self._first:
+        """Wait until the caller is first in the queue and messages may be available."""
+        async with self._turn_lock:
             await self._wait_for_work()
             turn = Turn(CHUNK_ALONE if self.members == 1 else CHUNK_SHARED)
-            self._asked_at = _now()
-            self._watch.forget()
-            self._empty = False  # whatever happens in the turn, the next one asks again
+            self._queried_at = _now()
+            self._watch.clear()
+            self._empty = False  # If this turn fails, the next one must query again.
             yield turn
             if turn.result is not None:
-                self._note(turn.result)
+                self._record_result(turn.result)
 
     async def _wait_for_work(self) -> None:
         if not self._empty:
             return
         await self._watch.wait(self._pause_seconds())
-        self._empty = False  # what woke this one wakes nobody else, should its turn be cancelled
-        await asyncio.sleep(self._asked_at + COALESCING_SECONDS - _now())
+        self._empty = False  # Keep the notification for the next reader in case this one is cancelled.
+        await asyncio.sleep(self._queried_at + COALESCING_SECONDS - _now())
 
     def _pause_seconds(self) -> float:
         resync_seconds = self._resync_seconds()
@@ -104,57 +104,57 @@ class SegmentGate:
             resync_seconds if self._due_at is None else min(resync_seconds, max(0.0, self._due_at - _now()))
         )
 
-    def _note(self, result: ClaimResult) -> None:
+    def _record_result(self, result: ClaimResult) -> None:
         self._empty, self._at_end = not result.batches, result.at_end
         self._due_at = None if result.next_due_seconds is None else _now() + result.next_due_seconds
 
 
-class Gates:
-    """The gates of this process."""
+class DispatchQueues:
+    """This node's dispatch queues, keyed by subscription and segment."""
 
     def __init__(self) -> None:
-        self._gates: dict[tuple[int, int], SegmentGate] = {}
+        self._queues: dict[tuple[int, int], DispatchQueue] = {}
 
     def resync_seconds(self) -> float:
-        """How long a segment of which nothing is heard is left alone; longer, the more of them there are."""
-        return max(float(settings.SCALABLE_WATCH_RESYNC_SECONDS), len(self._gates) / RECHECKS_PER_SECOND)
+        """Return the polling interval for idle segments, which grows with their number."""
+        return max(float(settings.SCALABLE_WATCH_RESYNC_SECONDS), len(self._queues) / RECHECKS_PER_SECOND)
 
     def acknowledged(self, subscription: SubscriptionRecord, segment_id: int) -> None:
-        """Tell the gate, if this node has one, that messages of the segment were acknowledged."""
-        gate = self._gates.get((subscription.subscription_id, segment_id))
-        if gate is not None:
-            gate.acknowledged()
+        """Report an acknowledgement to the segment's dispatch queue, if it has one."""
+        queue = self._queues.get((subscription.subscription_id, segment_id))
+        if queue is not None:
+            queue.acknowledged()
 
     @contextmanager
-    def join(self, subscription: SubscriptionRecord, segment_id: int) -> Iterator[SegmentGate]:
-        """Stand at a segment's gate; the first to come opens it, the last to leave closes it."""
+    def join(self, subscription: SubscriptionRecord, segment_id: int) -> Iterator[DispatchQueue]:
+        """Join a segment's dispatch queue, which exists for as long as it has members."""
         key = (subscription.subscription_id, segment_id)
-        gate = self._gates.get(key)
-        if gate is None:
-            gate = SegmentGate(subscription, segment_id, resync_seconds=self.resync_seconds)
-            self._gates[key] = gate
-        gate.members += 1
+        queue = self._queues.get(key)
+        if queue is None:
+            queue = DispatchQueue(subscription, segment_id, resync_seconds=self.resync_seconds)
+            self._queues[key] = queue
+        queue.members += 1
         try:
-            yield gate
+            yield queue
         finally:
-            gate.members -= 1
-            if not gate.members:
-                del self._gates[key]
-                gate.close()
+            queue.members -= 1
+            if not queue.members:
+                del self._queues[key]
+                queue.close()
 
 
 def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-gates = Gates()
+dispatch_queues = DispatchQueues()
 
 
-class Pages:
-    """A bound that readers take from when there is something to claim, and wait for where nothing is left.
+class PageLimiter:
+    """Limits how many claimed pages the readers of one socket hold in memory.
 
-    Not a semaphore: it counts those that wait as if they held something, and with many readers in turn before
-    it none would ever find a page free. Nor an event, which wakes thousands of readers for each page.
+    `asyncio.Semaphore` reports itself locked while it has waiters, which would starve the non-blocking
+    `take`. An `asyncio.Event` would wake thousands of readers for each free page.
     """
 
     def __init__(self, limit: int) -> None:
@@ -162,28 +162,27 @@ class Pages:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def take(self) -> bool:
-        """Take a page, if one is free."""
+        """Reserve a page without waiting. Return False if none is free."""
         if self._free == 0:
             return False
         self._free -= 1
         return True
 
     def put_back(self) -> None:
-        """Let another reader have the page."""
         self._free += 1
         self._wake_next()
 
     async def wait(self) -> None:
-        """Wait until a page is free; somebody else may be faster to take it."""
-        place = self._waiting.append
+        """Wait until a page is free, without reserving it."""
+        enqueue = self._waiting.append
         while self._free == 0:
             woken = asyncio.get_running_loop().create_future()
-            place(woken)
+            enqueue(woken)
             await woken
-            place = self._waiting.appendleft  # who was overtaken stays the first
+            enqueue = self._waiting.appendleft  # Stay first if another reader took the page.
 
     def _wake_next(self) -> None:
-        """Wake who waits longest, and the next one if that one leaves the page: it may have no turn."""
+        """Wake waiters one by one until the free pages are taken. A woken reader may not get a turn."""
         while self._free and self._waiting:
             woken = self._waiting.popleft()
             if not woken.done():
@@ -192,26 +191,19 @@ class Pages:
                 return
 
 
-logger = logging.getLogger(__name__)
-
-PAGE_BYTES = 1024 * 1024
-MOST_OF_A_LEASE = 1 / 2
-"""How much of a claim's time may pass before the message leaves; the client counts from when it comes."""
-
-
 @dataclass(frozen=True, slots=True)
 class QueueContext:
-    """What all readers of a socket share; `pages` bounds how many claims they hold in memory at once."""
+    """State shared by the readers of one socket."""
 
     topic: TopicName
     subscription: SubscriptionRecord
     consumer: str
-    pages: Pages
-    deliver: Callable[[Perishable], Awaitable[None]]
+    pages: PageLimiter
+    deliver: Callable[[ExpiringFrame], Awaitable[None]]
 
 
 class QueueReader:
-    """One attached segment; `session` names what this attachment claims, and nothing else does."""
+    """Delivers one segment to one consumer. `session` uniquely identifies this reader's claims."""
 
     def __init__(self, context: QueueContext, *, segment_id: int, session: str, lease_seconds: float) -> None:
         self.segment_id = segment_id
@@ -219,14 +211,13 @@ class QueueReader:
         self.lease_seconds = lease_seconds
         self.permits = 0
         self._may_hold = False
-        """Whether this attachment ever claimed a message, or may have, for a claim's answer was lost."""
+        """Whether a claim has returned messages, or has failed with an unknown outcome."""
         self.task: asyncio.Task[None] | None = None
         self._context = context
         self._permitted = asyncio.Event()
         self._returning: set[asyncio.Task[None]] = set()
 
     def grant(self, permits: int) -> None:
-        """Allow so many more messages."""
         self.permits += permits
         if self.permits > 0:
             self._permitted.set()
@@ -236,19 +227,19 @@ class QueueReader:
 
         Raises SegmentNotFound, SubscriptionNotFound, TopicDeleted.
         """
-        with gates.join(self._context.subscription, self.segment_id) as gate:
-            while not await self._take_turn(gate):
+        with dispatch_queues.join(self._context.subscription, self.segment_id) as queue:
+            while not await self._take_turn(queue):
                 pass
 
-    async def _take_turn(self, gate: SegmentGate) -> bool:
-        """Claim once and deliver it; True when the segment is drained."""
+    async def _take_turn(self, queue: DispatchQueue) -> bool:
+        """Claim and deliver one chunk. Return True if the segment is drained."""
         await self._wait_for_permits()
         pages, claimed = self._context.pages, None
-        async with gate.turn() as turn:
-            # A consumer that does not take what it has must not stand in the way of those behind it.
+        async with queue.turn() as turn:
+            # Do not wait for a page during the turn: a slow consumer would block the others.
             if pages.take():
                 try:
-                    await self._late_ones_returned()
+                    await self._wait_for_returns()
                     claimed = await self._claim(turn)
                     turn.result = claimed.result
                 except BaseException:
@@ -263,13 +254,13 @@ class QueueReader:
             pages.put_back()
         return claimed.result.drained
 
-    async def give_back(self, *, count_delivery: bool = True) -> None:
-        """Give back whatever this attachment has claimed, if anything; call it when `run` is over."""
+    async def return_claims(self, *, count_delivery: bool = True) -> None:
+        """Return all claims of this reader. Call this after `run` has ended."""
         if not self._may_hold:
-            return  # of a socket's thousands of segments most may be idle, and others wait for the rest
-        await self._late_ones_returned()
+            return  # Skip the query: a socket can have thousands of idle segments.
+        await self._wait_for_returns()
         await node.call(
-            queues.give_back,
+            queues.release,
             subscription=self._context.subscription,
             segment_id=self.segment_id,
             session=self.session,
@@ -290,8 +281,8 @@ class QueueReader:
             except TooManyRequests as error:
                 await asyncio.sleep(error.retry_after_seconds)
             except asyncio.CancelledError:
-                # The thread cannot be stopped: what it claims must be there before it is given back.
-                await _ended(claiming)
+                # The thread cannot be cancelled. Wait for its claim so that the clean-up returns it.
+                await _wait_uninterrupted(claiming)
                 raise
 
     async def _call_claim(self, max_messages: int) -> "_Claimed":
@@ -308,24 +299,24 @@ class QueueReader:
                 max_bytes=PAGE_BYTES,
                 lease_seconds=self.lease_seconds,
             )
-        except TooManyRequests:  # nothing was begun
+        except TooManyRequests:  # The call never started.
             self._may_hold = held_before
             raise
         self._may_hold = held_before or bool(claimed.result.batches)
         return claimed
 
     async def _deliver_all(self, claimed: "_Claimed") -> None:
-        """Deliver in time: a node that stood still since it claimed may hold what is others' by now."""
-        deadline = claimed.at + self.lease_seconds * MOST_OF_A_LEASE
+        """Deliver the batches before their deadline. After a long pause, another consumer may hold them."""
+        deadline = claimed.at + self.lease_seconds * MAX_LEASE_FRACTION
         for batch in claimed.result.batches:
             if monotonic() < deadline:
                 await self._deliver(batch, claimed, deadline)
             else:
-                await self._give_back_ranges(batch.ranges)
+                await self._return_ranges(batch.ranges)
 
-    async def _give_back_ranges(self, ranges: Sequence[ClaimedRange]) -> None:
+    async def _return_ranges(self, ranges: Sequence[ClaimedRange]) -> None:
         await node.call(
-            queues.give_back,
+            queues.release,
             subscription=self._context.subscription,
             segment_id=self.segment_id,
             session=self.session,
@@ -333,13 +324,13 @@ class QueueReader:
             count_delivery=False,
         )
 
-    def _note_late(self, ranges: Sequence[ClaimedRange], count: int, ends_at: float) -> None:
-        """These waited too long to be sent: others get them at once, and the permits are for the next ones.
+    def _on_send_expired(self, ranges: Sequence[ClaimedRange], count: int, ends_at: float) -> None:
+        """Return the claims of messages that missed their send deadline, and refund their permits.
 
-        A claim that has run out may have been followed by another, of this reader too: it is left alone.
+        An expired claim is not returned, because this reader may have claimed the same messages again.
         """
         if monotonic() < ends_at:
-            returning = asyncio.create_task(self._give_back_ranges(ranges))
+            returning = asyncio.create_task(self._return_ranges(ranges))
             self._returning.add(returning)
             returning.add_done_callback(self._returned)
         self.grant(count)
@@ -347,10 +338,12 @@ class QueueReader:
     def _returned(self, returning: asyncio.Task[None]) -> None:
         self._returning.discard(returning)
         if not returning.cancelled() and returning.exception() is not None:
-            logger.info("Late messages rest until their claims run out: %r", returning.exception())
+            logger.info(
+                "Could not return unsent messages. Their claims will expire: %r", returning.exception()
+            )
 
-    async def _late_ones_returned(self) -> None:
-        """Wait for what is on its way back: after a new claim of the same messages it would undo that."""
+    async def _wait_for_returns(self) -> None:
+        """Wait for pending returns, which would otherwise undo a new claim of the same messages."""
         while pending := [each for each in self._returning if not each.done()]:
             await asyncio.wait(pending)
 
@@ -361,8 +354,8 @@ class QueueReader:
         delivery = QueueDelivery(
             self.segment_id, claimed.result.incarnation, batch.base_offset, ranges, batch.payload
         )
-        on_late = partial(self._note_late, batch.ranges, count, claimed.at + self.lease_seconds)
-        await self._context.deliver(Perishable(encode_queue_delivery(delivery), deadline, on_late))
+        on_late = partial(self._on_send_expired, batch.ranges, count, claimed.at + self.lease_seconds)
+        await self._context.deliver(ExpiringFrame(encode_queue_delivery(delivery), deadline, on_late))
         sampler.count_out(
             self._context.topic,
             self._context.subscription.incarnation,
@@ -373,7 +366,7 @@ class QueueReader:
 
 
 class _Claimed(NamedTuple):
-    """A claim and when it began, by this node's clock: after all waiting, in line or for a thread."""
+    """A claim result and the monotonic time at which its query started."""
 
     at: float
     result: ClaimResult
@@ -383,8 +376,8 @@ def _claim_now(**arguments: Any) -> _Claimed:
     return _Claimed(monotonic(), queues.claim(**arguments))
 
 
-async def _ended(work: asyncio.Future[_Claimed]) -> None:
-    """Wait for its end, whichever that is, and however often the one who waits is cancelled."""
+async def _wait_uninterrupted(work: asyncio.Future[_Claimed]) -> None:
+    """Wait until `work` is done, ignoring its errors and any cancellation of the caller."""
     while not work.done():
         with suppress(Exception, asyncio.CancelledError):
             await asyncio.shield(work)

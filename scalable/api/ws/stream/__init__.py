@@ -1,0 +1,1 @@
+"""The endpoint for stream and checkpoint consumers."""

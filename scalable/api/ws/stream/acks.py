@@ -1,8 +1,7 @@
-"""Acknowledgements of a consume socket: gathered for a moment, checked against the owner, written, answered.
+"""Batch, verify and store the acknowledgements of a stream consumer.
 
-Of each segment, or entry bucket where keys are shared, the latest position and all single ranges are written
-at once. What the consumer does not own is refused before anything is written: that its generation is right
-is not enough, for another member could have read it somewhere.
+Each segment or entry bucket needs one write, with its latest position and any individual ranges. Ownership
+is checked first. The generation alone proves nothing, because another consumer could know it.
 """
 
 import asyncio
@@ -12,8 +11,8 @@ from functools import partial
 import msgspec
 
 from scalable.api.core.errors import internal_error
-from scalable.api.ws.core.ack_batch import united
-from scalable.api.ws.core.concurrency import some_at_once
+from scalable.api.ws.core.ack_batch import merge_ranges
+from scalable.api.ws.core.concurrency import run_limited
 from scalable.domain.errors import (
     FrameInvalid,
     GenerationSuperseded,
@@ -25,21 +24,18 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames.control import Ack, Acked, Frame
+from scalable.wire.frames import Ack, Acked, Frame
 
-GATHERING_SECONDS = 0.003
+BATCH_DELAY_SECONDS = 0.003
 MAX_WAITING_ACKS = 4_096
-"""Of so many segments or buckets; when they all wait to be written, the next frame waits, too."""
+"""With this many segments or buckets pending, the socket flushes before it reads another frame."""
 MAX_WAITING_RANGES = 16_384
-"""Of one segment or bucket; the same holds."""
+"""The same limit for the ranges of a single segment or bucket."""
 MAX_KNOWN_OWNED = 65_536
 
 
 class Acknowledgements:
-    """What a consumer acknowledged and the server has not written yet.
-
-    `refuse` is called with what could not be acknowledged, and why.
-    """
+    """A consumer's unwritten acknowledgements. `send_error` is called for each one that fails."""
 
     def __init__(
         self,
@@ -47,54 +43,54 @@ class Acknowledgements:
         consumer: str,
         *,
         push: Callable[[Frame], None],
-        refuse: Callable[[Ack, ScalableError], None],
+        send_error: Callable[[Ack, ScalableError], None],
     ) -> None:
         self._subscription, self._consumer = subscription, consumer
-        self._push, self._refuse = push, refuse
+        self._push, self._reject = push, send_error
         self._owned: dict[BucketKey, int] = {}
         self._waiting: dict[BucketKey, Ack] = {}
-        self._any = asyncio.Event()
+        self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
 
     def know_owned(self, key: BucketKey, generation: int) -> None:
-        """Note that the consumer owns, or owned, this under the generation: the fence does the rest."""
+        """Cache a successful ownership check. Fencing by generation catches later changes of owner."""
         if len(self._owned) >= MAX_KNOWN_OWNED:
             self._owned.clear()
         self._owned[key] = generation
 
-    async def note(self, ack: Ack) -> None:
-        """Take an acknowledgement in, when there is room for it; raises FrameInvalid."""
+    async def add(self, ack: Ack) -> None:
+        """Queue an acknowledgement, flushing first if the buffer is full. Raises FrameInvalid."""
         if self._subscription.type is SubscriptionType.CHECKPOINT:
-            raise FrameInvalid(problem="a CHECKPOINT group commits checkpoints, it acknowledges nothing")
+            raise FrameInvalid(problem="a CHECKPOINT group must commit checkpoints instead of acknowledging")
         if ack.ranges and not self._subscription.key_shared:
-            raise FrameInvalid(problem="this subscription is acknowledged up to a position only")
+            raise FrameInvalid(problem="this subscription only supports cumulative acknowledgements")
         key = BucketKey(ack.segment_id, ack.bucket)
-        if not self._has_room(key):
-            await self._write_waiting()
-        former = self._waiting.get(key)
-        if former is not None and former.generation == ack.generation:
-            ack = _merged(former, ack)
+        if not self._has_capacity(key):
+            await self._flush()
+        previous = self._waiting.get(key)
+        if previous is not None and previous.generation == ack.generation:
+            ack = _merged(previous, ack)
         self._waiting[key] = ack
-        self._any.set()
+        self._has_pending.set()
 
-    def _has_room(self, key: BucketKey) -> bool:
-        former = self._waiting.get(key)
-        if former is None:
+    def _has_capacity(self, key: BucketKey) -> bool:
+        previous = self._waiting.get(key)
+        if previous is None:
             return len(self._waiting) < MAX_WAITING_ACKS
-        return len(former.ranges) < MAX_WAITING_RANGES
+        return len(previous.ranges) < MAX_WAITING_RANGES
 
     async def write(self) -> None:
-        """Write what comes in until cancelled."""
+        """Flush acknowledgements until cancelled."""
         while True:
-            await self._any.wait()
-            await asyncio.sleep(GATHERING_SECONDS)
-            await self._write_waiting()
+            await self._has_pending.wait()
+            await asyncio.sleep(BATCH_DELAY_SECONDS)
+            await self._flush()
 
-    async def _write_waiting(self) -> None:
+    async def _flush(self) -> None:
         async with self._writing:
-            self._any.clear()
+            self._has_pending.clear()
             acks, self._waiting = self._waiting, {}
-            for failure in await some_at_once(partial(self._write, ack) for ack in acks.values()):
+            for failure in await run_limited(partial(self._write, ack) for ack in acks.values()):
                 raise failure
 
     async def _write(self, ack: Ack) -> None:
@@ -111,11 +107,11 @@ class Acknowledgements:
             )
         except (GenerationSuperseded, SegmentNotOwned) as error:
             self._owned.pop(BucketKey(ack.segment_id, ack.bucket), None)
-            self._refuse(ack, error)
+            self._reject(ack, error)
         except ScalableError as error:
-            self._refuse(ack, error)
+            self._reject(ack, error)
         except Exception as error:
-            self._refuse(ack, internal_error(error))
+            self._reject(ack, internal_error(error))
         else:
             self._push(
                 Acked(
@@ -131,7 +127,7 @@ class Acknowledgements:
         key = BucketKey(ack.segment_id, ack.bucket)
         if self._owned.get(key) != ack.generation:
             await node.call(
-                subscriptions.reading_right,
+                subscriptions.verify_ownership,
                 subscription=self._subscription,
                 consumer=self._consumer,
                 segment_id=ack.segment_id,
@@ -141,6 +137,6 @@ class Acknowledgements:
             self.know_owned(key, ack.generation)
 
 
-def _merged(former: Ack, later: Ack) -> Ack:
-    ranges = united([*former.ranges, *later.ranges])
-    return msgspec.structs.replace(later, position=max(former.position, later.position), ranges=ranges)
+def _merged(previous: Ack, later: Ack) -> Ack:
+    ranges = merge_ranges([*previous.ranges, *later.ranges])
+    return msgspec.structs.replace(later, position=max(previous.position, later.position), ranges=ranges)

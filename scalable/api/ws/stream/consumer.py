@@ -1,7 +1,7 @@
-"""`consume/{tenant}/{namespace}/{topic}/{subscription}`: messages of the segments that one consumer owns.
+"""The consume endpoint: delivers the segments that are assigned to a consumer.
 
-One reader a segment, or entry bucket where keys are shared, woken by appends (at once, then at most every
-few milliseconds) and by a slow re-check.
+Each segment, or each entry bucket of a key-shared subscription, has its own reader. Readers wake on append
+notifications, at most every few milliseconds, and poll as a fallback.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from collections import Counter
 import msgspec
 from django.conf import settings
 
-from scalable.api.ws.core.consumer import FollowingSocket, error_frame
+from scalable.api.ws.core.consumer import TopicSocket, error_frame
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
 from scalable.api.ws.stream.acks import Acknowledgements
 from scalable.api.ws.stream.dispatcher import ReaderContext, SegmentReader
@@ -29,7 +29,7 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.notifier import Watch, notifier, segment_key, subscription_key
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Ack,
     Attach,
     ConsumeClientFrame,
@@ -47,8 +47,8 @@ COALESCING_SECONDS = 0.005
 MAX_PAGES = 4
 
 
-class ConsumeSocket(FollowingSocket):
-    """One consumer's way out of the segments that it owns."""
+class ConsumeSocket(TopicSocket):
+    """The data connection of one stream or checkpoint consumer."""
 
     right = Permission.CONSUME
     frames = decoder(ConsumeClientFrame)
@@ -57,17 +57,15 @@ class ConsumeSocket(FollowingSocket):
     def __init__(self) -> None:
         super().__init__()
         self._readers: dict[BucketKey, SegmentReader] = {}
-        self._read_of: Counter[int] = Counter()
+        self._reader_counts: Counter[int] = Counter()
         self._acks: Acknowledgements | None = None
         self._watch: Watch | None = None
         self._context: ReaderContext | None = None
 
-    def make_outbox(self) -> SendQueue:
-        """Deliveries wait for room; answers go in at once."""
+    def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
 
     async def opened(self, hello: Hello) -> None:
-        """Check the subscription and begin to follow it."""
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.call(
             subscriptions.find_assigned,
@@ -76,18 +74,20 @@ class ConsumeSocket(FollowingSocket):
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
         )
-        self._acks = Acknowledgements(self.subscription, consumer, push=self.push, refuse=self._refuse_ack)
+        self._acks = Acknowledgements(
+            self.subscription, consumer, push=self.push, send_error=self._reject_ack
+        )
         self._context = ReaderContext(
             topic=self.topic,
             subscription=self.subscription,
             consumer=consumer,
             pages=asyncio.Semaphore(MAX_PAGES),
-            deliver=self.push_when_room,
+            deliver=self.push_when_ready,
             owned=self._acks.know_owned,
         )
         self._watch = notifier.watch(subscription_key(self.subscription.subscription_id))
         self.follow(self.subscription.incarnation)
-        self.spawn(self.unless_gone(self._pass_wakes_on(self._watch)))
+        self.spawn(self.run_unless_deleted(self._forward_notifications(self._watch)))
         self.spawn(self._acks.write())
         self.welcome(
             permits=settings.SCALABLE_CONSUME_MAX_PERMITS,
@@ -96,7 +96,6 @@ class ConsumeSocket(FollowingSocket):
         )
 
     async def frame_received(self, frame: Frame) -> None:
-        """Change what is delivered, or note an acknowledgement; raises FrameInvalid, PermitsExceeded."""
         match frame:
             case Attach():
                 self._attach(frame)
@@ -105,32 +104,30 @@ class ConsumeSocket(FollowingSocket):
             case Detach():
                 self._detach(BucketKey(frame.segment_id, frame.bucket))
             case Ack() if self._acks is not None:
-                await self._acks.note(frame)
-
-    # Readers.
+                await self._acks.add(frame)
 
     def _attach(self, frame: Attach) -> None:
         key = BucketKey(frame.segment_id, frame.bucket)
-        former = self._readers.get(key)
-        if former is not None and former.task is not None:
-            former.task.cancel()  # not answered: the peer would take the answer for the end of the new one
+        previous = self._readers.get(key)
+        if previous is not None and previous.task is not None:
+            previous.task.cancel()  # Send no `detached`: the client would apply it to the new reader.
         if self._context is None or self._watch is None:
             raise FrameInvalid(problem="the socket is not open")
         reader = SegmentReader(self._context, key=key, generation=frame.generation, position=frame.position)
         self._grant(reader, frame.permits)
         self._readers[key] = reader
-        self._read_of[key.segment_id] += former is None
+        self._reader_counts[key.segment_id] += previous is None
         self._watch.add(segment_key(self.subscription.incarnation, frame.segment_id))
         reader.task = self.spawn(self._read(reader))
 
     def _flow(self, frame: Flow) -> None:
         reader = self._readers.get(BucketKey(frame.segment_id, frame.bucket))
-        if reader is not None:  # else its detaching crossed this frame
+        if reader is not None:  # The segment may have been detached while the frame was in flight.
             self._grant(reader, frame.permits)
 
     def _grant(self, reader: SegmentReader, permits: int) -> None:
         if permits < 0:
-            raise FrameInvalid(problem="permits are not negative")
+            raise FrameInvalid(problem="permits must not be negative")
         if reader.permits + permits > settings.SCALABLE_CONSUME_MAX_PERMITS:
             raise PermitsExceeded(limit=settings.SCALABLE_CONSUME_MAX_PERMITS)
         reader.grant(permits)
@@ -147,10 +144,10 @@ class ConsumeSocket(FollowingSocket):
         self._unwatch(reader.key.segment_id)
 
     def _unwatch(self, segment_id: int) -> None:
-        """Hear no more of a segment of which nothing is read any more."""
-        self._read_of[segment_id] -= 1
-        if self._watch is not None and not self._read_of[segment_id]:
-            del self._read_of[segment_id]
+        """Stop watching a segment once its last reader has stopped."""
+        self._reader_counts[segment_id] -= 1
+        if self._watch is not None and not self._reader_counts[segment_id]:
+            del self._reader_counts[segment_id]
             self._watch.discard(segment_key(self.subscription.incarnation, segment_id))
 
     async def _read(self, reader: SegmentReader) -> None:
@@ -159,14 +156,14 @@ class ConsumeSocket(FollowingSocket):
         except TopicDeleted:
             self.end_with_topic()
         except ScalableError as error:
-            self._lose(reader, error)
+            self._detach_with_error(reader, error)
 
-    def _lose(self, reader: SegmentReader, error: ScalableError) -> None:
-        self._refuse(error, reader.key, reader.generation)
+    def _detach_with_error(self, reader: SegmentReader, error: ScalableError) -> None:
+        self._reject(error, reader.key, reader.generation)
         if self._readers.get(reader.key) is reader:
             self._detach(reader.key)
 
-    async def _pass_wakes_on(self, watch: Watch) -> None:
+    async def _forward_notifications(self, watch: Watch) -> None:
         incarnation = self.subscription.incarnation
         own_key = subscription_key(self.subscription.subscription_id)
         with watch:
@@ -180,34 +177,34 @@ class ConsumeSocket(FollowingSocket):
                 await asyncio.sleep(COALESCING_SECONDS)
 
     async def _drop_lost_segments(self) -> None:
-        """Stop delivering what another consumer owns by now; raises SubscriptionNotFound."""
+        """Detach the segments that were reassigned. Raises SubscriptionNotFound."""
         readers = dict(self._readers)
         if self._context is None:
             return
-        owned = await node.crowds.owned(self.subscription)
+        owned = await node.coalesced.owned(self.subscription)
         generations = {key: reader.generation for key, reader in readers.items()}
         lost = subscriptions.lost_segments(owned, self._context.consumer, generations)
-        gone = [key for key in lost if self._readers.get(key) is readers[key]]
-        for key in gone:
+        revoked = [key for key in lost if self._readers.get(key) is readers[key]]
+        for key in revoked:
             self._stop(self._readers.pop(key))
-        for key in gone:  # thousands at once, of which the peer can read only one after another
+        for key in revoked:  # There can be thousands, so wait for capacity in the send queue.
             generation = generations[key]
-            await self.push_when_room(encode(_refusal(lost[key], key, generation)))
-            await self.push_when_room(encode(_detached(key, generation)))
+            await self.push_when_ready(encode(_bucket_error(lost[key], key, generation)))
+            await self.push_when_ready(encode(_detached(key, generation)))
 
-    def _refuse_ack(self, ack: Ack, error: ScalableError) -> None:
+    def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
         reader = self._readers.get(BucketKey(ack.segment_id, ack.bucket))
         lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
         if lost and reader is not None and reader.generation == ack.generation:
-            self._lose(reader, error)
+            self._detach_with_error(reader, error)
         else:
-            self._refuse(error, BucketKey(ack.segment_id, ack.bucket), ack.generation)
+            self._reject(error, BucketKey(ack.segment_id, ack.bucket), ack.generation)
 
-    def _refuse(self, error: ScalableError, key: BucketKey, generation: int) -> None:
-        self.push(_refusal(error, key, generation))
+    def _reject(self, error: ScalableError, key: BucketKey, generation: int) -> None:
+        self.push(_bucket_error(error, key, generation))
 
 
-def _refusal(error: ScalableError, key: BucketKey, generation: int) -> ErrorFrame:
+def _bucket_error(error: ScalableError, key: BucketKey, generation: int) -> ErrorFrame:
     frame = error_frame(error, segment_id=key.segment_id, bucket=key.bucket)
     return msgspec.structs.replace(frame, generation=generation)
 

@@ -1,4 +1,4 @@
-"""Delivers one segment, or entry bucket, to one consumer: as long as there are permits, up to its end."""
+"""Deliver a segment or entry bucket to its consumer, subject to flow control."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -15,9 +15,9 @@ from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.subscriptions.lifecycle import ReadingRight
+from scalable.services.subscriptions.lifecycle import ReadPosition
 from scalable.storage.base import ReadResult, StoredBatch
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Acked,
     Delivery,
     EndOfSegment,
@@ -26,17 +26,17 @@ from scalable.wire.frames.control import (
     encode,
     encode_delivery,
 )
-from scalable.wire.records.bucket_batch import cut_batch
+from scalable.wire.records.bucket_batch import slice_batch
 
 PAGE_BYTES = 1024 * 1024
 PAGE_BATCHES = 64
 SKIPPED_SECONDS = 1.0
-"""How often at most an entry bucket without messages of its own is told how far the segment has come."""
+"""The minimum interval between `skipped` frames for an idle entry bucket."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReaderContext:
-    """What all readers of a socket share; `pages` bounds how many pages they hold in memory at once."""
+    """State shared by the readers of one socket. `pages` limits how many pages they hold in memory."""
 
     topic: TopicName
     subscription: SubscriptionRecord
@@ -44,15 +44,14 @@ class ReaderContext:
     pages: asyncio.Semaphore
     deliver: Callable[[str | bytes], Awaitable[None]]
     owned: Callable[[BucketKey, int], None]
-    """Called with a segment or bucket and the generation under which the consumer proved to own it."""
+    """Called with the bucket and generation after a successful ownership check."""
 
 
 class SegmentReader:
-    """One attached segment, or entry bucket where keys are shared; `position` names where to begin, if given.
+    """Reads one segment or entry bucket, starting at `position` or else at the cursor.
 
-    A batch is delivered whole as soon as one permit is left, so that the permits may go below zero by less
-    than a batch; `flow` brings them back. For a bucket only the batches, and of these only the sub-blocks,
-    with records for it are delivered; a delivery costs as many permits as these hold records.
+    Each record costs one permit. Batches are delivered whole, so permits can go negative by less than a
+    batch. An entry bucket receives only the sub-blocks that contain its records.
     """
 
     def __init__(
@@ -65,20 +64,19 @@ class SegmentReader:
         self._context = context
         self._bucket_range: HashRange | None = None
         self._start = position
-        self._offset = self._told = 0
-        self._told_at = 0.0
+        self._offset = self._reported_offset = 0
+        self._reported_at = 0.0
         self._batch_messages = 1
         self._appended = asyncio.Event()
         self._permitted = asyncio.Event()
 
     def grant(self, permits: int) -> None:
-        """Allow so many more messages."""
         self.permits += permits
         if self.permits > 0:
             self._permitted.set()
 
     def wake(self) -> None:
-        """Read again: something was appended, the segment was sealed, or nobody knows."""
+        """Make the reader check for new messages or a seal."""
         self._appended.set()
 
     async def run(self) -> None:
@@ -105,27 +103,27 @@ class SegmentReader:
         )
 
     async def _begin(self) -> None:
-        async with self._context.pages:  # many begin at once, and each would wait for a thread
-            right = await self._reading_right()
+        async with self._context.pages:  # Limit the executor calls when many readers start together.
+            ownership = await self._check_ownership()
         self._context.owned(self.key, self.generation)
-        self._bucket_range = right.bucket_range
-        self._offset = self._told = right.position if self._start is None else self._start
-        if right.bucket_range is not None:
+        self._bucket_range = ownership.bucket_range
+        self._offset = self._reported_offset = ownership.position if self._start is None else self._start
+        if ownership.bucket_range is not None:
             segment_id, bucket = self.key
-            ranges = list(right.acknowledged)
+            ranges = list(ownership.acknowledged)
             await self._send(
                 Acked(
                     segment_id=segment_id,
                     bucket=bucket,
-                    position=right.position,
+                    position=ownership.position,
                     ranges=ranges,
                     generation=self.generation,
                 )
             )
 
-    async def _reading_right(self) -> ReadingRight:
+    async def _check_ownership(self) -> ReadPosition:
         return await node.call(
-            subscriptions.reading_right,
+            subscriptions.verify_ownership,
             subscription=self._context.subscription,
             consumer=self._context.consumer,
             segment_id=self.key.segment_id,
@@ -135,13 +133,13 @@ class SegmentReader:
         )
 
     async def _wait_for_append(self) -> None:
-        """Wait; meanwhile tell, now and then, that there was nothing for this bucket up to here."""
-        if self._bucket_range is not None and self._offset > self._told:
+        """Wait for an append. Meanwhile, report any offsets skipped because they belong to other buckets."""
+        if self._bucket_range is not None and self._offset > self._reported_offset:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._told_at + SKIPPED_SECONDS - monotonic()):
+                async with asyncio.timeout(self._reported_at + SKIPPED_SECONDS - monotonic()):
                     await self._appended.wait()
                     return
-            self._told, self._told_at = self._offset, monotonic()
+            self._reported_offset, self._reported_at = self._offset, monotonic()
             segment_id, bucket = self.key
             await self._send(
                 Skipped(
@@ -170,7 +168,7 @@ class SegmentReader:
         )
 
     async def _deliver(self, page: ReadResult) -> None:
-        """Deliver the page as far as the permits go; what is left of it is read again."""
+        """Deliver batches until the permits run out. The rest of the page is read again later."""
         for batch in page.batches:
             if self.permits <= 0:
                 return
@@ -181,13 +179,13 @@ class SegmentReader:
         first, end = max(self._offset, batch.base_offset), batch.base_offset + batch.count
         payload, count = batch.payload, end - first
         if self._bucket_range is not None:
-            payload, count = _cut(batch, self._bucket_range)
+            payload, count = _filter_batch(batch, self._bucket_range)
         if count:
             segment_id, bucket = self.key
             delivery = Delivery(segment_id, self.generation, batch.base_offset, first, payload, bucket)
             await self._context.deliver(encode_delivery(delivery))
             self.permits -= count
-            self._told, self._batch_messages = end, count
+            self._reported_offset, self._batch_messages = end, count
             self._count_out(count, len(payload))
         self._offset = end
 
@@ -199,13 +197,13 @@ class SegmentReader:
         await self._context.deliver(encode(frame))
 
 
-def _cut(batch: StoredBatch, bucket_range: HashRange) -> tuple[bytes, int]:
-    """Give what of a batch is delivered to a bucket, and what it costs.
+def _filter_batch(batch: StoredBatch, bucket_range: HashRange) -> tuple[bytes, int]:
+    """Return the part of a batch that belongs to a bucket, and its record count.
 
-    One with a header that cannot be read is delivered whole: its consumer meets it and ends with the reason.
+    A batch with a corrupt header is returned whole so that the consumer reports the error.
     """
     try:
-        cut = cut_batch(batch.payload, bucket_range, base_offset=batch.base_offset)
+        cut = slice_batch(batch.payload, bucket_range, base_offset=batch.base_offset)
     except BatchInvalid:
         return batch.payload, batch.count
     return (b"", 0) if cut is None else (cut.payload, cut.count)

@@ -1,4 +1,4 @@
-"""Who was dropped for not reading, and then may stay no longer, is cut in the time of the latter."""
+"""Eviction, upgrades and message timeouts on stalled connections."""
 
 import asyncio
 import itertools
@@ -10,55 +10,54 @@ from uvicorn.config import Config
 from uvicorn.server import ServerState
 
 from scalable.api.server.http import BoundedHttp
-from scalable.api.server.websocket import CUT, BoundedSocket
+from scalable.api.server.websocket import RESET_EXTENSION, BoundedSocket
 from scalable.api.ws.core import consumer
 from scalable.api.ws.core.consumer import Socket
 from scalable.domain.errors import ReaderTooSlow, Unauthenticated
 from tests.integration.api.middleware.test_hosts import UPGRADE, request
 from tests.integration.api.server.test_pongs import opened
 from tests.integration.api.server.test_transport import Network
-from tests.support.ws.raw_peer import CONTINUATION, PING, TEXT, piece
+from tests.support.ws.raw_peer import CONTINUATION, PING, TEXT, raw_frame
 
 LONG = 60
 
 
-async def test_a_revocation_cuts_a_socket_that_was_dropped_before(
+async def test_eviction_aborts_already_dropped_socket(
     monkeypatch: pytest.MonkeyPatch, settings: Settings
 ) -> None:
     settings.SCALABLE_SOCKET_SEND_SECONDS = LONG
-    monkeypatch.setattr(consumer, "TURN_OUT_SECONDS", 0.01)
-    socket, is_cut = Socket(), asyncio.Event()
-    socket.scope = {"extensions": {CUT: is_cut.set}}
+    monkeypatch.setattr(consumer, "EVICTION_TIMEOUT_SECONDS", 0.01)
+    socket, was_reset = Socket(), asyncio.Event()
+    socket.scope = {"extensions": {RESET_EXTENSION: was_reset.set}}
     socket.drop(ReaderTooSlow(limit=1))
     socket.evict(Unauthenticated(problem="the token was revoked"))
     async with asyncio.timeout(LONG / 2):
-        await is_cut.wait()
+        await was_reset.wait()
 
 
-async def test_who_is_turned_out_while_it_ends_ends_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a socket does at its end, such as to give back what was claimed, is not broken off."""
-    monkeypatch.setattr(consumer, "TURN_OUT_SECONDS", 0.01)
-    is_cut, ended = asyncio.Event(), []
+async def test_eviction_does_not_interrupt_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consumer, "EVICTION_TIMEOUT_SECONDS", 0.01)
+    was_reset, ended = asyncio.Event(), []
 
     class Slow(Socket):
         async def closed(self) -> None:
-            await is_cut.wait()
-            await asyncio.sleep(0)  # here a cancellation would come out
+            await was_reset.wait()
+            await asyncio.sleep(0)  # A cancellation would be raised here.
             ended.append(True)
 
-    async def gone() -> dict[str, object]:
+    async def receive() -> dict[str, object]:
         return {"type": "websocket.disconnect", "code": 1006}
 
-    async def nothing(_: object) -> None: ...
+    async def send(_: object) -> None: ...
 
     socket = Slow()
-    socket.scope = {"extensions": {CUT: is_cut.set}}
+    socket.scope = {"extensions": {RESET_EXTENSION: was_reset.set}}
     socket.evict(Unauthenticated(problem="the token was revoked"))
-    await socket(socket.scope, gone, nothing)
+    await socket(socket.scope, receive, send)
     assert ended == [True]
 
 
-async def test_nobody_upgrades_behind_an_answer_that_is_not_taken() -> None:
+async def test_upgrade_is_ignored_while_write_buffer_is_full() -> None:
     kinds: list[str] = []
 
     async def application(scope: Any, receive: Any, send: Any) -> None:
@@ -75,21 +74,21 @@ async def test_nobody_upgrades_behind_an_answer_that_is_not_taken() -> None:
     protocol.connection_lost(None)
 
 
-async def test_the_clock_of_a_message_counts_nothing_that_came_before(settings: Settings) -> None:
-    """Frames that never end where what is read ends, and pings between them."""
+async def test_message_timeout_ignores_earlier_messages(settings: Settings) -> None:
+    """Every read ends in the middle of a frame, so the parser is never idle."""
     settings.SCALABLE_REQUEST_BODY_SECONDS = LONG
     socket, _ = await opened()
-    whole, end = piece(TEXT, b"a" * 4_000), piece(TEXT, b"b")
-    for frame in itertools.repeat(piece(PING) + whole, 50):
+    whole, end = raw_frame(TEXT, b"a" * 4_000), raw_frame(TEXT, b"b")
+    for frame in itertools.repeat(raw_frame(PING) + whole, 50):
         socket.data_received(frame[-1:] + frame[:-1] if socket.conn.reader.buffer else frame[:-1])
         socket.transport.resume_reading()
     assert limit_seconds(socket) < LONG + 1
     socket.data_received(whole[-1:])
-    socket.data_received(piece(TEXT, b"a", final=False) + piece(CONTINUATION, b"a", final=False))
-    begun = socket._message_since
-    socket.data_received(piece(PING))
-    assert socket._message_since == begun
-    socket.data_received(piece(CONTINUATION) + end)
+    socket.data_received(raw_frame(TEXT, b"a", final=False) + raw_frame(CONTINUATION, b"a", final=False))
+    started_at = socket._message_since
+    socket.data_received(raw_frame(PING))
+    assert socket._message_since == started_at
+    socket.data_received(raw_frame(CONTINUATION) + end)
     socket.connection_lost(None)
 
 

@@ -1,4 +1,4 @@
-"""Pings of a peer that reads nothing are not all answered: what it is sent would be kept for it."""
+"""Pongs must not accumulate for a client that does not read."""
 
 import asyncio
 from typing import Any
@@ -10,7 +10,7 @@ from uvicorn.server import ServerState
 from scalable.api.server.websocket import BoundedSocket
 from tests.integration.api.middleware.test_hosts import UPGRADE, request
 from tests.integration.api.server.test_transport import Network
-from tests.support.ws.raw_peer import CLOSE, PING, piece
+from tests.support.ws.raw_peer import CLOSE, PING, raw_frame
 
 PINGS = 100
 
@@ -35,23 +35,23 @@ async def opened() -> tuple[BoundedSocket, Network]:
 
 
 @pytest.mark.parametrize("together", [1, 7, PINGS])
-async def test_only_the_last_ping_is_answered_when_the_peer_reads_again(together: int) -> None:
+async def test_only_last_pong_is_sent_after_stall(together: int) -> None:
     socket, network = await opened()
     socket.pause_writing()
-    pings = [piece(PING, bytes((number,))) for number in range(PINGS)]
+    pings = [raw_frame(PING, bytes((number,))) for number in range(PINGS)]
     for start in range(0, PINGS, together):
         socket.data_received(b"".join(pings[start : start + together]))
     assert network.written == []
     socket.resume_writing()
     assert network.written == [bytes((0x8A, 1, PINGS - 1))]
-    socket.data_received(piece(PING, b"a"))
+    socket.data_received(raw_frame(PING, b"a"))
     assert network.written[1:] == [b"\x8a\x01a"]
     socket.connection_lost(None)
 
 
-async def test_a_close_behind_a_ping_is_answered_though_the_ping_is_not() -> None:
+async def test_close_is_confirmed_while_pongs_are_withheld() -> None:
     socket, network = await opened()
     socket.pause_writing()
-    socket.data_received(piece(PING, b"a") + piece(CLOSE, b"\x03\xe8"))
+    socket.data_received(raw_frame(PING, b"a") + raw_frame(CLOSE, b"\x03\xe8"))
     assert b"".join(network.written) == b"\x88\x02\x03\xe8"
     socket.connection_lost(None)

@@ -1,4 +1,4 @@
-"""Whoever reads nothing is cut off: the node keeps neither the connection nor what waits in it."""
+"""The node releases the connection and buffers of a client that stops reading."""
 
 import asyncio
 import socket
@@ -8,43 +8,42 @@ import pytest
 from scalable.domain.names import TopicName
 from scalable.services.access import tokens
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.rest.slow_requests import callers
-from tests.support.ws.peers import ask, eventually
+from tests.support.rest.slow_requests import client_addresses
+from tests.support.ws.peers import eventually, run_sync
 from tests.support.ws.raw_peer import accepted
 from tests.support.ws.topic_watcher import ACTOR, create, split
 
 NAME = TopicName("public", "default", "unread")
 SEGMENTS = 24_000
-"""Their snapshot is larger than what operating systems take for a peer that does not read it."""
+"""Enough for the snapshot to exceed the kernel's socket buffers."""
 
 
 def watch(node: LiveNode, token: str) -> socket.socket:
-    """Begin a watch whose snapshot nobody reads."""
+    """Open a watch without reading its snapshot."""
     return accepted(node, f"lookup/{NAME.path}", token=token, receive_bytes=4_096)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reason", ["too slow", "turned out"])
-async def test_whoever_reads_nothing_is_cut_off(processes: ProcessFactory, reason: str) -> None:
-    """Whoever may stay no longer has not the time that is given to slow readers."""
+@pytest.mark.parametrize("reason", ["too slow", "evicted"])
+async def test_slow_reader_is_disconnected(processes: ProcessFactory, reason: str) -> None:
+    """An evicted client is disconnected without waiting for the send timeout."""
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="1" if reason == "too slow" else "300")
-    await ask(create, NAME, segments=SEGMENTS)
-    issued = await ask(tokens.issue_token, role="admin", actor=ACTOR)
-    with await asyncio.to_thread(watch, node, issued.token) as link:
+    await run_sync(create, NAME, segments=SEGMENTS)
+    issued = await run_sync(tokens.issue_token, role="admin", actor=ACTOR)
+    with await asyncio.to_thread(watch, node, issued.token) as sock:
 
-        async def has_all() -> bool:
-            """Something fills the connection, so that more of it waits in the node."""
-            before = link.recv(65_536, socket.MSG_PEEK)
+        async def is_buffer_full() -> bool:
+            before = sock.recv(65_536, socket.MSG_PEEK)
             await asyncio.sleep(0.5)
-            return len(before) > 0 and link.recv(65_536, socket.MSG_PEEK) == before
+            return len(before) > 0 and sock.recv(65_536, socket.MSG_PEEK) == before
 
-        async def is_cut() -> bool:
-            return link.getsockname() not in await asyncio.to_thread(callers, node)
+        async def is_disconnected() -> bool:
+            return sock.getsockname() not in await asyncio.to_thread(client_addresses, node)
 
-        await eventually(has_all)
-        assert not await is_cut()
+        await eventually(is_buffer_full)
+        assert not await is_disconnected()
         if reason == "too slow":
-            await ask(split, NAME, 0)
+            await run_sync(split, NAME, 0)
         else:
-            await ask(tokens.revoke_token, token_id=issued.token_id, actor=ACTOR)
-        await eventually(is_cut)
+            await run_sync(tokens.revoke_token, token_id=issued.token_id, actor=ACTOR)
+        await eventually(is_disconnected)

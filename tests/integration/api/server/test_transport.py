@@ -1,4 +1,4 @@
-"""A connection is handed on in slices: nothing is lost or moved, and others have their turn between them."""
+"""PacedTransport preserves data and order, and yields between slices."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,20 +12,20 @@ from scalable.api.server.transport import SLICE_BYTES, PacedTransport
 
 
 class Network(asyncio.Transport):
-    """What a connection's transport is asked for."""
+    """A fake transport that records calls."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_read = True
         self.is_closed = self.is_aborted = False
         self.written: list[bytes] = []
-        self.link: object = None
+        self.sock: object = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.written.append(bytes(data))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self.link if name == "socket" else default
+        return self.sock if name == "socket" else default
 
     def is_closing(self) -> bool:
         return self.is_closed
@@ -46,20 +46,22 @@ class Network(asyncio.Transport):
 
 
 def paced(
-    take: Callable[[bytes], None], *, cut_seconds: float | None = None
+    take: Callable[[bytes], None], *, close_timeout_seconds: float | None = None
 ) -> tuple[PacedTransport, Network]:
     network = Network()
-    return PacedTransport(network, asyncio.get_running_loop(), take, cut_seconds=cut_seconds), network
+    return PacedTransport(
+        network, asyncio.get_running_loop(), take, close_timeout_seconds=close_timeout_seconds
+    ), network
 
 
 ACTIONS = st.one_of(
-    st.integers(0, 5 * SLICE_BYTES),  # so many bytes come
+    st.integers(0, 5 * SLICE_BYTES),  # The number of bytes received.
     st.sampled_from(["pause", "hold", "resume", "turn"]),
 )
 
 
 @given(st.lists(ACTIONS, max_size=30), st.integers(1, 7))
-def test_what_came_is_handed_on_once_and_in_its_order(actions: list[int | str], pause_each: int) -> None:
+def test_data_is_delivered_once_in_order(actions: list[int | str], pause_each: int) -> None:
     asyncio.run(play(actions, pause_each))
 
 
@@ -94,12 +96,12 @@ async def play(actions: list[int | str], pause_each: int) -> None:
     assert network.is_read
 
 
-async def test_others_have_their_turn_between_slices() -> None:
+async def test_other_tasks_run_between_slices() -> None:
     order: list[str] = []
 
     def take(data: bytes) -> None:
         order.append("slice")
-        until = asyncio.get_running_loop().time() + 0.003  # longer than a turn
+        until = asyncio.get_running_loop().time() + 0.003  # Longer than TURN_SECONDS.
         while asyncio.get_running_loop().time() < until:
             pass
 
@@ -116,20 +118,20 @@ async def test_others_have_their_turn_between_slices() -> None:
 @pytest.mark.parametrize(
     "problem", [OSError(9, "Bad file descriptor"), ValueError("negative file descriptor")]
 )
-async def test_a_connection_is_cut_whose_socket_is_closed_already(problem: Exception) -> None:
-    """What a socket that is gone says depends on the loop."""
+async def test_reset_tolerates_closed_socket(problem: Exception) -> None:
+    """The exception depends on the event loop implementation."""
 
-    class Gone:
+    class ClosedSocket:
         def setsockopt(self, *_: object) -> None:
             raise problem
 
     transport, network = paced(lambda data: None)
-    network.link = Gone()
-    transport.cut()
+    network.sock = ClosedSocket()
+    transport.reset()
     assert network.is_aborted
 
 
-async def test_nothing_is_handed_on_after_the_end() -> None:
+async def test_no_data_is_delivered_after_close() -> None:
     taken: list[bytes] = []
     transport, network = paced(taken.append)
     transport.hold()
@@ -140,8 +142,8 @@ async def test_nothing_is_handed_on_after_the_end() -> None:
     assert taken == []
 
 
-async def test_whoever_reads_nothing_is_cut_after_the_close() -> None:
-    transport, network = paced(lambda _: None, cut_seconds=0)
+async def test_close_timeout_aborts_connection() -> None:
+    transport, network = paced(lambda _: None, close_timeout_seconds=0)
     transport.close()
     assert not network.is_aborted
     await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Consumer sessions at the leader: lost and late connections, grace, leaving, leaders that come and go."""
+"""Consumer sessions: reconnects, grace periods, leaving and leader failover."""
 
 import asyncio
 import signal
@@ -15,7 +15,7 @@ from scalable.node.leader import SessionState
 from scalable.node.runtime import node as this_node
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Assignment,
     ErrorFrame,
@@ -27,7 +27,7 @@ from scalable.wire.frames.control import (
     encode,
 )
 from tests.support.topology import make_topic
-from tests.support.ws.peers import ask, eventually, raw_socket, socket
+from tests.support.ws.peers import eventually, raw_socket, run_sync, socket
 from tests.support.ws.stalled_peer import StalledPeer
 from tests.support.ws.stream_members import CONTROL, Member, member, version
 
@@ -38,12 +38,11 @@ QUICK_FAILOVER = {"SCALABLE_NODE_HEARTBEAT_SECONDS": "0.2", "SCALABLE_NODE_TIMEO
 
 @pytest.fixture
 def topic(processes: ProcessFactory) -> TopicRecord:
-    """The topic `orders` with four segments."""
     return make_topic("orders", segments=4)
 
 
 async def share(a: Member, b: Member) -> None:
-    """Let the second of two members get its half."""
+    """Hand half of the segments over from `a` to `b`."""
     releasing = [segment_id for segment_id, _ in (await a.next_assignment()).releasing]
     for segment_id in releasing:
         released = Released(segment_id=segment_id, generation=a.owned[segment_id])
@@ -52,27 +51,24 @@ async def share(a: Member, b: Member) -> None:
     await b.until_owned(*releasing)
 
 
-async def nothing_is_pushed(to: Member, seconds: float) -> None:
-    """No assignment comes for a while."""
+async def assert_no_assignment(to: Member, seconds: float) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(seconds):
             await to.peer.connection.recv()
 
 
 async def owners(topic: TopicRecord) -> dict[int, str | None]:
-    """Who owns which segment, as written down."""
+    """Read each segment's owner from the database."""
 
     def read() -> dict[int, str | None]:
-        (subscription,) = metadata.of_topic(topic.incarnation)
+        (subscription,) = metadata.list_for_topic(topic.incarnation)
         owned = metadata.ownerships(subscription.subscription_id).owned
         return {key.segment_id: known.owner for key, known in owned.items()}
 
-    return await ask(read)
+    return await run_sync(read)
 
 
-async def test_who_comes_back_in_time_finds_its_segments_and_disturbs_nobody(
-    processes: ProcessFactory, topic: TopicRecord
-) -> None:
+async def test_reconnect_within_grace_keeps_assignment(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
         async with member(node, "a") as a:
@@ -82,10 +78,10 @@ async def test_who_comes_back_in_time_finds_its_segments_and_disturbs_nobody(
         async with member(node, "a") as back:
             assert (back.owned, len(before)) == (before, 2)
             assert version(back.assignment) == version(a.assignment)
-        await nothing_is_pushed(b, 1)
+        await assert_no_assignment(b, 1)
 
 
-async def test_a_change_is_told_to_those_whom_it_concerns(
+async def test_only_affected_consumers_receive_assignment(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**LONG_GRACE)
@@ -96,13 +92,11 @@ async def test_a_change_is_told_to_those_whom_it_concerns(
             await b.peer.send(Released(segment_id=segment_id, generation=b.owned[segment_id]))
             await c.until_owned(segment_id)
             await b.until_owned(*(set(b.owned) - {segment_id}))
-            await nothing_is_pushed(a, 1)
+            await assert_no_assignment(a, 1)
 
 
-async def test_a_socket_that_stands_in_a_send_ends_with_its_connection_and_the_grace_begins(
-    transactional_db: None, redis_url: str
-) -> None:
-    subscription = await ask(_group)
+async def test_disconnect_during_blocked_send_starts_grace(transactional_db: None, redis_url: str) -> None:
+    subscription = await run_sync(_group)
     key = subscription.subscription_id, "a"
     await this_node.start()
     try:
@@ -127,7 +121,7 @@ async def _is(state: SessionState, incarnation: int, key: tuple[int, str]) -> bo
     return this_node.leader.state(incarnation, key) is state
 
 
-async def test_whose_grace_is_over_loses_its_segments_and_may_come_back(
+async def test_expired_consumer_loses_segments_and_can_rejoin(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**SHORT_GRACE)
@@ -140,19 +134,17 @@ async def test_whose_grace_is_over_loses_its_segments_and_may_come_back(
             assert len(back.owned) == 2
 
 
-async def test_the_newer_connection_wins_and_the_late_end_of_the_older_harms_nothing(
-    processes: ProcessFactory, topic: TopicRecord
-) -> None:
+async def test_newer_connection_replaces_older(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**SHORT_GRACE)
     async with member(node, "a") as old, member(node, "a") as new:
         assert (await old.peer.expect(ErrorFrame)).code == "session_superseded"
         assert await old.peer.close_code() == 4423
         assert new.owned == old.owned
-        await nothing_is_pushed(new, 3)
+        await assert_no_assignment(new, 3)
         assert set((await owners(topic)).values()) == {"a"}
 
 
-async def test_who_leaves_is_replaced_at_once(processes: ProcessFactory, topic: TopicRecord) -> None:
+async def test_leave_reassigns_immediately(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
         async with member(node, "a") as a:
@@ -160,17 +152,17 @@ async def test_who_leaves_is_replaced_at_once(processes: ProcessFactory, topic: 
             await a.peer.send(Leave())
             assert await a.peer.close_code() == 1000
         await b.until_owned(0, 1, 2, 3)
-        async with socket(node, CONTROL, consumer="b") as stranger:
-            await stranger.expect(Welcome)
-            await stranger.send(Leave())
-            assert await stranger.close_code() == 1000
-        await nothing_is_pushed(b, 0.5)
+        async with socket(node, CONTROL, consumer="b") as unregistered:
+            await unregistered.expect(Welcome)
+            await unregistered.send(Leave())
+            assert await unregistered.close_code() == 1000
+        await assert_no_assignment(b, 0.5)
 
 
-async def test_a_leave_that_is_followed_at_once_by_the_end_of_the_connection_counts(
+async def test_leave_is_processed_after_immediate_disconnect(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
-    """The frames of one write: registration, leave, and the connection is cut without waiting for a word."""
+    """The client closes its transport without waiting for a response."""
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
         async with member(node, "a") as a:
@@ -187,27 +179,26 @@ async def test_a_leave_that_is_followed_at_once_by_the_end_of_the_connection_cou
         async def was_registered() -> bool:
             return await generation(topic) > before
 
-        await eventually(was_registered)  # `b` may hear nothing of it: what it has may be as before
+        await eventually(was_registered)  # `b` gets no frame if its assignment ends up unchanged.
         await eventually(lambda: are_registered(topic, "b"))
         assert await owners(topic) == dict.fromkeys(range(4), "b")
 
 
 async def generation(topic: TopicRecord) -> int:
-    """The generation of the subscription's owners."""
-    (subscription,) = await ask(metadata.of_topic, topic.incarnation)
+    (subscription,) = await run_sync(metadata.list_for_topic, topic.incarnation)
     return subscription.generation
 
 
-async def test_a_leave_for_the_session_of_a_former_leader_ends_a_grace_and_nobody_who_is_here(
+async def test_unregistered_leave_ends_only_disconnected_session(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
-    """It registers nothing: that would take the session of a successor of the name."""
+    """The client must not register first, because that would evict a newer consumer with its name."""
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b:
         async with member(node, "a") as a:
             await share(b, a)
             await leave_from_elsewhere(node, a)
-            await nothing_is_pushed(a, 0.5)
+            await assert_no_assignment(a, 0.5)
             a.peer.connection.transport.abort()
 
         async def left() -> bool:
@@ -217,34 +208,34 @@ async def test_a_leave_for_the_session_of_a_former_leader_ends_a_grace_and_nobod
         await eventually(left)
         await b.until_owned(0, 1, 2, 3)
         await leave_from_elsewhere(node, a)
-        await nothing_is_pushed(b, 0.5)
+        await assert_no_assignment(b, 0.5)
 
 
-async def test_a_leave_ends_the_peers_own_session_on_a_connection_that_only_the_peer_knows_to_be_broken(
+async def test_unregistered_leave_ends_session_with_matching_id(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
-    """A namesake's session, of another id, stays."""
+    """The server still considers the original connection open."""
     node = processes.node(**LONG_GRACE)
     async with member(node, "b") as b, member(node, "a", session_id="mine") as a:
         await share(b, a)
         for session_id in ("", "another"):
             await leave_from_elsewhere(node, a, session_id=session_id)
-        await nothing_is_pushed(a, 0.5)
+        await assert_no_assignment(a, 0.5)
         await leave_from_elsewhere(node, a, session_id="mine")
         assert await are_registered(topic, "b")
         await b.until_owned(0, 1, 2, 3)
 
 
 async def leave_from_elsewhere(node: LiveNode, left: Member, *, session_id: str = "") -> None:
-    """Leave on a new socket, which knows what the member was told and registers nothing."""
-    told = left.assignment
+    """Send `leave` for the member on a new socket, without registering."""
+    assignment = left.assignment
     async with raw_socket(node, CONTROL) as peer:
         hello = Hello(
             protocol=PROTOCOL_VERSION,
             session_id=session_id,
             consumer="a",
-            incarnation=told.incarnation,
-            subscription_id=told.subscription_id,
+            incarnation=assignment.incarnation,
+            subscription_id=assignment.subscription_id,
         )
         await peer.send(hello)
         await peer.expect(Welcome)
@@ -253,11 +244,11 @@ async def leave_from_elsewhere(node: LiveNode, left: Member, *, session_id: str 
 
 
 async def are_registered(topic: TopicRecord, *names: str) -> bool:
-    """Tell whether exactly these consumers are registered."""
+    """Return whether exactly these consumers are registered."""
     return [name for _, name in await registered(topic)] == list(names)
 
 
-async def test_leaving_twice_is_fine(processes: ProcessFactory, topic: TopicRecord) -> None:
+async def test_leave_is_idempotent(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node(**LONG_GRACE)
     for _ in range(2):
         async with member(node, "a") as a:
@@ -267,7 +258,7 @@ async def test_leaving_twice_is_fine(processes: ProcessFactory, topic: TopicReco
     assert await registered(topic) == []
 
 
-async def test_a_registration_whose_answer_was_lost_is_repeated(
+async def test_registration_can_be_retried_on_new_connection(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     node = processes.node(**LONG_GRACE)
@@ -283,21 +274,20 @@ async def test_a_registration_whose_answer_was_lost_is_repeated(
 
 
 async def registered(topic: TopicRecord) -> list[tuple[int, str]]:
-    """The registered consumers."""
-    return await ask(metadata.registrations, topic.incarnation)
+    return await run_sync(metadata.registrations, topic.incarnation)
 
 
-async def test_another_node_names_the_leader(processes: ProcessFactory, topic: TopicRecord) -> None:
+async def test_non_leader_redirects_to_leader(processes: ProcessFactory, topic: TopicRecord) -> None:
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
     async with member(first, "a"), socket(second, CONTROL, consumer="b") as elsewhere:
         await elsewhere.expect(Welcome)
         await elsewhere.send(Register())
-        refused = await elsewhere.expect(ErrorFrame)
-        assert (refused.code, refused.fields["url"]) == ("not_leader", first.url)
+        rejected = await elsewhere.expect(ErrorFrame)
+        assert (rejected.code, rejected.fields["url"]) == ("not_leader", first.url)
         assert await elsewhere.close_code() == 4421
 
 
-async def test_a_new_leader_keeps_everyone_for_a_full_grace(
+async def test_failover_keeps_assignments_for_grace_period(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     timing = {"SCALABLE_SESSION_GRACE_SECONDS": "4", **QUICK_FAILOVER}
@@ -316,7 +306,7 @@ async def test_a_new_leader_keeps_everyone_for_a_full_grace(
 
 
 async def leads(node: LiveNode, topic: TopicRecord) -> bool:
-    """Tell whether a node can lead the topic by now."""
+    """Return whether the node accepts a registration as leader."""
     async with socket(node, CONTROL, consumer="probe") as peer:
         await peer.expect(Welcome)
         await peer.send(Register())
@@ -327,16 +317,14 @@ async def leads(node: LiveNode, topic: TopicRecord) -> bool:
         return True
 
 
-async def test_a_leader_that_wakes_up_too_late_changes_nothing(
-    processes: ProcessFactory, topic: TopicRecord
-) -> None:
+async def test_paused_leader_is_fenced(processes: ProcessFactory, topic: TopicRecord) -> None:
     timing = {"SCALABLE_SESSION_GRACE_SECONDS": "600", **QUICK_FAILOVER}
     first, second = processes.node(**timing), processes.node(**timing)
     async with member(first, "a") as old:
         with paused(first):
             await eventually(lambda: leads(second, topic))
             async with member(second, "b") as b:
-                await nothing_is_pushed(old, 0.1)
+                await assert_no_assignment(old, 0.1)
                 before = await owners(topic)
                 assert b.assignment.term > old.assignment.term
         assert (await old.peer.wait_for(ErrorFrame)).code in {"term_superseded", "not_leader"}
@@ -346,7 +334,7 @@ async def test_a_leader_that_wakes_up_too_late_changes_nothing(
 
 @contextmanager
 def paused(node: LiveNode) -> Iterator[None]:
-    """Stop a node in its tracks, then let it go on."""
+    """Suspend the node for the duration of the block."""
     node.process.send_signal(signal.SIGSTOP)
     try:
         yield
@@ -356,7 +344,7 @@ def paused(node: LiveNode) -> Iterator[None]:
 
 async def test_a_queue_subscription_has_no_sessions(processes: ProcessFactory, topic: TopicRecord) -> None:
     node = processes.node()
-    await ask(
+    await run_sync(
         subscriptions.create_subscription, name=topic.name, subscription="s", kind=SubscriptionType.QUEUE
     )
     async with socket(node, CONTROL, consumer="a") as peer:

@@ -1,4 +1,4 @@
-"""A session whose topic goes ends with the topic, whatever it asked for when its subscription was missing."""
+"""A controller session distinguishes a deleted topic from a deleted subscription or a lost term."""
 
 from typing import Any
 
@@ -6,13 +6,13 @@ import pytest
 
 from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.ws.controller import ControllerSocket
-from scalable.api.ws.core.send_queue import Ending
+from scalable.api.ws.core.send_queue import CloseRequest
 from scalable.domain.errors import ScalableError, SubscriptionNotFound, TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     CheckpointBody,
     Commit,
@@ -29,7 +29,7 @@ from scalable.wire.frames.control import (
 
 INCARNATION = 7
 MISSING = SubscriptionNotFound(subscription="#3")
-LED_BY_NOBODY = TermSuperseded(topic="topic://public/default/orders", term=1, current_term=0)
+SUPERSEDED = TermSuperseded(topic="topic://public/default/orders", term=1, current_term=0)
 NO_TOPIC = TopicNotFound(topic="topic://public/default/orders")
 GROUP = SubscriptionRecord(3, INCARNATION, "s", SubscriptionType.CHECKPOINT, 1, 0)
 FRAMES = [
@@ -39,28 +39,28 @@ FRAMES = [
 ]
 
 
-class Without:
-    """What a session asks when the rows of its subscription are gone, and perhaps those of the topic."""
+class FailingServices:
+    """Patches the node so that every service call raises `error`."""
 
     def __init__(
-        self, monkeypatch: pytest.MonkeyPatch, *, topic_lives: bool, error: ScalableError = MISSING
+        self, monkeypatch: pytest.MonkeyPatch, *, has_topic: bool, error: ScalableError = MISSING
     ) -> None:
-        self.topic_lives, self.asked_for, self.error = topic_lives, 0, error
+        self.has_topic, self.checked_incarnation, self.error = has_topic, 0, error
         self.leader = self
         self.incarnation = INCARNATION
         for holder, name in (
-            (node.crowds, "release"),
-            (node.crowds, "topic_exists"),
+            (node.coalesced, "release"),
+            (node.coalesced, "topic_exists"),
             (node, "call"),
             (node, "leader"),
         ):
             monkeypatch.setattr(holder, name, getattr(self, name))
 
     async def topic_exists(self, incarnation: int) -> bool:
-        self.asked_for = incarnation
-        return self.topic_lives
+        self.checked_incarnation = incarnation
+        return self.has_topic
 
-    async def lead(self, *_: Any, **__: Any) -> "Without":
+    async def lead(self, *_: Any, **__: Any) -> "FailingServices":
         return self
 
     async def call(self, *_: Any, **__: Any) -> None:
@@ -69,61 +69,64 @@ class Without:
     release = call
 
 
-async def ended(frame: Frame, *, registered: bool) -> tuple[Frame, Ending]:
-    """Let a session handle a frame, and give its last words."""
+async def ended(frame: Frame, *, registered: bool) -> tuple[Frame, CloseRequest]:
+    """Pass a frame to a session. Return the last frame it sends and its close request."""
     session = ControllerSocket()
     session.topic = TopicName("public", "default", "orders")
     session.scope = {"url_route": {"kwargs": {"subscription": "s"}}}
     session._led, session._subscription = (node.leader, GROUP) if registered else (None, None)  # type: ignore[assignment]
     await session.opened(Hello(protocol=PROTOCOL_VERSION, client="t", consumer="a", incarnation=INCARNATION))
-    await session.outbox.take()  # the welcome
+    await session.send_queue.take()  # Skip the welcome.
     await session.frame_received(frame)
-    said, ending = await session.outbox.take(), await session.outbox.take()
-    assert isinstance(said, str)
-    assert isinstance(ending, Ending)
-    return decode(decoder(TopicDeletedFrame | ErrorFrame), said), ending
+    sent, close_request = await session.send_queue.take(), await session.send_queue.take()
+    assert isinstance(sent, str)
+    assert isinstance(close_request, CloseRequest)
+    return decode(decoder(TopicDeletedFrame | ErrorFrame), sent), close_request
 
 
-@pytest.mark.parametrize("error", [MISSING, LED_BY_NOBODY, NO_TOPIC], ids=lambda error: error.code)
+@pytest.mark.parametrize("error", [MISSING, SUPERSEDED, NO_TOPIC], ids=lambda error: error.code)
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
-async def test_what_meets_no_subscription_since_the_topic_is_gone_ends_with_the_topic(
+async def test_errors_after_topic_deletion_become_topic_deleted(
     monkeypatch: pytest.MonkeyPatch, frame: Frame, error: ScalableError
 ) -> None:
-    without = Without(monkeypatch, topic_lives=False, error=error)
-    said, ending = await ended(frame, registered=True)
-    assert (said, ending.code) == (
+    services = FailingServices(monkeypatch, has_topic=False, error=error)
+    sent, close_request = await ended(frame, registered=True)
+    assert (sent, close_request.code) == (
         TopicDeletedFrame(topic="topic://public/default/orders", incarnation=INCARNATION),
         ERROR_RESPONSES["topic_deleted"].close_code,
     )
-    assert without.asked_for == INCARNATION
+    assert services.checked_incarnation == INCARNATION
 
 
-async def test_a_registration_that_meets_no_subscription_ends_with_the_topic(
+async def test_registration_after_topic_deletion_gets_topic_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    without = Without(monkeypatch, topic_lives=False)
-    said, _ = await ended(Register(), registered=False)
-    assert (type(said), without.asked_for) == (TopicDeletedFrame, INCARNATION)
+    services = FailingServices(monkeypatch, has_topic=False)
+    sent, _ = await ended(Register(), registered=False)
+    assert (type(sent), services.checked_incarnation) == (TopicDeletedFrame, INCARNATION)
 
 
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
-async def test_while_the_topic_lives_the_subscription_alone_is_gone(
+async def test_deleted_subscription_is_reported_if_topic_exists(
     monkeypatch: pytest.MonkeyPatch, frame: Frame
 ) -> None:
-    Without(monkeypatch, topic_lives=True)
-    said, ending = await ended(frame, registered=True)
-    assert isinstance(said, ErrorFrame)
-    assert (said.fields, ending.code) == (
+    FailingServices(monkeypatch, has_topic=True)
+    sent, close_request = await ended(frame, registered=True)
+    assert isinstance(sent, ErrorFrame)
+    assert (sent.fields, close_request.code) == (
         {"subscription": "s"},
         ERROR_RESPONSES["subscription_not_found"].close_code,
     )
 
 
 @pytest.mark.parametrize("frame", FRAMES, ids=lambda frame: type(frame).__name__)
-async def test_while_another_leads_the_topic_the_term_alone_is_over(
+async def test_superseded_term_is_reported_if_topic_exists(
     monkeypatch: pytest.MonkeyPatch, frame: Frame
 ) -> None:
-    Without(monkeypatch, topic_lives=True, error=LED_BY_NOBODY)
-    said, ending = await ended(frame, registered=True)
-    assert isinstance(said, ErrorFrame)
-    assert (said.code, ending.code) == ("term_superseded", ERROR_RESPONSES["term_superseded"].close_code)
+    FailingServices(monkeypatch, has_topic=True, error=SUPERSEDED)
+    sent, close_request = await ended(frame, registered=True)
+    assert isinstance(sent, ErrorFrame)
+    assert (sent.code, close_request.code) == (
+        "term_superseded",
+        ERROR_RESPONSES["term_superseded"].close_code,
+    )

@@ -1,9 +1,9 @@
-"""A deleted subscription ends the sockets of its consumers, by a code that says why."""
+"""Close codes after a subscription or topic is deleted."""
 
 import pytest
 
 from scalable.api.core.errors import ERROR_RESPONSES
-from scalable.wire.frames.control import Assignment, ErrorFrame, Register, Welcome
+from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import rest, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL
@@ -18,7 +18,7 @@ def subscribed(live_node: LiveNode) -> LiveNode:
     return live_node
 
 
-async def test_the_controllers_and_the_readers_sockets_end(subscribed: LiveNode) -> None:
+async def test_subscription_deletion_closes_both_sockets(subscribed: LiveNode) -> None:
     async with (
         socket(subscribed, CONTROL, consumer="a") as session,
         socket(subscribed, CONSUME, consumer="a") as reader,
@@ -33,7 +33,7 @@ async def test_the_controllers_and_the_readers_sockets_end(subscribed: LiveNode)
             assert await peer.close_code() == ENDED
 
 
-async def test_the_end_of_the_topic_is_another_end(subscribed: LiveNode) -> None:
+async def test_topic_deletion_has_distinct_close_code(subscribed: LiveNode) -> None:
     async with socket(subscribed, CONSUME, consumer="a") as reader:
         await reader.expect(Welcome)
         rest(subscribed, "DELETE", "public/default/orders")

@@ -1,4 +1,4 @@
-"""The namespace watch over real sockets of real nodes; the test itself commits the changes."""
+"""The namespace watch on real nodes. The test process commits the changes."""
 
 import asyncio
 from collections.abc import Mapping
@@ -11,12 +11,12 @@ from pytest_django.fixtures import Settings
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.domain.access import Scope
 from scalable.domain.errors import ScalableError
-from scalable.domain.topics.topic_list import hash_of
+from scalable.domain.topics.topic_list import hash_topic_list
 from scalable.services.access import grants
 from scalable.services.access.authorization import mint_token
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     ErrorFrame,
     Hello,
@@ -25,7 +25,7 @@ from scalable.wire.frames.control import (
     encode,
 )
 from tests.support.ws.namespace_watcher import ACTOR, ListPeer, create, delete, list_socket, listing, name_in
-from tests.support.ws.peers import ask, raw_socket
+from tests.support.ws.peers import raw_socket, run_sync
 
 SPACE = "public/default"
 NEVER = "3600"
@@ -37,90 +37,90 @@ def tag(name: str, **properties: str) -> None:
     topics.set_properties(name=name_in(SPACE, name), properties=properties, actor=ACTOR)
 
 
-async def test_a_list_and_then_what_changes(live_node: LiveNode) -> None:
-    first = await ask(create, SPACE, "first")
+async def test_snapshot_is_followed_by_diffs(live_node: LiveNode) -> None:
+    first = await run_sync(create, SPACE, "first")
     async with listing(live_node, SPACE) as watcher:
         assert watcher.names == {first}
-        second = await ask(create, SPACE, "second")
+        second = await run_sync(create, SPACE, "second")
         assert (await watcher.next_diff()).added == [second]
-        await ask(delete, SPACE, "first")
+        await run_sync(delete, SPACE, "first")
         assert (await watcher.next_diff()).removed == [first]
         assert [frame.generation for frame in watcher.frames] == [1, 2, 3]
 
 
-async def test_who_holds_the_list_hears_nothing_until_it_changes(live_node: LiveNode) -> None:
-    first = await ask(create, SPACE, "first")
-    async with list_socket(live_node, SPACE, known_hash=hash_of([first])) as watcher:
+async def test_matching_hash_skips_snapshot(live_node: LiveNode) -> None:
+    first = await run_sync(create, SPACE, "first")
+    async with list_socket(live_node, SPACE, known_hash=hash_topic_list([first])) as watcher:
         assert await watcher.stays_silent(1.0)
-        second = await ask(create, SPACE, "second")
-        told = await watcher.next_diff()
-        assert (told.generation, told.added) == (1, [second])
+        second = await run_sync(create, SPACE, "second")
+        diff = await watcher.next_diff()
+        assert (diff.generation, diff.added) == (1, [second])
 
 
-async def test_who_holds_another_list_is_told_all_of_it(live_node: LiveNode) -> None:
-    first = await ask(create, SPACE, "first")
-    async with list_socket(live_node, SPACE, known_hash=hash_of([])) as watcher:
+async def test_stale_hash_gets_snapshot(live_node: LiveNode) -> None:
+    first = await run_sync(create, SPACE, "first")
+    async with list_socket(live_node, SPACE, known_hash=hash_topic_list([])) as watcher:
         assert await watcher.snapshot() == {first}
 
 
-async def test_filters_choose_and_properties_that_change_let_in_and_out(live_node: LiveNode) -> None:
-    red = await ask(create, SPACE, "red", team="red", tier="1")
-    other = await ask(create, SPACE, "other", team="red")
+async def test_filters_track_property_changes(live_node: LiveNode) -> None:
+    red = await run_sync(create, SPACE, "red", team="red", tier="1")
+    other = await run_sync(create, SPACE, "other", team="red")
     async with listing(live_node, SPACE, filters={"team": "red", "tier": "1"}) as watcher:
         assert watcher.names == {red}
-        await ask(tag, "other", team="red", tier="1", more="x")
+        await run_sync(tag, "other", team="red", tier="1", more="x")
         assert (await watcher.next_diff()).added == [other]
-        await ask(tag, "red", team="red", tier="2")
+        await run_sync(tag, "red", team="red", tier="2")
         assert (await watcher.next_diff()).removed == [red]
-        await ask(tag, "other", team="red", tier="1")  # it matches as before
-        await ask(delete, SPACE, "other")
+        await run_sync(tag, "other", team="red", tier="1")  # Still matches.
+        await run_sync(delete, SPACE, "other")
         assert (await watcher.next_diff()).removed == [other]
 
 
-# What happens within one window; a transaction is one, however slow the machine is.
+# Coalescing. A transaction keeps the changes in one window even on a slow machine.
 
 
-async def test_what_came_and_went_at_once_is_not_told(live_node: LiveNode) -> None:
-    def come_and_go() -> str:
+async def test_short_lived_topic_is_not_reported(live_node: LiveNode) -> None:
+    def create_and_delete() -> str:
         with transaction.atomic():
             create(SPACE, "passing")
             delete(SPACE, "passing")
             return create(SPACE, "lasting")
 
     async with listing(live_node, SPACE) as watcher:
-        lasting = await ask(come_and_go)
-        told = await watcher.next_diff()
-        assert (told.removed, told.added) == ([], [lasting])
+        lasting = await run_sync(create_and_delete)
+        diff = await watcher.next_diff()
+        assert (diff.removed, diff.added) == ([], [lasting])
 
 
-async def test_what_went_and_came_again_is_told_as_both(live_node: LiveNode) -> None:
-    first = await ask(create, SPACE, "first")
+async def test_recreated_topic_is_removed_and_added(live_node: LiveNode) -> None:
+    first = await run_sync(create, SPACE, "first")
 
-    def make_again() -> None:
+    def recreate() -> None:
         with transaction.atomic():
             delete(SPACE, "first")
             create(SPACE, "first")
 
     async with listing(live_node, SPACE) as watcher:
-        await ask(make_again)
-        told = await watcher.next_diff()
-        assert (told.removed, told.added) == ([first], [first])
-        text = encode(told)
+        await run_sync(recreate)
+        diff = await watcher.next_diff()
+        assert (diff.removed, diff.added) == ([first], [first])
+        text = encode(diff)
         assert text.index('"removed"') < text.index('"added"')
         assert watcher.names == {first}
 
 
-async def test_many_changes_at_once_are_one_push(live_node: LiveNode) -> None:
+async def test_concurrent_changes_share_one_diff(live_node: LiveNode) -> None:
     def make_many() -> list[str]:
         with transaction.atomic():
             return [create(SPACE, f"t{number}") for number in range(20)]
 
     async with listing(live_node, SPACE) as watcher:
-        names = await ask(make_many)
+        names = await run_sync(make_many)
         assert (await watcher.next_diff()).added == sorted(names)
 
 
-async def test_nothing_is_told_before_the_commit_or_of_what_was_rolled_back(live_node: LiveNode) -> None:
+async def test_only_committed_changes_are_sent(live_node: LiveNode) -> None:
     release, loop = asyncio.Event(), asyncio.get_running_loop()
 
     def slow(commits: bool, name: str) -> None:
@@ -130,7 +130,7 @@ async def test_nothing_is_told_before_the_commit_or_of_what_was_rolled_back(live
             transaction.set_rollback(not commits)
 
     async with listing(live_node, SPACE) as watcher:
-        both = [asyncio.create_task(ask(slow, commits, str(commits))) for commits in (True, False)]
+        both = [asyncio.create_task(run_sync(slow, commits, str(commits))) for commits in (True, False)]
         assert await watcher.stays_silent(1.0)
         release.set()
         await asyncio.gather(*both)
@@ -138,48 +138,42 @@ async def test_nothing_is_told_before_the_commit_or_of_what_was_rolled_back(live
         assert await watcher.stays_silent(1.0)
 
 
-# Nodes and hints.
-
-
 async def test_any_node_serves_the_watch(processes: ProcessFactory) -> None:
     nodes = [processes.node(), processes.node()]
     async with listing(nodes[0], SPACE) as one, listing(nodes[1], SPACE) as other:
-        name = await ask(create, SPACE, "made")
+        name = await run_sync(create, SPACE, "made")
         await one.until({name})
         await other.until({name})
 
 
-async def test_a_lost_hint_heals_by_itself(live_node: LiveNode, settings: Settings) -> None:
+async def test_polling_recovers_lost_notification(live_node: LiveNode, settings: Settings) -> None:
     settings.SCALABLE_PUBSUB_ENABLED = False
     async with listing(live_node, SPACE) as watcher:
-        name = await ask(create, SPACE, "made")
+        name = await run_sync(create, SPACE, "made")
         await watcher.until({name})
 
 
-# The ends of a session.
-
-
-async def end_of(watcher: ListPeer) -> tuple[str, int]:
-    """The code of the last error frame, and of the close."""
+async def read_failure(watcher: ListPeer) -> tuple[str, int]:
+    """Return the next error code and the close code that follows it."""
     error = await watcher.peer.wait_for(ErrorFrame)
     return error.code, await watcher.peer.close_code()
 
 
-async def test_an_unknown_namespace(live_node: LiveNode) -> None:
+async def test_unknown_namespace_closes(live_node: LiveNode) -> None:
     async with list_socket(live_node, "public/nowhere") as watcher:
-        assert await end_of(watcher) == ("namespace_not_found", 4404)
+        assert await read_failure(watcher) == ("namespace_not_found", 4404)
 
 
-async def test_a_deleted_namespace(live_node: LiveNode) -> None:
-    await ask(namespaces.create_namespace, tenant="public", namespace="passing", actor=ACTOR)
+async def test_namespace_deletion_closes(live_node: LiveNode) -> None:
+    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing", actor=ACTOR)
     async with listing(live_node, "public/passing") as watcher:
-        await ask(namespaces.delete_namespace, tenant="public", namespace="passing", actor=ACTOR)
-        assert await end_of(watcher) == ("namespace_not_found", 4404)
+        await run_sync(namespaces.delete_namespace, tenant="public", namespace="passing", actor=ACTOR)
+        assert await read_failure(watcher) == ("namespace_not_found", 4404)
 
 
-async def test_frames_that_make_no_sense(live_node: LiveNode) -> None:
+async def test_invalid_frame_closes(live_node: LiveNode) -> None:
     for text in (
-        encode(WatchTopics()),  # it watches already
+        encode(WatchTopics()),  # A watch is already active.
         '{"type":"watch_topics","hash":"195271AE"}',
         '{"type":"watch_topics","hash":"195271a"}',
         '{"type":"watch_topics","filters":{"":"x"}}',
@@ -188,50 +182,47 @@ async def test_frames_that_make_no_sense(live_node: LiveNode) -> None:
     ):
         async with listing(live_node, SPACE) as watcher:
             await watcher.peer.send_raw(text)
-            assert await end_of(watcher) == ("frame_invalid", 4400), text
+            assert await read_failure(watcher) == ("frame_invalid", 4400), text
 
 
-async def test_a_filter_is_bounded_as_a_whole(live_node: LiveNode) -> None:
-    filters = {str(number): "é" * 2_047 for number in range(8)}  # 4,094 bytes each, and a name of 1
+async def test_total_filter_size_is_limited(live_node: LiveNode) -> None:
+    filters = {str(number): "é" * 2_047 for number in range(8)}  # 4,095 bytes each, with the name.
     async with listing(live_node, SPACE, filters={**filters, "more": "1234"}):
-        pass  # it took its list
+        pass
     async with list_socket(live_node, SPACE, filters={**filters, "more": "12345"}) as watcher:
-        assert await end_of(watcher) == ("frame_invalid", 4400)
+        assert await read_failure(watcher) == ("frame_invalid", 4400)
 
 
-async def test_an_explicit_close(live_node: LiveNode) -> None:
+async def test_close_frame_closes_normally(live_node: LiveNode) -> None:
     async with listing(live_node, SPACE) as watcher:
         await watcher.peer.send_raw('{"type":"close"}')
         assert await watcher.peer.close_code() == 1000
 
 
-async def test_a_watch_without_a_hello(live_node: LiveNode) -> None:
+async def test_watch_requires_hello(live_node: LiveNode) -> None:
     async with raw_socket(live_node, f"topics/{SPACE}") as peer:
         await peer.send(WatchTopics())
         assert (await peer.wait_for(ErrorFrame)).code == "hello_missing"
         await peer.connection.wait_closed()
 
 
-async def test_who_may_look_at_one_topic_may_not_watch_them_all(live_node: LiveNode) -> None:
+async def test_topic_grant_does_not_allow_namespace_watch(live_node: LiveNode) -> None:
     topic = name_in(SPACE, "first")
-    await ask(create, SPACE, "first")
+    await run_sync(create, SPACE, "first")
     scope = Scope(topic.tenant, topic.namespace, topic.name)
-    await ask(grants.grant, scope=scope, role="guest", actions=["lookup"], actor=ACTOR)
+    await run_sync(grants.grant, scope=scope, role="guest", actions=["lookup"], actor=ACTOR)
     with pytest.raises(Exception, match="403"):
         async with list_socket(live_node, SPACE, token=mint_token(role="guest")):
             pass
 
 
-async def test_the_watch_ends_when_the_right_is_withdrawn(live_node: LiveNode) -> None:
+async def test_revoked_permission_closes_watch(live_node: LiveNode) -> None:
     scope = Scope("public", "default")
-    await ask(grants.grant, scope=scope, role="guest", actions=["lookup"], actor=ACTOR)
+    await run_sync(grants.grant, scope=scope, role="guest", actions=["lookup"], actor=ACTOR)
     async with list_socket(live_node, SPACE, token=mint_token(role="guest")) as watcher:
         await watcher.snapshot()
-        await ask(grants.revoke, scope=scope, role="guest", actor=ACTOR)
-        assert await end_of(watcher) == ("forbidden", 4403)
-
-
-# All together.
+        await run_sync(grants.revoke, scope=scope, role="guest", actor=ACTOR)
+        assert await read_failure(watcher) == ("forbidden", 4403)
 
 
 FILTERS: tuple[Mapping[str, str], ...] = ({}, {"team": "red"}, {"team": "red", "tier": "1"}, {"tier": "9"})
@@ -239,7 +230,7 @@ NAMES = tuple(f"t{number}" for number in range(8))
 
 
 def random_changes(random: Random, steps: int) -> None:
-    """Create, delete and tag topics, some of it in one transaction."""
+    """Create, delete and tag topics, sometimes several in one transaction."""
     done = 0
     while done < steps:
         together = random.choice((1, 1, 1, 3))
@@ -260,14 +251,14 @@ def random_change(random: Random) -> None:
                 delete(SPACE, name)
             case _:
                 tag(name, **properties)
-    except ScalableError:  # it was there already, or was not
+    except ScalableError:  # The topic already exists or is missing.
         return
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_a_list_and_its_changes_add_up_to_a_fresh_list(live_node: LiveNode, seed: int) -> None:
+async def test_snapshot_plus_diffs_equals_fresh_snapshot(live_node: LiveNode, seed: int) -> None:
     random = Random(seed)
-    await ask(random_changes, random, STEPS // 4)
+    await run_sync(random_changes, random, STEPS // 4)
     async with (
         listing(live_node, SPACE, filters=FILTERS[0]) as everything,
         listing(live_node, SPACE, filters=FILTERS[1]) as red,
@@ -275,8 +266,8 @@ async def test_a_list_and_its_changes_add_up_to_a_fresh_list(live_node: LiveNode
         listing(live_node, SPACE, filters=FILTERS[3]) as none,
     ):
         watchers = (everything, red, first, none)
-        await ask(random_changes, random, STEPS)
-        last = await ask(create, SPACE, "last", team="red", tier="1")
+        await run_sync(random_changes, random, STEPS)
+        last = await run_sync(create, SPACE, "last", team="red", tier="1")
         for watcher, filters in zip(watchers, FILTERS, strict=True):
             async with listing(live_node, SPACE, filters=filters) as fresh:
                 assert (last in fresh.names) == (filters != FILTERS[3])
@@ -284,8 +275,8 @@ async def test_a_list_and_its_changes_add_up_to_a_fresh_list(live_node: LiveNode
 
 
 @pytest.mark.slow
-async def test_a_list_of_100_000_topics_comes_in_frames_below_the_limit(live_node: LiveNode) -> None:
-    await ask(make_rows, 100_000)
+async def test_large_snapshot_is_split_into_frames(live_node: LiveNode) -> None:
+    await run_sync(make_rows, 100_000)
     async with raw_socket(live_node, f"topics/{SPACE}") as peer:
         await peer.send(Hello(protocol=PROTOCOL_VERSION))
         await peer.send(WatchTopics())
@@ -298,16 +289,16 @@ async def test_a_list_of_100_000_topics_comes_in_frames_below_the_limit(live_nod
         assert all(
             isinstance(frame, TopicsSnapshot) and len(encode(frame)) < 1024 * 1024 for frame in watcher.frames
         )
-        added = await ask(create, SPACE, "one-more")
+        added = await run_sync(create, SPACE, "one-more")
         assert (await watcher.next_diff()).added == [added]
-        known = hash_of(names)
+        known = hash_topic_list(names)
     async with list_socket(live_node, SPACE, known_hash=known) as again:
-        await ask(delete, SPACE, "one-more")
-        assert (await again.next_diff()).removed == [added]  # and nothing before it
+        await run_sync(delete, SPACE, "one-more")
+        assert (await again.next_diff()).removed == [added]  # No snapshot precedes the diff.
 
 
 def make_rows(count: int) -> None:
-    """Topics as rows alone, without the triggers that would take minutes; names of 200 characters."""
+    """Insert bare topic rows with 200-character names, bypassing the slow triggers."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")
         cursor.execute(

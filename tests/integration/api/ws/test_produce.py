@@ -1,4 +1,4 @@
-"""The produce socket against a real node: order, permits, refusals, and how a broken stream starts again."""
+"""The produce endpoint on a real node: order, permits, errors and stream restarts."""
 
 import asyncio
 import threading
@@ -15,7 +15,7 @@ from scalable.services.messaging import streams
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     ErrorFrame,
     Publish,
     Receipt,
@@ -26,7 +26,7 @@ from scalable.wire.frames.control import (
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 from tests.support.topology import ACTOR, drive, make_topic
-from tests.support.ws.peers import Peer, ask, batch, eventually, keys_in, socket
+from tests.support.ws.peers import Peer, batch, eventually, keys_in, run_sync, socket
 
 PATH = "produce/public/default/orders"
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
@@ -35,7 +35,6 @@ MIB = 1024 * 1024
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:
-    """The topic `orders` with two segments."""
     return make_topic("orders", segments=2)
 
 
@@ -56,7 +55,7 @@ class Sender:
 
 async def stored(topic: TopicRecord, segment_id: int) -> list[bytes]:
     """The values of a segment's records, in order."""
-    page = await ask(
+    page = await run_sync(
         streams.read_by_name,
         name=topic.name,
         segment_id=segment_id,
@@ -67,7 +66,7 @@ async def stored(topic: TopicRecord, segment_id: int) -> list[bytes]:
     return [record.value for one in page.batches for record in decode_batch(one.payload)]
 
 
-async def test_batches_keep_their_order_and_repeats_are_told(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_batches_are_ordered_and_deduplicated(live_node: LiveNode, topic: TopicRecord) -> None:
     key = keys_in(LOW, 1)
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
@@ -84,7 +83,7 @@ async def test_batches_keep_their_order_and_repeats_are_told(live_node: LiveNode
     assert await stored(topic, 0) == [f"{key[0]}:{number}".encode() for number in range(50)]
 
 
-async def test_segments_go_side_by_side(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_segments_have_independent_offsets(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
@@ -96,13 +95,13 @@ async def test_segments_go_side_by_side(live_node: LiveNode, topic: TopicRecord)
             assert [receipt.base_offset for receipt in of_segment] == list(range(10))
 
 
-async def test_more_in_flight_than_the_permits_closes(processes: ProcessFactory) -> None:
+async def test_exceeding_permits_closes(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_PRODUCE_PERMITS="4")
-    topic = await ask(make_topic, "orders", segments=2)
+    topic = await run_sync(make_topic, "orders", segments=2)
     async with socket(node, PATH, producer="p") as peer, asyncio.TaskGroup() as group:
         assert (await peer.expect(Welcome)).permits == 4
         held, done = threading.Event(), threading.Event()
-        group.create_task(ask(hold_up, topic, held, done))
+        group.create_task(run_sync(lock_log, topic, held, done))
         await asyncio.to_thread(held.wait)
         sender = Sender(peer)
         for _ in range(5):
@@ -118,7 +117,7 @@ async def test_more_in_flight_than_the_permits_closes(processes: ProcessFactory)
             assert (await peer.expect(Receipt)).request_id == number
 
 
-def hold_up(topic: TopicRecord, held: threading.Event, done: threading.Event) -> None:
+def lock_log(topic: TopicRecord, held: threading.Event, done: threading.Event) -> None:
     """Keep the log of segment 0 locked until the test is done with it."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(
@@ -129,9 +128,7 @@ def hold_up(topic: TopicRecord, held: threading.Event, done: threading.Event) ->
         done.wait(20)
 
 
-async def test_a_refused_batch_breaks_its_stream_until_it_restarts(
-    live_node: LiveNode, topic: TopicRecord
-) -> None:
+async def test_rejected_batch_breaks_stream_until_restart(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
@@ -141,58 +138,54 @@ async def test_a_refused_batch_breaks_its_stream_until_it_restarts(
         other = await sender.send(segment_id=1)
         restarted = await sender.send(restart=True)
         following = await sender.send()
-        answers = {frame.request_id: frame for frame in [await answer(peer) for _ in range(6)]}
-        assert isinstance(answers[first], Receipt)
-        assert answers[noise].code == "batch_invalid"  # type: ignore[union-attr]
-        assert answers[after].code == "stream_broken"  # type: ignore[union-attr]
-        assert isinstance(answers[other], Receipt)
-        assert answers[restarted].base_offset == 1  # type: ignore[union-attr]
-        assert answers[following].base_offset == 2  # type: ignore[union-attr]
+        responses = {frame.request_id: frame for frame in [await next_response(peer) for _ in range(6)]}
+        assert isinstance(responses[first], Receipt)
+        assert responses[noise].code == "batch_invalid"  # type: ignore[union-attr]
+        assert responses[after].code == "stream_broken"  # type: ignore[union-attr]
+        assert isinstance(responses[other], Receipt)
+        assert responses[restarted].base_offset == 1  # type: ignore[union-attr]
+        assert responses[following].base_offset == 2  # type: ignore[union-attr]
 
 
-async def test_one_bad_batch_of_a_group_is_found_and_those_before_it_are_stored(
-    live_node: LiveNode, topic: TopicRecord
-) -> None:
+async def test_batches_before_invalid_one_are_stored(live_node: LiveNode, topic: TopicRecord) -> None:
     outside = batch(keys_in(HIGH, 1), first_sequence=20)
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
         for number in range(30):
             await sender.send(data=outside if number == 20 else None)
-        answers = [await answer(peer) for _ in range(30)]
-    assert all(isinstance(frame, Receipt) for frame in answers[:20])
-    codes = [frame.code for frame in answers[20:] if isinstance(frame, SendError)]
+        responses = [await next_response(peer) for _ in range(30)]
+    assert all(isinstance(frame, Receipt) for frame in responses[:20])
+    codes = [frame.code for frame in responses[20:] if isinstance(frame, SendError)]
     assert codes == ["batch_invalid"] + ["stream_broken"] * 9
     assert len(await stored(topic, 0)) == 20
 
 
-async def test_a_sealed_segment_costs_one_refusal_with_the_epoch(
-    live_node: LiveNode, topic: TopicRecord
-) -> None:
+async def test_sealed_segment_error_has_epoch_and_successors(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
         await sender.send()
         await peer.expect(Receipt)
-        await ask(split, topic, 0)
+        await run_sync(split, topic, 0)
         for _ in range(40):
             await sender.send()
-        answers = [await peer.expect(SendError) for _ in range(40)]
-        assert answers[0].code == "segment_terminated"
-        assert (answers[0].fields["segment_id"], answers[0].fields["epoch"]) == (0, 1)
-        successors = convert(answers[0].fields["successors"], list[SegmentFrame])
+        responses = [await peer.expect(SendError) for _ in range(40)]
+        assert responses[0].code == "segment_terminated"
+        assert (responses[0].fields["segment_id"], responses[0].fields["epoch"]) == (0, 1)
+        successors = convert(responses[0].fields["successors"], list[SegmentFrame])
         assert [(each.segmentId, each.parentIds, each.state) for each in successors] == [
             (2, [0], "ACTIVE"),
             (3, [0], "ACTIVE"),
         ]
-        assert {frame.code for frame in answers[1:]} == {"stream_broken"}
+        assert {frame.code for frame in responses[1:]} == {"stream_broken"}
         again = batch(keys_in(HashRange(0, 0x3FFF), 1), first_sequence=1)
         await peer.send(Publish(100, 2, False, again))
         assert (await peer.expect(Receipt)).base_offset == 0
     assert len(await stored(topic, 0)) == 1
 
 
-async def test_what_cannot_be_stored_is_named(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_invalid_batches_get_specific_errors(live_node: LiveNode, topic: TopicRecord) -> None:
     keys = keys_in(LOW, 2)
     parts = count_parts(LOW, [0])
     cases = [
@@ -206,28 +199,28 @@ async def test_what_cannot_be_stored_is_named(live_node: LiveNode, topic: TopicR
         await peer.expect(Welcome)
         for publish, code in cases:
             await peer.send(publish)
-            refused = await peer.expect(SendError)
-            assert (refused.request_id, refused.code) == (publish.request_id, code)
+            rejected = await peer.expect(SendError)
+            assert (rejected.request_id, rejected.code) == (publish.request_id, code)
         await peer.send(Publish(5, 0, True, batch(keys[:1], value=bytes(5 * MIB))))
         assert (await peer.expect(Receipt)).base_offset == 0
 
 
-async def test_a_partly_stored_batch_names_the_marks(live_node: LiveNode, topic: TopicRecord) -> None:
-    """After a merge the parents' marks differ, and a repeat across them is neither new nor stored."""
+async def test_partial_duplicate_reports_last_sequences(live_node: LiveNode, topic: TopicRecord) -> None:
+    """A merged segment inherits a different last sequence id for each parent's range."""
     low, high = keys_in(LOW, 1)[0], keys_in(HIGH, 1)[0]
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         await peer.send(Publish(0, 0, False, batch([low], first_sequence=5)))
         await peer.expect(Receipt)
-        await ask(merge, topic)
+        await run_sync(merge, topic)
         both = encode_batch([Record(low, b"", 4, 0), Record(high, b"", 5, 0)], published_at_ms=1)
         await peer.send(Publish(1, 2, False, both))
-        refused = await peer.expect(SendError)
-        assert refused.code == "batch_partly_duplicate"
-        assert refused.fields["marks"] == [[LOW.start, LOW.end, 5]]
+        rejected = await peer.expect(SendError)
+        assert rejected.code == "batch_partly_duplicate"
+        assert rejected.fields["sequence_ranges"] == [[LOW.start, LOW.end, 5]]
 
 
-async def test_a_producer_that_vanishes_leaves_whole_batches(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_aborted_producer_leaves_no_gaps(live_node: LiveNode, topic: TopicRecord) -> None:
     async with socket(live_node, PATH, producer="p") as peer:
         await peer.expect(Welcome)
         sender = Sender(peer)
@@ -240,15 +233,13 @@ async def test_a_producer_that_vanishes_leaves_whole_batches(live_node: LiveNode
     assert values == [f"{key}:{number}".encode() for number in range(len(values))]
 
 
-async def answer(peer: Peer) -> Receipt | SendError:
-    """The next answer to a batch."""
+async def next_response(peer: Peer) -> Receipt | SendError:
     frame = await peer.receive()
     assert isinstance(frame, Receipt | SendError), frame
     return frame
 
 
 def split(topic: TopicRecord, segment_id: int) -> None:
-    """Split a segment in two."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
 

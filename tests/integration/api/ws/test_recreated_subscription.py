@@ -1,4 +1,4 @@
-"""A subscription's name that is given again is another subscription: who knew the former joins it nowhere."""
+"""A reconnecting consumer must not join or recreate a subscription that was deleted."""
 
 from typing import NamedTuple
 
@@ -9,7 +9,7 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.models import ConsumerRegistration
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Assignment,
     CheckpointBody,
@@ -21,13 +21,13 @@ from scalable.wire.frames.control import (
 )
 from tests.support.processes import LiveNode
 from tests.support.topology import make_topic
-from tests.support.ws.peers import ask, raw_socket
+from tests.support.ws.peers import raw_socket, run_sync
 
 STREAM, CHECKPOINT, QUEUE = SubscriptionType.STREAM, SubscriptionType.CHECKPOINT, SubscriptionType.QUEUE
 
 
-class Door(NamedTuple):
-    """A socket of consumers, and what it is for."""
+class Endpoint(NamedTuple):
+    """A consumer endpoint and the subscription type it is tested with."""
 
     socket: str
     kind: SubscriptionType
@@ -35,47 +35,49 @@ class Door(NamedTuple):
     at_checkpoint: bool = False
 
     def register(self, topic: TopicRecord) -> Register:
-        """What joins such a subscription."""
         if self.kind is not CHECKPOINT:
             return Register(key_shared=self.key_shared)
         body = CheckpointBody(incarnation=topic.incarnation, positions={"0": 0})
         return Register(kind="CHECKPOINT", checkpoint=body if self.at_checkpoint else None)
 
 
-DOORS = {
-    "stream-controller": Door("controller", STREAM),
-    "shared-controller": Door("controller", STREAM, key_shared=True),
-    "group-controller": Door("controller", CHECKPOINT),
-    "group-at-checkpoint": Door("controller", CHECKPOINT, at_checkpoint=True),
-    "stream-consume": Door("consume", STREAM),
-    "group-consume": Door("consume", CHECKPOINT),
-    "queue": Door("queue", QUEUE),
+ENDPOINTS = {
+    "stream-controller": Endpoint("controller", STREAM),
+    "shared-controller": Endpoint("controller", STREAM, key_shared=True),
+    "group-controller": Endpoint("controller", CHECKPOINT),
+    "group-at-checkpoint": Endpoint("controller", CHECKPOINT, at_checkpoint=True),
+    "stream-consume": Endpoint("consume", STREAM),
+    "group-consume": Endpoint("consume", CHECKPOINT),
+    "queue": Endpoint("queue", QUEUE),
 }
-"""By the name of the subscription that each has for itself."""
+"""Keyed by subscription name."""
 
 
 def create(topic: TopicRecord, name: str, kind: SubscriptionType) -> SubscriptionRecord:
     return subscriptions.create_subscription(
-        name=topic.name, subscription=name, kind=kind, key_shared=DOORS[name].key_shared and kind is STREAM
+        name=topic.name,
+        subscription=name,
+        kind=kind,
+        key_shared=ENDPOINTS[name].key_shared and kind is STREAM,
     )
 
 
-def begin() -> tuple[TopicRecord, dict[str, SubscriptionRecord]]:
-    """The topic `orders` of one segment, and a subscription for each door."""
+def create_all() -> tuple[TopicRecord, dict[str, SubscriptionRecord]]:
+    """Create the topic and one subscription per endpoint."""
     topic = make_topic("orders", segments=1)
-    return topic, {name: create(topic, name, door.kind) for name, door in DOORS.items()}
+    return topic, {name: create(topic, name, endpoint.kind) for name, endpoint in ENDPOINTS.items()}
 
 
-def begin_again(topic: TopicRecord, kind: SubscriptionType | None) -> set[SubscriptionRecord]:
-    """Delete every subscription, and make each again as this kind, or not."""
-    for name in DOORS:
+def recreate_all(topic: TopicRecord, kind: SubscriptionType | None) -> set[SubscriptionRecord]:
+    """Delete all subscriptions, and recreate them unless `kind` is None."""
+    for name in ENDPOINTS:
         subscriptions.delete_subscription(name=topic.name, subscription=name)
         if kind is not None:
             create(topic, name, kind)
-    return there(topic)
+    return existing(topic)
 
 
-def there(topic: TopicRecord) -> set[SubscriptionRecord]:
+def existing(topic: TopicRecord) -> set[SubscriptionRecord]:
     return set(subscriptions.list_subscriptions(name=topic.name))
 
 
@@ -83,12 +85,12 @@ def registered() -> bool:
     return ConsumerRegistration.objects.exists()
 
 
-async def told(
+async def first_frame(
     node: LiveNode, topic: TopicRecord, name: str, *, subscription_id: int | None, kind: type[Frame]
 ) -> Frame:
-    """Come to a door and give the first frame of a kind."""
-    door = DOORS[name]
-    async with raw_socket(node, f"{door.socket}/public/default/orders/{name}") as peer:
+    """Connect to an endpoint and return the first frame of this type."""
+    endpoint = ENDPOINTS[name]
+    async with raw_socket(node, f"{endpoint.socket}/public/default/orders/{name}") as peer:
         await peer.send(
             Hello(
                 protocol=PROTOCOL_VERSION,
@@ -97,9 +99,9 @@ async def told(
                 subscription_id=subscription_id,
             )
         )
-        if door.socket == "controller":
+        if endpoint.socket == "controller":
             await peer.expect(Welcome)
-            await peer.send(door.register(topic))
+            await peer.send(endpoint.register(topic))
         frame = await peer.wait_for(kind)
         if kind is ErrorFrame:
             assert await peer.close_code() == 4404
@@ -107,37 +109,39 @@ async def told(
 
 
 @pytest.mark.parametrize("kind", [None, STREAM, CHECKPOINT, QUEUE])
-async def test_who_comes_back_to_a_deleted_subscription_makes_and_joins_none(
+async def test_stale_subscription_id_is_rejected(
     live_node: LiveNode, db: None, kind: SubscriptionType | None
 ) -> None:
-    topic, former = await ask(begin)
-    present = await ask(begin_again, topic, kind)
-    for name, known in former.items():
-        frame = await told(live_node, topic, name, subscription_id=known.subscription_id, kind=ErrorFrame)
+    topic, previous = await run_sync(create_all)
+    present = await run_sync(recreate_all, topic, kind)
+    for name, known in previous.items():
+        frame = await first_frame(
+            live_node, topic, name, subscription_id=known.subscription_id, kind=ErrorFrame
+        )
         assert isinstance(frame, ErrorFrame)
         assert (frame.code, frame.fields) == ("subscription_not_found", {"subscription": name})
-    assert await ask(there, topic) == present
-    assert not await ask(registered)
+    assert await run_sync(existing, topic) == present
+    assert not await run_sync(registered)
 
 
-async def test_every_door_tells_the_id_and_lets_in_who_names_it_and_who_names_none(
-    live_node: LiveNode, db: None
-) -> None:
-    topic, present = await ask(begin)
+async def test_current_or_absent_subscription_id_is_accepted(live_node: LiveNode, db: None) -> None:
+    topic, present = await run_sync(create_all)
     for name, known in present.items():
-        kind = Assignment if DOORS[name].socket == "controller" else Welcome
+        kind = Assignment if ENDPOINTS[name].socket == "controller" else Welcome
         for subscription_id in (None, known.subscription_id):
-            frame = await told(live_node, topic, name, subscription_id=subscription_id, kind=kind)
+            frame = await first_frame(live_node, topic, name, subscription_id=subscription_id, kind=kind)
             assert isinstance(frame, Assignment | Welcome)
             assert frame.subscription_id == known.subscription_id
 
 
-async def test_who_names_no_id_may_make_the_subscription(live_node: LiveNode, db: None) -> None:
-    """A registration whose answer was lost is said again without one."""
-    topic, former = await ask(begin)
-    await ask(begin_again, topic, None)
-    for name in (name for name, door in DOORS.items() if door.socket == "controller"):
-        frames = [await told(live_node, topic, name, subscription_id=None, kind=Assignment) for _ in range(2)]
+async def test_registration_without_id_creates_subscription_once(live_node: LiveNode, db: None) -> None:
+    """A client that missed the response retries without an id."""
+    topic, previous = await run_sync(create_all)
+    await run_sync(recreate_all, topic, None)
+    for name in (name for name, endpoint in ENDPOINTS.items() if endpoint.socket == "controller"):
+        frames = [
+            await first_frame(live_node, topic, name, subscription_id=None, kind=Assignment) for _ in range(2)
+        ]
         ids = {frame.subscription_id for frame in frames if isinstance(frame, Assignment)}
         assert len(ids) == 1
-        assert former[name].subscription_id not in ids
+        assert previous[name].subscription_id not in ids

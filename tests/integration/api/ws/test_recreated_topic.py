@@ -1,6 +1,6 @@
-"""A name that is given again is another topic: what was opened on the former one cannot touch it.
+"""Sockets opened on a deleted topic must not affect a new topic with the same name.
 
-The node hears no hints, so that the frames arrive before it knows that the topic was made again.
+Notifications are disabled so that frames arrive before the node learns of the deletion.
 """
 
 from collections.abc import Callable
@@ -18,7 +18,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Ack,
     Acked,
@@ -43,7 +43,7 @@ from scalable.wire.frames.control import (
     Welcome,
 )
 from tests.support.topology import ACTOR, make_topic, read_all
-from tests.support.ws.peers import Peer, any_keys, ask, batch, raw_socket, socket
+from tests.support.ws.peers import Peer, any_keys, batch, raw_socket, run_sync, socket
 from tests.support.ws.queue_members import queue_peer
 from tests.support.ws.stream_members import CONSUME, CONTROL, PRODUCE, attach, member, reader
 
@@ -54,12 +54,12 @@ SUBSCRIPTIONS = {"s": SubscriptionType.STREAM, "q": SubscriptionType.QUEUE, "g":
 
 @pytest.fixture
 def node(processes: ProcessFactory, settings: Settings) -> LiveNode:
-    """A node that hears of nothing by itself."""
+    """A node without notifications or polling."""
     settings.SCALABLE_PUBSUB_ENABLED = False
     return processes.node(SCALABLE_PUBSUB_ENABLED="false", SCALABLE_WATCH_RESYNC_SECONDS="600")
 
 
-def begin() -> TopicRecord:
+def create_topic() -> TopicRecord:
     """The topic `orders` with a segment, three messages, and its subscriptions."""
     topic = make_topic("orders", segments=1)
     for name, kind in SUBSCRIPTIONS.items():
@@ -68,10 +68,10 @@ def begin() -> TopicRecord:
     return topic
 
 
-def begin_again(former: TopicRecord) -> TopicRecord:
-    """Delete the topic and make it again, alike to the last message."""
-    topics.delete_topic(name=former.name, force=True, actor=ACTOR)
-    return begin()
+def recreate_topic(previous: TopicRecord) -> TopicRecord:
+    """Delete the topic and recreate it with the same contents."""
+    topics.delete_topic(name=previous.name, force=True, actor=ACTOR)
+    return create_topic()
 
 
 def untouched(topic: TopicRecord) -> bool:
@@ -89,69 +89,69 @@ def untouched(topic: TopicRecord) -> bool:
     )
 
 
-async def test_a_producer_of_the_former_topic_is_told_that_it_is_gone(node: LiveNode, db: None) -> None:
-    former = await ask(begin)
+async def test_stale_producer_gets_topic_deleted(node: LiveNode, db: None) -> None:
+    previous = await run_sync(create_topic)
     async with socket(node, PRODUCE, producer="p") as producer:
         await producer.expect(Welcome)
         await producer.send(Publish(request_id=1, segment_id=0, batch=batch(KEYS), restart=False))
         await producer.expect(Receipt)
-        again = await ask(begin_again, former)
+        recreated = await run_sync(recreate_topic, previous)
         await producer.send(
             Publish(request_id=2, segment_id=0, batch=batch(KEYS, first_sequence=9), restart=False)
         )
         assert (await producer.expect(SendError)).code == "topic_deleted"
-        assert (await producer.expect(TopicDeletedFrame)).incarnation == former.incarnation
+        assert (await producer.expect(TopicDeletedFrame)).incarnation == previous.incarnation
         assert await producer.close_code() == 4410
-    assert await ask(untouched, again)
+    assert await run_sync(untouched, recreated)
 
 
-async def test_an_acknowledgement_of_the_former_topic_is_refused(node: LiveNode, db: None) -> None:
-    former = await ask(begin)
+async def test_stale_stream_ack_is_rejected(node: LiveNode, db: None) -> None:
+    previous = await run_sync(create_topic)
     async with member(node, "c") as consumer, reader(node, "c") as peer:
         await attach(peer, consumer, 0)
         await peer.receive()
-        again = await ask(begin_again, former)
+        recreated = await run_sync(recreate_topic, previous)
         await peer.send(Ack(segment_id=0, generation=consumer.owned[0], position=3))
-        await is_refused(peer)
-    assert await ask(untouched, again)
+        await assert_rejected(peer)
+    assert await run_sync(untouched, recreated)
 
 
-async def test_an_acknowledgement_of_a_former_queue_is_refused(node: LiveNode, db: None) -> None:
-    former = await ask(begin)
+async def test_stale_queue_ack_is_rejected(node: LiveNode, db: None) -> None:
+    previous = await run_sync(create_topic)
     async with queue_peer(node, "c") as consumer:
         await consumer.attach()
         (taken, *_) = await consumer.take(3)
-        again = await ask(begin_again, former)
+        recreated = await run_sync(recreate_topic, previous)
         await consumer.peer.send(QueueAck(segment_id=0, incarnation=taken.incarnation, ranges=[(0, 3)]))
-        await is_refused(consumer.peer)
-    assert await ask(untouched, again)
+        await assert_rejected(consumer.peer)
+    assert await run_sync(untouched, recreated)
 
 
-def checkpoint_of(topic: TopicRecord) -> CheckpointBody:
-    """A checkpoint behind the first message of a topic."""
+def make_checkpoint(topic: TopicRecord) -> CheckpointBody:
+    """Return a checkpoint after the topic's first message."""
     return CheckpointBody(incarnation=topic.incarnation, positions={"0": 1})
 
 
 GROUP_FRAMES: tuple[Callable[[TopicRecord, int], Frame], ...] = (
-    lambda topic, _: Commit(request_id=1, checkpoint=checkpoint_of(topic)),
-    lambda topic, _: Restore(request_id=1, checkpoint=checkpoint_of(topic)),
+    lambda topic, _: Commit(request_id=1, checkpoint=make_checkpoint(topic)),
+    lambda topic, _: Restore(request_id=1, checkpoint=make_checkpoint(topic)),
     lambda _, generation: SegmentEnded(segment_id=0, generation=generation, position=3),
     lambda _, generation: Released(segment_id=0, generation=generation, position=1),
 )
 
 
-async def test_checkpoints_and_ends_of_the_former_topic_move_nothing(node: LiveNode, db: None) -> None:
-    topic = await ask(begin)
+async def test_stale_checkpoint_frames_are_rejected(node: LiveNode, db: None) -> None:
+    topic = await run_sync(create_topic)
     for make in GROUP_FRAMES:
-        former = topic
+        previous = topic
         async with socket(node, GROUP, consumer="c") as peer:
             await peer.expect(Welcome)
             await peer.send(Register(kind="CHECKPOINT"))
             (owned,) = (await peer.expect(Assignment)).segments
-            topic = await ask(begin_again, former)
-            await peer.send(make(former, owned.generation))
-            await is_refused(peer)
-        assert await ask(untouched, topic)
+            topic = await run_sync(recreate_topic, previous)
+            await peer.send(make(previous, owned.generation))
+            await assert_rejected(peer)
+        assert await run_sync(untouched, topic)
 
 
 CONTROLLER_FRAMES: dict[str, Callable[[int], Frame]] = {
@@ -161,52 +161,48 @@ CONTROLLER_FRAMES: dict[str, Callable[[int], Frame]] = {
 
 
 @pytest.mark.parametrize("make", CONTROLLER_FRAMES.values(), ids=CONTROLLER_FRAMES.keys())
-async def test_a_session_with_the_former_topic_ends(
-    node: LiveNode, db: None, make: Callable[[int], Frame]
-) -> None:
-    former = await ask(begin)
+async def test_stale_controller_session_ends(node: LiveNode, db: None, make: Callable[[int], Frame]) -> None:
+    previous = await run_sync(create_topic)
     async with member(node, "c") as consumer:
-        again = await ask(begin_again, former)
+        recreated = await run_sync(recreate_topic, previous)
         await consumer.peer.send(make(consumer.owned[0]))
-        await is_refused(consumer.peer)
-    assert await ask(untouched, again)
+        await assert_rejected(consumer.peer)
+    assert await run_sync(untouched, recreated)
 
 
-DOORS = {
+ENDPOINTS = {
     "produce": PRODUCE,
     "controller": CONTROL,
-    "a controller's new subscription": CONTROL.removesuffix("/s") + "/new",
+    "controller, new subscription": CONTROL.removesuffix("/s") + "/new",
     "consume": CONSUME,
-    "consume what is not there": CONSUME.removesuffix("/s") + "/new",
+    "consume, missing subscription": CONSUME.removesuffix("/s") + "/new",
     "queue": CONSUME.replace("consume", "queue").removesuffix("/s") + "/q",
-    "queue that is not there": CONSUME.replace("consume", "queue").removesuffix("/s") + "/new",
+    "queue, missing subscription": CONSUME.replace("consume", "queue").removesuffix("/s") + "/new",
 }
 
 
-@pytest.mark.parametrize("path", DOORS.values(), ids=DOORS.keys())
-async def test_who_comes_back_knowing_the_former_topic_hears_that_it_is_gone(
-    node: LiveNode, db: None, path: str
-) -> None:
-    former = await ask(begin)
-    again = await ask(begin_again, former)
-    names = await ask(names_of_subscriptions, again)
+@pytest.mark.parametrize("path", ENDPOINTS.values(), ids=ENDPOINTS.keys())
+async def test_hello_with_old_incarnation_gets_topic_deleted(node: LiveNode, db: None, path: str) -> None:
+    previous = await run_sync(create_topic)
+    recreated = await run_sync(recreate_topic, previous)
+    names = await run_sync(names_of_subscriptions, recreated)
     async with raw_socket(node, path) as peer:
-        await peer.send(Hello(protocol=PROTOCOL_VERSION, consumer="c", incarnation=former.incarnation))
+        await peer.send(Hello(protocol=PROTOCOL_VERSION, consumer="c", incarnation=previous.incarnation))
         if path.startswith("controller"):
             await peer.expect(Welcome)
             await peer.send(Register())
         assert (await peer.expect(ErrorFrame)).code == "topic_deleted"
         assert await peer.close_code() == 4410
-    assert await ask(untouched, again)
-    assert await ask(names_of_subscriptions, again) == names
+    assert await run_sync(untouched, recreated)
+    assert await run_sync(names_of_subscriptions, recreated) == names
 
 
 def names_of_subscriptions(topic: TopicRecord) -> set[str]:
     return {found.name for found in subscriptions.list_subscriptions(name=topic.name)}
 
 
-async def is_refused(peer: Peer) -> None:
-    """The peer hears that what it names is not there, or is closed."""
+async def assert_rejected(peer: Peer) -> None:
+    """Assert that an error or a close arrives before any confirmation."""
     try:
         frame = await peer.receive()
         while not isinstance(frame, ErrorFrame | TopicDeletedFrame):

@@ -1,17 +1,17 @@
-"""Frames of the DAG watch as pure values: a snapshot and its deltas add up to a fresh snapshot."""
+"""Properties of snapshot and delta frames."""
 
 from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.watch.topology import Topology as Held
+from scalable.client.watch.topology import Topology as ClientTopology
 from scalable.client.watch.topology import apply_delta, from_snapshot
 from scalable.domain.errors import ScalableError
 from scalable.domain.topics.layout import Layout
-from scalable.node.watch.topics import Shared, session_field
+from scalable.node.watch.topics import SharedFrame, session_field
 from scalable.services.topics.watch import Topology, delta, segment_frame, snapshot
-from scalable.wire.frames.control import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder
+from scalable.wire.frames import Delta, ServerFrame, Snapshot, TopicDetail, decode, decoder
 
 NODE_URL = "http://node"
 SESSION = 'a "session" \\ with ünusual characters'
@@ -28,7 +28,7 @@ _changes = st.one_of(
 )
 
 
-def state_of(layout: Layout, *, revision: int, detail: TopicDetail | None) -> Topology:
+def make_state(layout: Layout, *, revision: int, detail: TopicDetail | None) -> Topology:
     segments = {key: segment_frame(each, node_url=NODE_URL) for key, each in layout.segments.items()}
     return Topology(
         topic="topic://public/default/t",
@@ -43,8 +43,8 @@ def state_of(layout: Layout, *, revision: int, detail: TopicDetail | None) -> To
     )
 
 
-def reshape(layout: Layout, kind: str, number: int) -> Layout:
-    """Change the layout, or leave it when the change is not allowed."""
+def change_layout(layout: Layout, kind: str, number: int) -> Layout:
+    """Apply a change to the layout, unless it is invalid."""
     active = layout.active
     try:
         if kind == "prune":
@@ -61,66 +61,66 @@ def reshape(layout: Layout, kind: str, number: int) -> Layout:
 
 
 def change(state: Topology, layout: Layout, kind: str, number: int) -> tuple[Topology, Layout]:
-    """One commit: the next state, and the layout behind it."""
+    """Simulate a commit and return the new state and layout."""
     revision = state.revision + 1
     if kind == "leader":
         url = f"https://node-{number}" if number else None
         return replace(state, revision=revision, term=state.term + 1, controller_url=url), layout
     if kind == "detail":
-        told = None if state.detail is None else TopicDetail(decision={"rule": str(number)})
-        return replace(state, revision=revision, detail=told), layout
-    layout = reshape(layout, kind, number)
-    fresh = state_of(layout, revision=revision, detail=state.detail)
+        sent = None if state.detail is None else TopicDetail(decision={"rule": str(number)})
+        return replace(state, revision=revision, detail=sent), layout
+    layout = change_layout(layout, kind, number)
+    fresh = make_state(layout, revision=revision, detail=state.detail)
     return replace(fresh, term=state.term, controller_url=state.controller_url), layout
 
 
-def arrived(frame: Snapshot | Delta) -> Snapshot | Delta:
-    """The frame as a client of the session reads it."""
-    read = decode(_decoder, Shared(frame).text(session_field(SESSION)))
+def round_trip(frame: Snapshot | Delta) -> Snapshot | Delta:
+    """Encode a frame and decode it as a client would."""
+    read = decode(_decoder, SharedFrame(frame).text(session_field(SESSION)))
     assert isinstance(read, Snapshot | Delta)
     assert read.session_id == SESSION
     return read
 
 
-def held_of(state: Topology) -> Held:
-    frame = arrived(snapshot(state))
+def client_state(state: Topology) -> ClientTopology:
+    frame = round_trip(snapshot(state))
     assert isinstance(frame, Snapshot)
     return from_snapshot(frame)
 
 
 @given(st.integers(1, 8), st.booleans(), st.lists(_changes, max_size=40))
-def test_snapshot_and_deltas_are_a_fresh_snapshot(
+def test_snapshot_plus_deltas_equals_fresh_snapshot(
     segments: int, detailed: bool, changes: list[tuple[str, int]]
 ) -> None:
     layout = Layout.initial(segments, 0)
-    state = told = state_of(layout, revision=1, detail=TopicDetail() if detailed else None)
-    held = held_of(told)
+    state = sent = make_state(layout, revision=1, detail=TopicDetail() if detailed else None)
+    held = client_state(sent)
     for kind, number in changes:
         state, layout = change(state, layout, kind, number)
-        if told.looks_like(state):
-            fresh = held_of(state)
+        if sent.is_equivalent(state):
+            fresh = client_state(state)
             assert replace(fresh, revision=held.revision, next_segment_id=held.next_segment_id) == held
             continue
-        frame = arrived(delta(told, state))
+        frame = round_trip(delta(sent, state))
         assert isinstance(frame, Delta)
-        held, told = apply_delta(held, frame), state
-        assert held == held_of(state)
+        held, sent = apply_delta(held, frame), state
+        assert held == client_state(state)
 
 
 @given(st.integers(64, 256))
-def test_a_delta_tells_of_a_split_only(segments: int) -> None:
+def test_split_delta_contains_only_parent_and_children(segments: int) -> None:
     layout = Layout.initial(segments, 0)
     plan = layout.plan_split(0)
-    before = state_of(layout, revision=1, detail=None)
-    after = state_of(layout.reserve(plan).apply(plan, now_ms=1), revision=2, detail=None)
-    told = delta(before, after)
-    assert {segment.segmentId for segment in told.segments} == {0, *plan.child_ids}
-    assert told.removed == []
-    assert told.detail is None
+    before = make_state(layout, revision=1, detail=None)
+    after = make_state(layout.reserve(plan).apply(plan, now_ms=1), revision=2, detail=None)
+    sent = delta(before, after)
+    assert {segment.segmentId for segment in sent.segments} == {0, *plan.child_ids}
+    assert sent.removed == []
+    assert sent.detail is None
 
 
-def test_the_leaders_address_counts_as_encrypted_only_when_it_is() -> None:
-    state = state_of(Layout.initial(1, 0), revision=1, detail=None)
+def test_tls_url_is_set_only_for_https() -> None:
+    state = make_state(Layout.initial(1, 0), revision=1, detail=None)
     assert replace(state, controller_url="https://node").controller_url_tls == "https://node"
     assert replace(state, controller_url="http://node").controller_url_tls is None
     assert state.controller_url_tls is None

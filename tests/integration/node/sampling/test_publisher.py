@@ -1,8 +1,8 @@
-"""Messages of load samples: what is said of many segments is told in several, each of which can be stored."""
+"""Load samples are split into messages that fit in a batch."""
 
-from scalable.domain.load.hot_keys import LONGEST_KEY, shown
-from scalable.node.sampling.publisher import MAX_SAMPLES, KeyCounts, Sample, SampleFeed
-from scalable.node.sampling.sampler import MOST_KEYS, SegmentCounts
+from scalable.domain.load.hot_keys import MAX_KEY_LENGTH, abbreviate_key
+from scalable.node.sampling.publisher import MAX_SAMPLES, KeyCounts, Sample, SamplePublisher
+from scalable.node.sampling.sampler import MAX_HOT_KEYS, SegmentCounts
 from scalable.wire.records.batch import decode_header
 
 LONGEST_NAME = "\U0001f600" * 255
@@ -10,10 +10,10 @@ COUNT = 10**12
 
 
 def sample(segment_id: int) -> Sample:
-    """A sample than which none is longer."""
+    """Build a sample of the maximum size."""
     counts = SegmentCounts()
-    rest = "\x01" * (LONGEST_KEY - 1)  # six bytes each, as JSON
-    counts.add_keys([shown(f"{number}{rest}") for number in range(MOST_KEYS)])
+    rest = "\x01" * (MAX_KEY_LENGTH - 1)  # Each character takes six bytes in JSON.
+    counts.add_keys([abbreviate_key(f"{number}{rest}") for number in range(MAX_HOT_KEYS)])
     assert counts.keys is not None
     return Sample(
         topic=f"topic://{LONGEST_NAME}/{LONGEST_NAME}/{LONGEST_NAME}",
@@ -31,7 +31,7 @@ def sample(segment_id: int) -> Sample:
     )
 
 
-def test_a_message_can_be_stored_whatever_names_and_keys_are_like() -> None:
-    feed = SampleFeed(node_id="n")
+def test_largest_samples_fit_in_batch() -> None:
+    feed = SamplePublisher(node_id="n")
     feed.add([sample(COUNT + number) for number in range(MAX_SAMPLES + 1)], at_ms=COUNT, every_ms=COUNT)
     assert [decode_header(batch).count for _, batch in feed._backlog] == [1, 1]

@@ -12,9 +12,9 @@ from scalable.domain.names import TopicName
 from scalable.services.messaging import streams
 from scalable.services.messaging.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
-from scalable.wire.frames.control import Publish, Receipt, Welcome, count_parts
+from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
-from tests.support.ws.peers import ask, batch, eventually, keys_in, socket
+from tests.support.ws.peers import batch, eventually, keys_in, run_sync, socket
 
 NAME = TopicName("public", "default", "orders")
 PATH = "produce/public/default/orders"
@@ -22,7 +22,6 @@ LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
 
 
 def now_ms() -> int:
-    """The clock that nodes read."""
     return time.time_ns() // 1_000_000
 
 
@@ -38,7 +37,7 @@ def topic(live_node: LiveNode) -> topics.TopicRecord:
 
 async def sample_messages() -> list[dict[str, Any]]:
     """All messages of the samples topic."""
-    page = await ask(
+    page = await run_sync(
         streams.read_by_name,
         name=SAMPLES_TOPIC,
         segment_id=0,
@@ -49,10 +48,10 @@ async def sample_messages() -> list[dict[str, Any]]:
     return [json.loads(record.value) for stored in page.batches for record in decode_batch(stored.payload)]
 
 
-async def samples_of(incarnation: int, *, until: int) -> list[dict[str, Any]]:
-    """The samples of a topic, once there are as many."""
+async def wait_for_samples(incarnation: int, *, until: int) -> list[dict[str, Any]]:
+    """Wait for at least `until` samples of a topic and return them."""
 
-    async def look() -> list[dict[str, Any]]:
+    async def poll() -> list[dict[str, Any]]:
         samples = [
             {"atMs": message["atMs"], **sample}
             for message in await sample_messages()
@@ -61,11 +60,13 @@ async def samples_of(incarnation: int, *, until: int) -> list[dict[str, Any]]:
         found = [sample for sample in samples if sample["incarnation"] == incarnation]
         return found if len(found) >= until else []
 
-    return await eventually(look)
+    return await eventually(poll)
 
 
-async def test_counts_zeros_and_numbers(live_node: LiveNode, topic: topics.TopicRecord) -> None:
-    await samples_of(topic.incarnation, until=2)  # one zero for each segment that is new to the node
+async def test_node_publishes_numbered_busy_and_idle_samples(
+    live_node: LiveNode, topic: topics.TopicRecord
+) -> None:
+    await wait_for_samples(topic.incarnation, until=2)  # Each new segment gets a zero sample.
     keys = keys_in(LOW, 40)
     hashes = [segment_hash(key_hash(key)) for key in keys]
     async with socket(live_node, PATH, producer="p") as peer:
@@ -74,21 +75,21 @@ async def test_counts_zeros_and_numbers(live_node: LiveNode, topic: topics.Topic
         await peer.send(Publish(1, 0, False, batch(keys), count_parts(LOW, hashes)))
         await peer.expect(Receipt)
         stored_ms = now_ms()
-    first, second, busy, idle = await samples_of(topic.incarnation, until=4)
+    first, second, busy, idle = await wait_for_samples(topic.incarnation, until=4)
     assert {first["segmentId"], second["segmentId"]} == {0, 1}
     assert first["msgIn"] == second["msgIn"] == 0
     assert (busy["segmentId"], busy["msgIn"], busy["everyMs"], busy["windowMs"]) == (0, 40, 200, 2000)
     since_ms = busy["atMs"] - busy["intervalMs"]
     assert sent_ms <= since_ms <= stored_ms, "it covers the time since the first count"
     assert busy["parts"] == list(count_parts(LOW, hashes))
-    looked_at = busy["hotKeys"]
-    assert looked_at["seen"] == 40
-    assert len(looked_at["counts"]) <= 8
-    assert looked_at["counts"].keys() <= set(keys)
+    hot_keys = busy["hotKeys"]
+    assert hot_keys["seen"] == 40
+    assert len(hot_keys["counts"]) <= 8
+    assert hot_keys["counts"].keys() <= set(keys)
     assert "hotKeys" not in idle
     assert (idle["segmentId"], idle["msgIn"], sum(idle["parts"])) == (0, 0, 0)
     by_node: dict[str, list[dict[str, Any]]] = {}
-    for message in await sample_messages():  # those of nodes of earlier tests may be there too
+    for message in await sample_messages():  # May include nodes from earlier tests.
         by_node.setdefault(message["node"], []).append(message)
     for found in by_node.values():
         assert [message["sequence"] for message in found] == list(range(len(found)))

@@ -1,4 +1,4 @@
-"""Many different lists of one namespace: bounded, and none holds up what others are told."""
+"""Limits and fairness when a namespace is watched with many different filters."""
 
 from typing import Any
 
@@ -9,43 +9,43 @@ from scalable.domain.errors import TooManyRequests
 from scalable.node.watch import namespaces as module
 from scalable.node.watch.namespaces import NamespaceFeeds
 from scalable.services.topics import watch
-from scalable.wire.frames.control import Hello, WatchTopics, encode
+from scalable.wire.frames import Hello, WatchTopics, encode
 from tests.integration.node.watch.test_namespaces import (
     LIMIT_SECONDS,
     SPACE,
     Listener,
-    hints_only,
     join,
-    knock,
+    no_polling,
+    open_session,
     reads,
 )
 from tests.support.ws.namespace_watcher import create
-from tests.support.ws.peers import ask
+from tests.support.ws.peers import run_sync
 
-__all__ = ["hints_only", "reads"]
+__all__ = ["no_polling", "reads"]
 _services = {name: getattr(watch, name) for name in ("topic_list", "changes_since")}
 
 
-async def test_filters_are_bounded_together(hints_only: None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_total_filter_size_is_limited(no_polling: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "FILTER_BYTES_MAX", 20)
     registry, one, other, third = NamespaceFeeds(), Listener(), Listener(), Listener()
     feed = join(registry, one, team="red")
     join(registry, other, team="red", site="")
     with pytest.raises(TooManyRequests):
         join(registry, third, team="red")
-    registry.part(third, feed)
-    registry.part(other, feed)
+    registry.leave(third, feed)
+    registry.leave(other, feed)
     join(registry, third, team="red")
     await third.until()
     for each in (one, third):
-        registry.part(each, feed)
+        registry.leave(each, feed)
 
 
-async def test_a_socket_whose_filters_are_too_many_is_closed(
-    hints_only: None, monkeypatch: pytest.MonkeyPatch
+async def test_exceeding_filter_limit_closes_socket(
+    no_polling: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "FILTER_BYTES_MAX", 1)
-    session = knock()
+    session = open_session()
     await session.send(type="websocket.connect")
     for frame in (Hello(protocol=1), WatchTopics(filters={"team": "red"})):
         await session.send(type="websocket.receive", text=encode(frame))
@@ -57,30 +57,30 @@ async def test_a_socket_whose_filters_are_too_many_is_closed(
     assert len(module.namespace_feeds) == 0
 
 
-async def test_changes_and_known_lists_are_told_between_new_ones(
-    hints_only: None, reads: list[str], monkeypatch: pytest.MonkeyPatch
+async def test_new_filters_do_not_starve_existing_watchers(
+    no_polling: None, reads: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "READ_AT_ONCE", 2)
+    monkeypatch.setattr(module, "MAX_LOADS_PER_REFRESH", 2)
     registry, old = NamespaceFeeds(), Listener()
     feed = join(registry, old)
     await old.until()
     reads.clear()
-    strangers = [Listener() for _ in range(5)]
-    for number, each in enumerate(strangers):
+    filtered = [Listener() for _ in range(5)]
+    for number, each in enumerate(filtered):
         join(registry, each, site=str(number))
-    join(registry, friend := Listener())
-    await friend.until()
-    assert reads.count("topic_list") <= 2  # the first of the strangers' may have begun by now
-    for each in strangers:
+    join(registry, unfiltered := Listener())
+    await unfiltered.until()
+    assert reads.count("topic_list") <= 2  # The first new lists may already be loading.
+    for each in filtered:
         await each.until()
     assert reads.count("topic_list") == 5
     assert "topic_list topic_list topic_list" not in " ".join(reads)
-    for each in (old, friend, *strangers):
-        registry.part(each, feed)
+    for each in (old, unfiltered, *filtered):
+        registry.leave(each, feed)
 
 
-async def test_lists_that_missed_changes_are_all_read_again_whatever_fails_between(
-    hints_only: None, settings: Settings, monkeypatch: pytest.MonkeyPatch
+async def test_all_stale_lists_reload_despite_failure(
+    no_polling: None, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.SCALABLE_WATCH_RESYNC_SECONDS = 0.05
     registry, listeners = NamespaceFeeds(), [Listener() for _ in range(3)]
@@ -90,17 +90,17 @@ async def test_lists_that_missed_changes_are_all_read_again_whatever_fails_betwe
     fails = iter([False, True])
 
     def changes_since(**_: object) -> None:
-        """As when they are too old to be known."""
+        """Simulate a pruned change log once."""
         monkeypatch.setattr(watch, "changes_since", _services["changes_since"])
 
     def topic_list(**arguments: Any) -> Any:
         if next(fails, False):
-            raise OSError("the database is away")
+            raise OSError("database unavailable")
         return _services["topic_list"](**arguments)
 
     monkeypatch.setattr(watch, "changes_since", changes_since)
     monkeypatch.setattr(watch, "topic_list", topic_list)
-    names = [await ask(create, SPACE, f"t-{site}", site=site) for site in "abc"]
+    names = [await run_sync(create, SPACE, f"t-{site}", site=site) for site in "abc"]
     for listener, name in zip(listeners, names, strict=True):
         await listener.until(name)
-        registry.part(listener, feed)
+        registry.leave(listener, feed)

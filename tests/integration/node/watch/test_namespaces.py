@@ -1,4 +1,4 @@
-"""One feed for all watchers of a namespace on a node: reads once, builds once, loses and leaves nothing."""
+"""Namespace feeds share reads, miss no change and release their resources."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -12,14 +12,14 @@ from scalable.asgi import socket_application
 from scalable.client.watch.namespace import TopicsFeed
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import NamespaceName
-from scalable.domain.topics.topic_list import hash_of
+from scalable.domain.topics.topic_list import hash_topic_list
 from scalable.node.notifier import notifier
 from scalable.node.runtime import node
 from scalable.node.watch import namespaces as module
-from scalable.node.watch.namespaces import NamespaceFeed, NamespaceFeeds, Numbered, namespace_feeds
+from scalable.node.watch.namespaces import NamespaceFeed, NamespaceFeeds, NumberedFrame, namespace_feeds
 from scalable.services.access.authorization import mint_token
 from scalable.services.topics import namespaces, watch
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Hello,
     ServerFrame,
     TopicsDiff,
@@ -31,14 +31,14 @@ from scalable.wire.frames.control import (
 )
 from tests.support.ws.communicator import Session, socket_scope
 from tests.support.ws.namespace_watcher import create, delete
-from tests.support.ws.peers import ask
+from tests.support.ws.peers import run_sync
 from tests.support.ws.stalled_peer import StalledPeer
 
 SPACE = "public/default"
 NAME = NamespaceName.parse(SPACE)
 LIMIT_SECONDS = 30.0
 NEVER_SECONDS = 3_600
-CROWD = 200
+WATCHERS = 200
 MANY = 10_000
 
 _decoder = decoder(ServerFrame)
@@ -54,7 +54,7 @@ class Listener:
         self._feed = TopicsFeed(self.names)
         self._changed = asyncio.Event()
 
-    def tell(self, frames: Sequence[Numbered]) -> None:
+    def push_update(self, frames: Sequence[NumberedFrame]) -> None:
         for frame in frames:
             read = decode(_decoder, frame.text(len(self.frames) + 1))
             assert isinstance(read, TopicsSnapshot | TopicsDiff)
@@ -67,7 +67,7 @@ class Listener:
         self._changed.set()
 
     async def until(self, *names: str) -> None:
-        """Wait until exactly these are held."""
+        """Wait until the list contains exactly these names."""
         async with asyncio.timeout(LIMIT_SECONDS):
             while not self.frames or self.names != set(names):
                 self._changed.clear()
@@ -88,8 +88,8 @@ def join(
 
 
 @pytest.fixture
-async def hints_only(transactional_db: None, redis_url: str, settings: Settings) -> AsyncIterator[None]:
-    """Nothing is read again without a hint, so that a lost one is seen as a hang."""
+async def no_polling(transactional_db: None, redis_url: str, settings: Settings) -> AsyncIterator[None]:
+    """Disable polling, so that a missed notification makes the test time out."""
     settings.SCALABLE_WATCH_RESYNC_SECONDS = NEVER_SECONDS
     yield
     await node.stop()
@@ -97,35 +97,34 @@ async def hints_only(transactional_db: None, redis_url: str, settings: Settings)
 
 @pytest.fixture
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What feeds read: whole lists, and changes."""
+    """Record the names of the services that feeds call."""
     seen: list[str] = []
     for service in ("topic_list", "changes_since"):
-        monkeypatch.setattr(watch, service, partial(_noted, seen, service))
+        monkeypatch.setattr(watch, service, partial(_record_call, seen, service))
     return seen
 
 
 _services = {name: getattr(watch, name) for name in ("topic_list", "changes_since")}
 
 
-def _noted(seen: list[str], service: str, **arguments: Any) -> Any:
+def _record_call(seen: list[str], service: str, **arguments: Any) -> Any:
     found = _services[service](**arguments)
     seen.append(service)
     return found
 
 
-async def nobody_waits() -> None:
-    """Whoever was told to stop has stopped, within a few turns of the loop."""
+async def assert_no_waiters() -> None:
+    """Assert that all notifier subscriptions end within a few loop iterations."""
     for _ in range(100):
         if not notifier.is_watched:
             return
         await asyncio.sleep(0)
-    raise AssertionError("somebody waits still")
+    raise AssertionError("the notifier still has waiters")
 
 
-async def test_a_topic_made_between_reading_and_listening(
-    hints_only: None, monkeypatch: pytest.MonkeyPatch
+async def test_change_during_first_read_is_not_missed(
+    no_polling: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is committed after the first read, before its result is back: it is told, though nothing follows."""
     pending = [partial(create, SPACE, "gap")]
 
     def held_back(**arguments: Any) -> Any:
@@ -138,121 +137,119 @@ async def test_a_topic_made_between_reading_and_listening(
     registry, listener = NamespaceFeeds(), Listener()
     feed = join(registry, listener)
     await listener.until("topic://public/default/gap")
-    registry.part(listener, feed)
+    registry.leave(listener, feed)
 
 
-async def test_one_read_and_one_frame_for_all(hints_only: None, reads: list[str]) -> None:
-    first = await ask(create, SPACE, "first")
+async def test_watchers_share_one_read(no_polling: None, reads: list[str]) -> None:
+    first = await run_sync(create, SPACE, "first")
     registry = NamespaceFeeds()
-    crowd = [Listener() for _ in range(CROWD)]
-    feeds = {join(registry, each) for each in crowd}
+    listeners = [Listener() for _ in range(WATCHERS)]
+    feeds = {join(registry, each) for each in listeners}
     assert (len(registry), len(feeds)) == (1, 1)
-    for each in crowd:
+    for each in listeners:
         await each.until(first)
     assert reads == ["topic_list"]
-    second = await ask(create, SPACE, "second")
-    for each in crowd:
+    second = await run_sync(create, SPACE, "second")
+    for each in listeners:
         await each.until(first, second)
     assert reads == ["topic_list", "changes_since"]
     (feed,) = feeds
-    for each in crowd:
-        registry.part(each, feed)
+    for each in listeners:
+        registry.leave(each, feed)
     assert len(registry) == 0
 
 
-async def test_watchers_with_different_filters_share_the_read_of_changes(
-    hints_only: None, reads: list[str]
-) -> None:
+async def test_different_filters_share_change_log_read(no_polling: None, reads: list[str]) -> None:
     registry, everything, red = NamespaceFeeds(), Listener(), Listener()
-    first = await ask(create, SPACE, "first", team="red")
+    first = await run_sync(create, SPACE, "first", team="red")
     feed = join(registry, everything)
     assert join(registry, red, team="red") is feed
     await everything.until(first)
     await red.until(first)
     reads.clear()
-    second = await ask(create, SPACE, "second", team="blue")
+    second = await run_sync(create, SPACE, "second", team="blue")
     await everything.until(first, second)
     assert reads == ["changes_since"]
-    third = await ask(create, SPACE, "third", team="red")
+    third = await run_sync(create, SPACE, "third", team="red")
     await red.until(first, third)
     assert [frame.added for frame in red.frames if isinstance(frame, TopicsDiff)] == [[third]]
-    registry.part(everything, feed)
-    registry.part(red, feed)
+    registry.leave(everything, feed)
+    registry.leave(red, feed)
 
 
-async def test_who_comes_later_is_told_the_list_of_then(hints_only: None) -> None:
+async def test_late_watcher_gets_current_list(no_polling: None) -> None:
     registry, early, late, same = NamespaceFeeds(), Listener(), Listener(), Listener()
-    first = await ask(create, SPACE, "first")
+    first = await run_sync(create, SPACE, "first")
     feed = join(registry, early)
     await early.until(first)
-    second = await ask(create, SPACE, "second")
+    second = await run_sync(create, SPACE, "second")
     join(registry, late)
-    join(registry, same, known_hash=hash_of([first, second]))
+    join(registry, same, known_hash=hash_topic_list([first, second]))
     await late.until(first, second)
     await early.until(first, second)
-    assert not same.frames  # it holds that list
-    await ask(delete, SPACE, "first")
+    assert not same.frames  # Its hash matches.
+    await run_sync(delete, SPACE, "first")
     await late.until(second)
     await early.until(second)
     assert [frame.generation for frame in same.frames] == [1]
     for each in (early, late, same):
-        registry.part(each, feed)
+        registry.leave(each, feed)
 
 
-async def test_the_registry_is_clean_after_the_last_one_left(hints_only: None) -> None:
+async def test_feed_is_removed_after_last_watcher(no_polling: None) -> None:
     registry, one, other = NamespaceFeeds(), Listener(), Listener()
     feed = join(registry, one)
     join(registry, other, team="red")
-    registry.part(one, feed)
-    registry.part(one, feed)  # a second time does no harm
+    registry.leave(one, feed)
+    registry.leave(one, feed)  # Leaving is idempotent.
     assert (len(registry), len(feed)) == (1, 1)
-    registry.part(other, feed)
+    registry.leave(other, feed)
     assert (len(registry), len(feed)) == (0, 0)
-    await nobody_waits()
+    await assert_no_waiters()
 
 
-async def test_a_deleted_namespace_ends_all_and_one_made_again_is_read_anew(hints_only: None) -> None:
+async def test_recreated_namespace_gets_new_feed(no_polling: None) -> None:
     space = NamespaceName("public", "passing")
-    await ask(namespaces.create_namespace, tenant="public", namespace="passing", actor="test")
-    only = await ask(create, str(space), "only")
+    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing", actor="test")
+    only = await run_sync(create, str(space), "only")
     registry, one, late = NamespaceFeeds(), Listener(), Listener()
     feed = registry.join(one, name=space, filters={}, known_hash=None)
     await one.until(only)
-    await ask(namespaces.delete_namespace, tenant="public", namespace="passing", force=True, actor="test")
+    await run_sync(
+        namespaces.delete_namespace, tenant="public", namespace="passing", force=True, actor="test"
+    )
     assert getattr(await one.until_failed(), "code", None) == "namespace_not_found"
-    await ask(namespaces.create_namespace, tenant="public", namespace="passing", actor="test")
+    await run_sync(namespaces.create_namespace, tenant="public", namespace="passing", actor="test")
     again = registry.join(late, name=space, filters={}, known_hash=None)
     assert again is not feed
     await late.until()
-    registry.part(one, feed)
+    registry.leave(one, feed)
     assert len(registry) == 1
-    registry.part(late, again)
+    registry.leave(late, again)
     assert len(registry) == 0
-    await nobody_waits()
+    await assert_no_waiters()
 
 
-async def test_a_list_that_must_be_read_anew_is_told_as_a_difference(
-    hints_only: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first = await ask(create, SPACE, "first")
+async def test_reloaded_list_is_sent_as_diff(no_polling: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = await run_sync(create, SPACE, "first")
     registry, listener = NamespaceFeeds(), Listener()
     feed = join(registry, listener)
     await listener.until(first)
     monkeypatch.setattr(watch, "changes_since", lambda **_: None)
-    await ask(delete, SPACE, "first")
-    await ask(create, SPACE, "first")
-    second = await ask(create, SPACE, "second")
+    await run_sync(delete, SPACE, "first")
+    await run_sync(create, SPACE, "first")
+    second = await run_sync(create, SPACE, "second")
     await listener.until(first, second)
     diffs = [frame for frame in listener.frames if isinstance(frame, TopicsDiff)]
-    assert first in {name for frame in diffs for name in frame.removed}  # it is another one by now
-    registry.part(listener, feed)
+    assert first in {name for frame in diffs for name in frame.removed}  # It was recreated.
+    registry.leave(listener, feed)
 
 
-async def test_a_read_that_fails_is_tried_again(
-    hints_only: None, settings: Settings, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_failed_read_is_retried(
+    no_polling: None, settings: Settings, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings.SCALABLE_WATCH_RESYNC_SECONDS = 0.05
-    first = await ask(create, SPACE, "first")
+    first = await run_sync(create, SPACE, "first")
     failures = [ConnectionError("out of reach")] * 2
 
     def failing(**arguments: Any) -> Any:
@@ -265,12 +262,12 @@ async def test_a_read_that_fails_is_tried_again(
     feed = join(registry, listener)
     await listener.until(first)
     assert caplog.text.count("Cannot read the topics") == 2
-    registry.part(listener, feed)
+    registry.leave(listener, feed)
 
 
-async def test_no_frame_is_larger_than_the_limit(hints_only: None, settings: Settings) -> None:
+async def test_no_frame_is_larger_than_the_limit(no_polling: None, settings: Settings) -> None:
     settings.SCALABLE_MAX_FRAME_BYTES = 1_024
-    names = [await ask(create, SPACE, f'{number}"\\' + "ä" * 50) for number in range(12)]
+    names = [await run_sync(create, SPACE, f'{number}"\\' + "ä" * 50) for number in range(12)]
     registry, listener = NamespaceFeeds(), Listener()
     feed = join(registry, listener)
     await listener.until(*names)
@@ -279,29 +276,26 @@ async def test_no_frame_is_larger_than_the_limit(hints_only: None, settings: Set
         reversed(range(len(listener.frames)))
     )
     assert max(len(encode(frame).encode()) for frame in listener.frames) <= 1_024
-    registry.part(listener, feed)
+    registry.leave(listener, feed)
 
 
-async def test_lists_are_bounded_together(hints_only: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "LISTED_MAX", 3)
-    names = [await ask(create, SPACE, f"t{number}", team="red") for number in range(2)]
+async def test_total_list_size_is_limited(no_polling: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MAX_CACHED_NAMES", 3)
+    names = [await run_sync(create, SPACE, f"t{number}", team="red") for number in range(2)]
     registry, one, other, small = NamespaceFeeds(), Listener(), Listener(), Listener()
     feed = join(registry, one)
     await one.until(*names)
     join(registry, other, team="red")
     assert isinstance(await other.until_failed(), TooManyRequests)
-    registry.part(other, feed)
+    registry.leave(other, feed)
     join(registry, small, team="blue")
     await small.until()
     assert one.error is small.error is None
     for each in (one, small):
-        registry.part(each, feed)
+        registry.leave(each, feed)
 
 
-# Readers that do not read, and many that come and go.
-
-
-def knock() -> Session:
+def open_session() -> Session:
     headers = {"authorization": f"Bearer {mint_token(role='admin')}"}
     scope = socket_scope(f"/ws/v2/scalable/topics/{SPACE}", headers=headers, subprotocols=[])
     return Session(socket_application, scope)
@@ -313,9 +307,7 @@ async def greet(session: Session) -> None:
     await session.send(type="websocket.receive", text=encode(WatchTopics()))
 
 
-async def test_a_slow_reader_is_closed_with_a_code_and_others_are_not_held_up(
-    hints_only: None, settings: Settings
-) -> None:
+async def test_slow_reader_is_closed_without_blocking_others(no_polling: None, settings: Settings) -> None:
     settings.SCALABLE_WATCH_QUEUE_FRAMES = 4
     other, peer = Listener(), StalledPeer(f"topics/{SPACE}")
     feed = join(namespace_feeds, other)
@@ -323,29 +315,26 @@ async def test_a_slow_reader_is_closed_with_a_code_and_others_are_not_held_up(
     await other.until()
     names: list[str] = []
     for number in range(20):
-        names.append(await ask(create, SPACE, f"t{number}"))
+        names.append(await run_sync(create, SPACE, f"t{number}"))
         await other.until(*names)
     peer.flowing.set()
     await asyncio.wait_for(peer.closed.wait(), LIMIT_SECONDS)
     assert (peer.sent[-1]["code"], peer.sent[-1]["reason"]) == (4408, "reader_too_slow")
     await peer.session.send(type="websocket.disconnect", code=4408)
     await peer.session.ended()
-    namespace_feeds.part(other, feed)
+    namespace_feeds.leave(other, feed)
     assert len(namespace_feeds) == 0
 
 
 @pytest.mark.slow
-async def test_many_watches_that_were_opened_and_closed_leave_no_trace(
-    hints_only: None, reads: list[str]
-) -> None:
-    """Ten thousand, some of them before they were told anything; what follows is told with one read."""
-    name = await ask(create, SPACE, "there")
+async def test_closed_watches_leak_nothing(no_polling: None, reads: list[str]) -> None:
+    name = await run_sync(create, SPACE, "there")
     stays = Listener()
     feed = join(namespace_feeds, stays)
     await stays.until(name)
     tasks = len(asyncio.all_tasks())
     for begun in range(0, MANY, 100):
-        sessions = [knock() for _ in range(100)]
+        sessions = [open_session() for _ in range(100)]
         for session in sessions:
             await greet(session)
         for session in sessions[begun % 3 :: 3]:
@@ -357,9 +346,9 @@ async def test_many_watches_that_were_opened_and_closed_leave_no_trace(
     assert (len(namespace_feeds), len(feed)) == (1, 1)
     assert len(asyncio.all_tasks()) <= tasks
     reads.clear()
-    second = await ask(create, SPACE, "second")
+    second = await run_sync(create, SPACE, "second")
     await stays.until(name, second)
     assert reads == ["changes_since"]
-    namespace_feeds.part(stays, feed)
+    namespace_feeds.leave(stays, feed)
     assert len(namespace_feeds) == 0
-    await nobody_waits()
+    await assert_no_waiters()

@@ -1,4 +1,4 @@
-"""What comes faster than it is handled waits its turn: nothing is dropped, and nobody turned out."""
+"""A burst of frames causes backpressure, not dropped frames or a disconnect."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from launch.sandbox import LiveNode
 from scalable.api.ws.controller import MAX_WAITING_FRAMES
 from scalable.api.ws.stream.acks import MAX_WAITING_ACKS
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     Ack,
     Assignment,
     CheckpointBody,
@@ -25,12 +25,11 @@ from tests.support.ws.stream_members import CONTROL, member, reader
 
 MORE = 50
 MORE_ACKS = 1_000
-"""More than come while the first of them are gathered."""
+"""More than can arrive within one batching delay."""
 
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:
-    """The topic `orders` with one segment."""
     return make_topic("orders", segments=1)
 
 
@@ -39,28 +38,28 @@ async def send_all(peer: Peer, frames: list[Frame]) -> None:
         await peer.send(frame)
 
 
-async def test_every_commit_of_a_burst_is_answered_in_its_order(
-    live_node: LiveNode, topic: TopicRecord
-) -> None:
-    asked = range(1, MAX_WAITING_FRAMES + MORE)
+async def test_commit_burst_is_confirmed_in_order(live_node: LiveNode, topic: TopicRecord) -> None:
+    request_ids = range(1, MAX_WAITING_FRAMES + MORE)
     checkpoint = CheckpointBody(incarnation=topic.incarnation, positions={"0": 0})
     async with socket(live_node, CONTROL, consumer="a") as peer:
         await peer.expect(Welcome)
         await peer.send(Register(kind="CHECKPOINT"))
         await peer.expect(Assignment)
-        burst: list[Frame] = [Commit(request_id=each, checkpoint=checkpoint, preview=True) for each in asked]
+        burst: list[Frame] = [
+            Commit(request_id=each, checkpoint=checkpoint, preview=True) for each in request_ids
+        ]
         async with asyncio.TaskGroup() as group:
             group.create_task(send_all(peer, burst))
-            answered = [(await peer.expect(Committed)).request_id for _ in asked]
-    assert answered == list(asked)
+            confirmed = [(await peer.expect(Committed)).request_id for _ in request_ids]
+    assert confirmed == list(request_ids)
 
 
-async def test_every_acknowledgement_of_a_burst_is_answered(live_node: LiveNode, topic: TopicRecord) -> None:
-    """Segments that are not there stand for those of a wide topic: each is refused for itself."""
+async def test_every_ack_in_burst_gets_response(live_node: LiveNode, topic: TopicRecord) -> None:
+    """Unknown segments stand in for a wide topic. Each is rejected separately."""
     segment_ids = range(1, MAX_WAITING_ACKS + MORE_ACKS)
     async with member(live_node, "a"), reader(live_node, "a") as peer:
         burst: list[Frame] = [Ack(segment_id=each, generation=1, position=1) for each in segment_ids]
         async with asyncio.TaskGroup() as group:
             group.create_task(send_all(peer, burst))
-            refused = [(await peer.expect(ErrorFrame)).segment_id for _ in segment_ids]
-    assert sorted(each for each in refused if each is not None) == list(segment_ids)
+            rejected = [(await peer.expect(ErrorFrame)).segment_id for _ in segment_ids]
+    assert sorted(each for each in rejected if each is not None) == list(segment_ids)

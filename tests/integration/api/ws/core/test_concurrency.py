@@ -1,26 +1,26 @@
-"""The calls of one socket: a few at a time, all of them, whatever becomes of one."""
+"""The limit on a socket's concurrent service calls."""
 
 import asyncio
 from functools import partial
 
 import pytest
 
-from scalable.api.ws.core.concurrency import CALLS_AT_ONCE, some_at_once
+from scalable.api.ws.core.concurrency import MAX_CONCURRENT_CALLS, run_limited
 
 CALLS = 5_000
 
 
 class Counted:
-    """Calls that count how many of them run."""
+    """Records the peak number of concurrent calls."""
 
     def __init__(self) -> None:
-        self.running = self.most = 0
+        self.running = self.peak = 0
         self.done: list[int] = []
 
     async def call(self, number: int) -> None:
-        """Run for a moment; every third one fails."""
+        """Yield once. Every third call fails."""
         self.running += 1
-        self.most = max(self.most, self.running)
+        self.peak = max(self.peak, self.running)
         await asyncio.sleep(0)
         self.running -= 1
         self.done.append(number)
@@ -28,17 +28,17 @@ class Counted:
             raise ValueError(number)
 
 
-async def test_thousands_of_calls_are_made_a_few_at_a_time() -> None:
+async def test_all_calls_run_with_limited_concurrency() -> None:
     counted = Counted()
-    failures = await some_at_once(partial(counted.call, number) for number in range(CALLS))
+    failures = await run_limited(partial(counted.call, number) for number in range(CALLS))
     assert [failure.args for failure in failures] == [(number,) for number in range(0, CALLS, 3)]
     assert sorted(counted.done) == list(range(CALLS))
-    assert counted.most == CALLS_AT_ONCE
+    assert counted.peak == MAX_CONCURRENT_CALLS
 
 
-async def test_the_end_of_who_waits_ends_the_calls() -> None:
+async def test_cancellation_stops_remaining_calls() -> None:
     counted = Counted()
-    making = asyncio.create_task(some_at_once(partial(counted.call, number) for number in range(CALLS)))
+    making = asyncio.create_task(run_limited(partial(counted.call, number) for number in range(CALLS)))
     await asyncio.sleep(0)
     making.cancel()
     with pytest.raises(asyncio.CancelledError):

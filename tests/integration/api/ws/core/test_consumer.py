@@ -1,4 +1,4 @@
-"""The base of all sockets and its way out, with a server in the place of uvicorn that can stand still."""
+"""The base consumer and its send queue, tested with a fake ASGI server."""
 
 import asyncio
 import time
@@ -12,13 +12,13 @@ from pytest_django import Settings
 from launch.sandbox import token
 from scalable.api.ws.core import send_queue
 from scalable.api.ws.core.consumer import Socket
-from scalable.api.ws.core.send_queue import Ending, Perishable, SendQueue
+from scalable.api.ws.core.send_queue import CloseRequest, ExpiringFrame, SendQueue
 from scalable.domain.errors import ReaderTooSlow
-from scalable.wire.frames.control import PROTOCOL_VERSION, Frame, Hello, TopicDeletedFrame, encode
+from scalable.wire.frames import PROTOCOL_VERSION, Frame, Hello, TopicDeletedFrame, encode
 
 
 class Server:
-    """The server's side of one ASGI connection; `stalled` stops what is sent."""
+    """The server side of an ASGI connection. Sends block while `flowing` is clear."""
 
     def __init__(self) -> None:
         self.incoming: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
@@ -26,16 +26,19 @@ class Server:
         self.flowing = asyncio.Event()
         self.flowing.set()
         self.progress = asyncio.Event()
+        self.errors: list[Exception] = []
 
     async def send(self, message: dict[str, Any]) -> None:
         await self.flowing.wait()
+        if self.errors:
+            raise self.errors.pop()
         self.sent.append(message)
         self.progress.set()
         if message["type"] == "websocket.close":
             self.incoming.put_nowait({"type": "websocket.disconnect", "code": message["code"]})
 
     async def wait_for(self, kind: str) -> dict[str, Any]:
-        """The first message of this kind that was sent."""
+        """Wait for the first sent message of this type."""
         async with asyncio.timeout(10):
             while not (found := [message for message in self.sent if message["type"] == kind]):
                 self.progress.clear()
@@ -44,12 +47,10 @@ class Server:
 
 
 class Echo(Socket):
-    """Floods its peer when told to."""
-
     instances: list["Echo"]
     is_closed = False
 
-    def make_outbox(self) -> SendQueue:
+    def make_send_queue(self) -> SendQueue:
         self.instances.append(self)
         return SendQueue(max_frames=8)
 
@@ -62,7 +63,7 @@ class Echo(Socket):
 
 @asynccontextmanager
 async def connection() -> AsyncIterator[tuple[Server, Echo, "asyncio.Task[None]"]]:
-    """An open connection to the socket, past its hello."""
+    """Open a connection and send the hello."""
     server = Server()
     Echo.instances = []
     scope = {
@@ -85,17 +86,19 @@ async def connection() -> AsyncIterator[tuple[Server, Echo, "asyncio.Task[None]"
         await task
 
 
-async def test_a_reader_too_far_behind_is_closed_with_the_code() -> None:
+async def test_queue_overflow_closes_with_4408() -> None:
     async with connection() as (server, socket, _):
         server.flowing.clear()
+        socket.push("stuck")
+        await asyncio.sleep(0)
         for _ in range(100):
             socket.push("frame")
-        assert len(socket.outbox) == 0
+        assert len(socket.send_queue) == 0
         server.flowing.set()
         assert (await server.wait_for("websocket.close"))["code"] == 4408
 
 
-async def test_a_frame_that_does_not_leave_in_time_closes(settings: Settings) -> None:
+async def test_send_timeout_closes_socket(settings: Settings) -> None:
     settings.SCALABLE_SOCKET_SEND_SECONDS = 0.2
     async with connection() as (server, socket, task):
         server.flowing.clear()
@@ -106,30 +109,29 @@ async def test_a_frame_that_does_not_leave_in_time_closes(settings: Settings) ->
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_a_frame_that_is_late_when_its_turn_comes_is_not_sent_and_its_maker_is_told(
+async def test_frame_is_discarded_only_after_its_deadline(
     is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It waits in the lane, behind a frame that the server does not take."""
-    now, told = time.monotonic(), asyncio.Event()
+    now, expired = time.monotonic(), asyncio.Event()
     monkeypatch.setattr(send_queue, "monotonic", lambda: now)
     async with connection() as (server, socket, _):
         server.flowing.clear()
         socket.push("stuck")
-        await socket.push_when_room(Perishable(b"perishable", now + 1, told.set))
+        await socket.push_when_ready(ExpiringFrame(b"perishable", now + 1, expired.set))
         socket.push("last")
         for _ in range(10):
             await asyncio.sleep(0)
-        assert len(socket.outbox) == 1
+        assert len(socket.send_queue) == 2
         now += 1 if is_late else 0
         server.flowing.set()
         socket.end()
         await server.wait_for("websocket.close")
     sent = [message.get("text", message.get("bytes")) for message in server.sent[1:-1]]
     assert sent == ["stuck", *([] if is_late else [b"perishable"]), "last"]
-    assert told.is_set() == is_late
+    assert expired.is_set() == is_late
 
 
-async def test_the_end_of_the_connection_is_seen_while_a_frame_is_stuck() -> None:
+async def test_disconnect_is_detected_during_blocked_send() -> None:
     async with connection() as (server, socket, task):
         server.flowing.clear()
         socket.push("frame")
@@ -140,7 +142,7 @@ async def test_the_end_of_the_connection_is_seen_while_a_frame_is_stuck() -> Non
         assert socket.is_closed
 
 
-async def test_what_waits_is_sent_before_the_close() -> None:
+async def test_queued_frames_are_sent_before_close() -> None:
     async with connection() as (server, socket, _):
         socket.push(TopicDeletedFrame(topic="t", incarnation=1))
         socket.end(4410, "topic_deleted")
@@ -151,7 +153,7 @@ async def test_what_waits_is_sent_before_the_close() -> None:
         ]
 
 
-async def test_work_that_fails_ends_the_socket_and_is_not_told_to_the_peer() -> None:
+async def test_task_failure_closes_without_leaking_details() -> None:
     async with connection() as (server, socket, _):
         socket.spawn(fail())
         assert (await server.wait_for("websocket.close"))["code"] == 4500
@@ -161,61 +163,89 @@ async def test_work_that_fails_ends_the_socket_and_is_not_told_to_the_peer() -> 
 
 
 async def fail() -> None:
-    """Fail with something that is nobody's business."""
     raise RuntimeError("secret")
 
 
-async def test_bulky_frames_wait_in_turn_and_answers_do_not() -> None:
-    outbox = SendQueue(max_frames=2, headroom=2)
-    await outbox.put_when_room("1")
-    await outbox.put_when_room("2")
-    waiting = [asyncio.create_task(outbox.put_when_room(name)) for name in ("3", "4", "5")]
+async def test_deliveries_wait_for_capacity_but_control_frames_do_not() -> None:
+    queue = SendQueue(max_frames=2, headroom=2)
+    await queue.put_when_ready("1")
+    await queue.put_when_ready("2")
+    waiting = [asyncio.create_task(queue.put_when_ready(name)) for name in ("3", "4", "5")]
     await asyncio.sleep(0)
-    outbox.put("answer")
-    assert [await outbox.take() for _ in range(3)] == ["1", "2", "answer"]
+    queue.put("control")
+    assert [await queue.take() for _ in range(3)] == ["1", "2", "control"]
     waiting[1].cancel()
     await asyncio.sleep(0)
-    assert [await outbox.take() for _ in range(2)] == ["3", "5"]
+    assert [await queue.take() for _ in range(2)] == ["3", "5"]
     await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_a_waiter_that_is_woken_and_cancelled_passes_its_turn_on() -> None:
-    outbox = SendQueue(max_frames=1)
-    await outbox.put_when_room("1")
-    first, second = (asyncio.create_task(outbox.put_when_room(name)) for name in ("2", "3"))
+async def test_cancelled_waiter_wakes_next() -> None:
+    queue = SendQueue(max_frames=1)
+    await queue.put_when_ready("1")
+    first, second = (asyncio.create_task(queue.put_when_ready(name)) for name in ("2", "3"))
     await asyncio.sleep(0)
-    assert await outbox.take() == "1"
+    assert await queue.take() == "1"
     first.cancel()
     async with asyncio.timeout(5):
-        assert await outbox.take() == "3"
+        assert await queue.take() == "3"
     await asyncio.gather(first, second, return_exceptions=True)
 
 
-async def test_bytes_bound_an_outbox_too() -> None:
-    outbox = SendQueue(max_frames=100, max_bytes=10)
-    await outbox.put_when_room(bytes(11))
-    waiting = asyncio.create_task(outbox.put_when_room(b"next"))
+async def test_queue_is_bounded_in_bytes() -> None:
+    queue = SendQueue(max_frames=100, max_bytes=10)
+    await queue.put_when_ready(bytes(11))
+    waiting = asyncio.create_task(queue.put_when_ready(b"next"))
     await asyncio.sleep(0)
     assert not waiting.done()
-    assert await outbox.take() == bytes(11)
-    assert await outbox.take() == b"next"
+    assert await queue.take() == bytes(11)
+    assert await queue.take() == b"next"
     await waiting
 
 
-async def test_an_ending_frees_those_who_wait() -> None:
-    outbox = SendQueue(max_frames=1)
-    await outbox.put_when_room("1")
-    waiting = asyncio.create_task(outbox.put_when_room("2"))
+async def test_close_releases_waiters() -> None:
+    queue = SendQueue(max_frames=1)
+    await queue.put_when_ready("1")
+    waiting = asyncio.create_task(queue.put_when_ready("2"))
     await asyncio.sleep(0)
-    outbox.end(Ending(1000, ""))
+    queue.end(CloseRequest(1000, ""))
     await waiting
-    assert [await outbox.take(), await outbox.take()] == ["1", Ending(1000, "")]
+    assert [await queue.take(), await queue.take()] == ["1", CloseRequest(1000, "")]
 
 
-def test_a_full_outbox_names_its_limit() -> None:
-    outbox = SendQueue(max_frames=1, headroom=1)
-    outbox.put("1")
-    outbox.put("2")
-    with pytest.raises(ReaderTooSlow) as refused:
-        outbox.put("3")
-    assert refused.value.limit == 2
+def test_overflow_error_reports_limit() -> None:
+    queue = SendQueue(max_frames=1, headroom=1)
+    queue.put("1")
+    queue.put("2")
+    with pytest.raises(ReaderTooSlow) as rejected:
+        queue.put("3")
+    assert rejected.value.limit == 2
+
+
+async def test_burst_beyond_queue_limit_reaches_fast_reader_in_order() -> None:
+    frames = [str(number) for number in range(100)]
+    async with connection() as (server, socket, _):
+        for frame in frames:
+            socket.push(frame)
+        socket.end()
+        assert (await server.wait_for("websocket.close"))["code"] == 1000
+    assert [message["text"] for message in server.sent[1:-1]] == frames
+
+
+@pytest.mark.parametrize("error", [ConnectionResetError(), RuntimeError()])
+async def test_send_to_disconnected_client_is_not_an_internal_error(error: Exception) -> None:
+    async with connection() as (server, socket, _):
+        server.errors.append(error)
+        socket.push("lost")
+        await asyncio.sleep(0)
+        socket.end()
+        assert (await server.wait_for("websocket.close"))["code"] == 1000
+
+
+async def test_idle_socket_outlives_send_timeout(settings: Settings) -> None:
+    settings.SCALABLE_SOCKET_SEND_SECONDS = 0.05
+    async with connection() as (server, socket, _):
+        socket.push("frame")
+        await asyncio.sleep(0.2)
+        socket.end()
+        assert (await server.wait_for("websocket.close"))["code"] == 1000

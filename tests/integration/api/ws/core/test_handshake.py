@@ -1,4 +1,4 @@
-"""What the answer to a refused handshake says, as REST says it."""
+"""A rejected handshake gets the same response as a rejected REST request."""
 
 from typing import Any
 
@@ -8,16 +8,18 @@ from scalable.api.core.errors import AUTHENTICATE_HEADER
 from scalable.api.ws.core.handshake import deny
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests, Unauthenticated, Unavailable
 
-REFUSALS = [
+REJECTIONS = [
     (TooManyRequests(limit=5, retry_after_seconds=7.2), 429, {b"retry-after": b"7"}),
     (Unauthenticated(problem="no token"), 401, {b"www-authenticate": AUTHENTICATE_HEADER.encode()}),
     (Unavailable(reference="r"), 503, {b"retry-after": b"1"}),
-    (Forbidden(role="r", right="produce"), 403, {}),
+    (Forbidden(role="r", permission="produce"), 403, {}),
 ]
 
 
-@pytest.mark.parametrize(("error", "status", "headers"), REFUSALS, ids=lambda each: getattr(each, "code", ""))
-async def test_a_refusal_says_what_to_do_next(
+@pytest.mark.parametrize(
+    ("error", "status", "headers"), REJECTIONS, ids=lambda each: getattr(each, "code", "")
+)
+async def test_rejection_has_status_headers_and_code(
     error: ScalableError, status: int, headers: dict[bytes, bytes]
 ) -> None:
     sent: list[Any] = []

@@ -1,4 +1,4 @@
-"""What every socket refuses, and with which code it closes; the others go on."""
+"""Validation, authentication and close codes common to all WebSocket endpoints."""
 
 import json
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.wire.frames.control import (
+from scalable.wire.frames import (
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     Ack,
@@ -36,13 +36,13 @@ from scalable.wire.frames.control import (
 )
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, make_topic
-from tests.support.ws.peers import ROOT, Peer, ask, batch, raw_socket, socket
+from tests.support.ws.peers import ROOT, Peer, batch, raw_socket, run_sync, socket
 
 PRODUCE = "produce/public/default/orders"
 CONSUME = "consume/public/default/orders/s"
 CONTROL = "controller/public/default/orders/s"
 QUEUE = "queue/public/default/orders/q"
-DOORS = [PRODUCE, CONSUME, CONTROL, QUEUE]
+ENDPOINTS = [PRODUCE, CONSUME, CONTROL, QUEUE]
 QUEUE_ACK = '{"type": "queue_ack", "segment_id": 0, "incarnation": 0, "ranges": %s}'
 REGISTER_AT = '{"type": "register", "checkpoint": {"incarnation": 0, "positions": {%s}}}'
 HELLO = encode(Hello(protocol=PROTOCOL_VERSION, consumer="c"))
@@ -51,7 +51,7 @@ MIB = 1024 * 1024
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:
-    """The topic `orders` with one segment, its subscription `s`, and `q`, which is a queue."""
+    """Create `orders` with the stream subscription `s` and the queue subscription `q`."""
     made = make_topic("orders", segments=1)
     assert Group(made).subscription_id
     subscriptions.create_subscription(name=made.name, subscription="q", kind=SubscriptionType.QUEUE)
@@ -60,7 +60,7 @@ def topic(live_node: LiveNode) -> TopicRecord:
 
 @asynccontextmanager
 async def bystander(node: LiveNode) -> AsyncIterator[None]:
-    """A producer for whom nothing changes, whatever happens on other sockets."""
+    """Assert that an unrelated producer works before and after the block."""
     async with socket(node, PRODUCE, producer="bystander") as peer:
         await peer.expect(Welcome)
         await peer.send(Publish(1, 0, False, batch(["k"])))
@@ -70,13 +70,13 @@ async def bystander(node: LiveNode) -> AsyncIterator[None]:
         await peer.expect(Receipt)
 
 
-async def refusal(peer: Peer) -> tuple[str, int]:
-    """The code of the error frame that comes next, and of the close behind it."""
+async def read_failure(peer: Peer) -> tuple[str, int]:
+    """Return the next error code and the close code that follows it."""
     return (await peer.wait_for(ErrorFrame)).code, await peer.close_code()
 
 
-@pytest.mark.parametrize("path", DOORS)
-async def test_what_is_no_hello(live_node: LiveNode, topic: TopicRecord, path: str) -> None:
+@pytest.mark.parametrize("path", ENDPOINTS)
+async def test_invalid_first_frame_closes(live_node: LiveNode, topic: TopicRecord, path: str) -> None:
     cases: list[tuple[str | bytes, str, int]] = [
         ("noise", "frame_invalid", 4400),
         ("[]", "frame_invalid", 4400),
@@ -92,13 +92,13 @@ async def test_what_is_no_hello(live_node: LiveNode, topic: TopicRecord, path: s
         for sent, code, close_code in cases:
             async with raw_socket(live_node, path) as peer:
                 await peer.send_raw(sent)
-                assert await refusal(peer) == (code, close_code), sent[:60]
+                assert await read_failure(peer) == (code, close_code), sent[:60]
 
 
-async def test_what_follows_a_hello(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_invalid_frame_after_hello_closes(live_node: LiveNode, topic: TopicRecord) -> None:
     cases: list[tuple[str, str | bytes, str, int]] = [
         (path, sent, code, close_code)
-        for path in DOORS
+        for path in ENDPOINTS
         for sent, code, close_code in [
             (HELLO, "frame_invalid", 4400),
             ("{", "frame_invalid", 4400),
@@ -137,49 +137,51 @@ async def test_what_follows_a_hello(live_node: LiveNode, topic: TopicRecord) -> 
             async with socket(live_node, path, consumer="c") as peer:
                 await peer.expect(Welcome)
                 await peer.send_raw(sent)
-                assert await refusal(peer) == (code, close_code), (path, sent[:60])
+                assert await read_failure(peer) == (code, close_code), (path, sent[:60])
 
 
-@pytest.mark.parametrize("path", [*DOORS, "lookup/public/default/orders", "topics/public/default"])
-async def test_every_welcome_tells_protocol_node_and_limits(
+@pytest.mark.parametrize("path", [*ENDPOINTS, "lookup/public/default/orders", "topics/public/default"])
+async def test_welcome_reports_protocol_node_and_limits(
     processes: ProcessFactory, topic: TopicRecord, path: str
 ) -> None:
     node = processes.node(SCALABLE_MAX_MESSAGE_BYTES=str(MIB), SCALABLE_MAX_FRAME_BYTES=str(2 * MIB))
     async with socket(node, path, consumer="c") as peer:
-        told = await peer.expect(Welcome)
-        assert (told.protocol, told.max_frame_bytes, told.max_message_bytes) == (
+        welcome = await peer.expect(Welcome)
+        assert (welcome.protocol, welcome.max_frame_bytes, welcome.max_message_bytes) == (
             PROTOCOL_VERSION,
             2 * MIB,
             MIB,
         )
-        assert told.node == node.url
+        assert welcome.node == node.url
 
 
-async def test_a_client_that_says_nothing_is_closed(processes: ProcessFactory) -> None:
+async def test_missing_hello_times_out(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_HELLO_SECONDS="0.3")
     async with raw_socket(node, PRODUCE) as peer:
-        assert await refusal(peer) == ("hello_missing", 4425)
+        assert await read_failure(peer) == ("hello_missing", 4425)
 
 
-async def test_frames_for_what_is_not_attached_are_harmless(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_frames_for_unattached_segment_keep_socket_open(
+    live_node: LiveNode, topic: TopicRecord
+) -> None:
     async with socket(live_node, CONSUME, consumer="c") as peer:
         await peer.expect(Welcome)
         await peer.send(Flow(segment_id=5, permits=1))
         await peer.send(Attach(segment_id=5, generation=1, permits=1))
-        refused = await peer.expect(ErrorFrame)
-        assert (refused.code, refused.segment_id) == ("segment_not_owned", 5)
+        rejected = await peer.expect(ErrorFrame)
+        assert (rejected.code, rejected.segment_id) == ("segment_not_owned", 5)
         assert await peer.expect(Detached) == Detached(segment_id=5, generation=1)
 
 
-async def test_the_end_of_a_session(live_node: LiveNode, topic: TopicRecord) -> None:
-    for path in DOORS:
+async def test_close_frame_closes_normally(live_node: LiveNode, topic: TopicRecord) -> None:
+    for path in ENDPOINTS:
         async with socket(live_node, path, consumer="c") as peer:
             await peer.expect(Welcome)
             await peer.send(Close())
             assert await peer.close_code() == 1000
 
 
-async def test_what_a_hello_asks_for_must_be_there(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_hello_for_missing_or_invalid_resource_closes(live_node: LiveNode, topic: TopicRecord) -> None:
     cases = [
         ("produce/public/default/none", "topic_not_found", 4404),
         ("consume/public/default/none/s", "topic_not_found", 4404),
@@ -192,20 +194,20 @@ async def test_what_a_hello_asks_for_must_be_there(live_node: LiveNode, topic: T
     ]
     for path, code, close_code in cases:
         async with socket(live_node, path, consumer="c") as peer:
-            assert await refusal(peer) == (code, close_code), path
+            assert await read_failure(peer) == (code, close_code), path
     for path in (CONSUME, CONTROL, QUEUE):
         async with socket(live_node, path, consumer="") as peer:
-            assert await refusal(peer) == ("invalid_name", 4400), path
+            assert await read_failure(peer) == ("invalid_name", 4400), path
 
 
-async def test_a_deleted_topic_ends_its_sockets(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_topic_deletion_closes_sockets(live_node: LiveNode, topic: TopicRecord) -> None:
     async with (
         socket(live_node, PRODUCE, producer="p") as producer,
         socket(live_node, CONSUME, consumer="c") as consumer,
     ):
         await producer.expect(Welcome)
         await consumer.expect(Welcome)
-        await ask(topics.delete_topic, name=topic.name, actor=ACTOR)
+        await run_sync(topics.delete_topic, name=topic.name, actor=ACTOR)
         for peer in (producer, consumer):
             assert await peer.expect(TopicDeletedFrame) == TopicDeletedFrame(
                 topic=str(topic.name), incarnation=topic.incarnation
@@ -213,26 +215,26 @@ async def test_a_deleted_topic_ends_its_sockets(live_node: LiveNode, topic: Topi
             assert await peer.close_code() == 4410
 
 
-# Who may enter.
+# Authentication.
 
 
-async def test_the_handshake_wants_a_token(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_handshake_requires_authorized_token(live_node: LiveNode, topic: TopicRecord) -> None:
     cases = [
         ({}, [], 401, "unauthenticated"),
         ({"Authorization": "Bearer nonsense"}, [], 401, "unauthenticated"),
         ({"Authorization": "Basic abc"}, [], 401, "unauthenticated"),
         ({}, ["bearer.nonsense"], 401, "unauthenticated"),
-        ({"Authorization": f"Bearer {token('nobody')}"}, [], 403, "forbidden"),
-        ({}, [f"bearer.{token('nobody')}"], 403, "forbidden"),
+        ({"Authorization": f"Bearer {token('guest')}"}, [], 403, "forbidden"),
+        ({}, [f"bearer.{token('guest')}"], 403, "forbidden"),
         ({}, [f"bearer.{token('system')}"], 403, "forbidden"),
     ]
-    for path in DOORS:
+    for path in ENDPOINTS:
         for headers, subprotocols, status, code in cases:
-            refused = await denied(live_node, path, headers, subprotocols)
-            assert (refused.response.status_code, refused.body["code"]) == (status, code)
+            rejected = await denied(live_node, path, headers, subprotocols)
+            assert (rejected.response.status_code, rejected.body["code"]) == (status, code)
 
 
-async def test_a_token_in_the_sub_protocol_opens(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_token_is_accepted_as_subprotocol(live_node: LiveNode, topic: TopicRecord) -> None:
     offered = [SUBPROTOCOL, f"bearer.{live_node.admin_token}"]
     url = f"{live_node.socket_url}{ROOT}/{PRODUCE}"
     async with connect(url, subprotocols=[Subprotocol(name) for name in offered], proxy=None) as connection:
@@ -241,8 +243,8 @@ async def test_a_token_in_the_sub_protocol_opens(live_node: LiveNode, topic: Top
         assert json.loads(await connection.recv())["type"] == "welcome"
 
 
-async def test_a_session_opens_sockets_to_its_own_pages_only(live_node: LiveNode, topic: TopicRecord) -> None:
-    cookie = f"scalable_session_{urlsplit(live_node.url).port}={await ask(log_in, 'operator')}"
+async def test_session_cookie_requires_same_origin(live_node: LiveNode, topic: TopicRecord) -> None:
+    cookie = f"scalable_session_{urlsplit(live_node.url).port}={await run_sync(log_in, 'operator')}"
     own = {"Cookie": cookie, "Origin": live_node.url}
     async with connect(
         f"{live_node.socket_url}{ROOT}/{PRODUCE}", additional_headers=own, proxy=None
@@ -250,12 +252,12 @@ async def test_a_session_opens_sockets_to_its_own_pages_only(live_node: LiveNode
         await connection.send(HELLO)
         assert json.loads(await connection.recv())["type"] == "welcome"
     for foreign in ({"Origin": "http://elsewhere.example"}, {}):
-        refused = await denied(live_node, PRODUCE, {"Cookie": cookie, **foreign}, [])
-        assert (refused.response.status_code, refused.body["code"]) == (403, "forbidden")
+        rejected = await denied(live_node, PRODUCE, {"Cookie": cookie, **foreign}, [])
+        assert (rejected.response.status_code, rejected.body["code"]) == (403, "forbidden")
 
 
 def log_in(username: str) -> str:
-    """Make a superuser with a session, and give its key."""
+    """Create a superuser and return the key of a session for it."""
     from django.contrib.auth import BACKEND_SESSION_KEY, HASH_SESSION_KEY, SESSION_KEY
     from django.contrib.auth.models import User
     from django.contrib.sessions.backends.db import SessionStore
@@ -270,7 +272,7 @@ def log_in(username: str) -> str:
 
 
 class Denied:
-    """The HTTP answer to a handshake."""
+    """The HTTP response to a rejected handshake."""
 
     def __init__(self, error: InvalidStatus) -> None:
         self.response = error.response

@@ -1,4 +1,4 @@
-"""Acknowledgements of a QUEUE subscription that cannot be written yet."""
+"""Blocked and stale acknowledgements on a QUEUE subscription."""
 
 import asyncio
 import threading
@@ -14,19 +14,19 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
-from scalable.wire.frames.control import MAX_RANGES, ErrorFrame, QueueAck
+from scalable.wire.frames import MAX_RANGES, ErrorFrame, QueueAck
 from tests.support.topology import ACTOR
-from tests.support.ws.peers import any_keys, ask, batch
+from tests.support.ws.peers import any_keys, batch, run_sync
 from tests.support.ws.queue_members import make_queue, publish, queue_peer
 
 NEVER_MS = 3_600_000
 
 
-async def test_more_acknowledgements_than_may_wait_are_written_one_after_the_other(
+async def test_ack_backlog_beyond_limit_is_not_lost(
     live_node: LiveNode,
 ) -> None:
-    """Nothing is written while the cursor is locked, and the next frame waits; then all of it is."""
-    topic = await ask(make_queue)
+    """Locking the cursor makes acknowledgements pile up."""
+    topic = await run_sync(make_queue)
     every_second = [(offset, offset + 1) for offset in range(0, 2 * MAX_RANGES, 2)]
     async with queue_peer(live_node, "a") as a:
         await a.attach(permits=2 * MAX_RANGES, ack_timeout_ms=NEVER_MS)
@@ -34,7 +34,7 @@ async def test_more_acknowledgements_than_may_wait_are_written_one_after_the_oth
         taken = await a.take(2 * MAX_RANGES)
         frame = QueueAck(segment_id=0, incarnation=taken[0].incarnation, ranges=every_second)
         locked, done = threading.Event(), threading.Event()
-        holding = asyncio.create_task(ask(lock_cursors, locked, done))
+        holding = asyncio.create_task(run_sync(lock_cursors, locked, done))
         assert await asyncio.to_thread(locked.wait, 30)
         for _ in range(MAX_WAITING_RANGES // MAX_RANGES + 10):
             await a.peer.send(frame)
@@ -43,34 +43,31 @@ async def test_more_acknowledgements_than_may_wait_are_written_one_after_the_oth
         for start in range(1, 2 * MAX_RANGES, MAX_RANGES):
             await a.acknowledge(*taken[start : start + MAX_RANGES : 2])
     key = SegmentKey(topic.incarnation, 0)
-    state = await ask(get_storage().cursor, key, subscription="q")
+    state = await run_sync(get_storage().cursor, key, subscription="q")
     assert state is not None
     assert state.position == 2 * MAX_RANGES
 
 
 @pytest.mark.parametrize("what", ["topic", "subscription"])
-async def test_what_a_former_life_of_a_name_delivered_is_refused_and_stays_unread(
-    live_node: LiveNode, what: str
-) -> None:
-    topic = await ask(make_queue)
+async def test_ack_from_before_recreation_is_rejected(live_node: LiveNode, what: str) -> None:
+    topic = await run_sync(make_queue)
     async with queue_peer(live_node, "a") as a:
         await publish(topic, batch(any_keys(3)))
         await a.attach(ack_timeout_ms=NEVER_MS)
-        former = await a.take(3)
-    topic = await ask(made_anew, topic, what)
+        previous = await a.take(3)
+    topic = await run_sync(recreate, topic, what)
     async with queue_peer(live_node, "a") as a:
         if what == "topic":
             await publish(topic, batch(any_keys(3)))
-        life = former[0].incarnation
-        await a.peer.send(QueueAck(segment_id=0, incarnation=life, ranges=[(0, 3)]))
-        refused = await a.wait_for(ErrorFrame)
-        assert (refused.code, refused.segment_id) == ("cursor_reset", 0)
+        incarnation = previous[0].incarnation
+        await a.peer.send(QueueAck(segment_id=0, incarnation=incarnation, ranges=[(0, 3)]))
+        rejected = await a.wait_for(ErrorFrame)
+        assert (rejected.code, rejected.segment_id) == ("cursor_reset", 0)
         await a.attach(ack_timeout_ms=NEVER_MS)
         assert len(await a.take(3)) == 3
 
 
-def made_anew(topic: TopicRecord, what: str) -> TopicRecord:
-    """Delete the topic or its subscription, and make it again."""
+def recreate(topic: TopicRecord, what: str) -> TopicRecord:
     if what == "topic":
         topics.delete_topic(name=topic.name, actor=ACTOR, force=True)
         return make_queue()
@@ -80,7 +77,7 @@ def made_anew(topic: TopicRecord, what: str) -> TopicRecord:
 
 
 def lock_cursors(locked: threading.Event, done: threading.Event) -> None:
-    """Let nothing be acknowledged until the test says so."""
+    """Block acknowledgements until `done` is set."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SELECT 1 FROM segment_cursor FOR UPDATE")
         locked.set()

@@ -1,40 +1,39 @@
-"""The bound on claims that the readers of one socket hold: who waits is woken in order, one for each page."""
+"""PageLimiter wakes one waiter per free page, in order."""
 
 import asyncio
 
-from scalable.api.ws.queue.dispatcher import Pages
+from scalable.api.ws.queue.dispatcher import PageLimiter
 
 READERS = 3_000
 
 
 class Readers:
-    """Readers that take a page, hold it for a moment, and count how often they looked for one."""
+    """Readers that each hold a page briefly and count their attempts to take one."""
 
     def __init__(self, limit: int) -> None:
-        self.pages = Pages(limit)
-        self.looks = 0
+        self.pages = PageLimiter(limit)
+        self.attempts = 0
         self.served: list[int] = []
 
     async def read(self, number: int) -> None:
-        """Hold a page once."""
-        self.looks += 1
+        self.attempts += 1
         while not self.pages.take():
             await self.pages.wait()
-            self.looks += 1
+            self.attempts += 1
         await asyncio.sleep(0)
         self.served.append(number)
         self.pages.put_back()
 
 
-async def test_a_page_that_is_put_back_wakes_one_reader_and_not_thousands() -> None:
+async def test_free_page_wakes_one_reader() -> None:
     readers = Readers(limit=4)
     await asyncio.gather(*map(readers.read, range(READERS)))
     assert readers.served == list(range(READERS))
-    assert readers.looks < 3 * READERS
+    assert readers.attempts < 3 * READERS
 
 
-async def test_a_page_that_the_first_in_line_leaves_goes_to_the_next() -> None:
-    pages = Pages(1)
+async def test_unused_page_goes_to_next_waiter() -> None:
+    pages = PageLimiter(1)
     assert pages.take()
     without_turn = asyncio.create_task(pages.wait())
     await asyncio.sleep(0)
@@ -47,7 +46,7 @@ async def test_a_page_that_the_first_in_line_leaves_goes_to_the_next() -> None:
     assert readers.served == [2]
 
 
-async def test_a_reader_that_ends_while_it_waits_takes_no_wake_with_it() -> None:
+async def test_cancelled_waiter_does_not_lose_wakeup() -> None:
     readers = Readers(limit=1)
     assert readers.pages.take()
     tasks = [asyncio.create_task(readers.read(number)) for number in range(3)]
@@ -60,13 +59,13 @@ async def test_a_reader_that_ends_while_it_waits_takes_no_wake_with_it() -> None
     assert readers.served == [2]
 
 
-async def test_who_was_overtaken_stays_the_first_in_line() -> None:
+async def test_overtaken_waiter_stays_first() -> None:
     readers = Readers(limit=1)
     assert readers.pages.take()
     tasks = [asyncio.create_task(readers.read(number)) for number in range(2)]
     await asyncio.sleep(0)
     readers.pages.put_back()
-    assert readers.pages.take()  # somebody is faster than who was just woken
+    assert readers.pages.take()  # Take the page before the woken reader runs.
     await asyncio.sleep(0)
     readers.pages.put_back()
     async with asyncio.timeout(5):

@@ -1,4 +1,4 @@
-"""A node that stands still between its claim and the socket: what is late by then does not leave."""
+"""A delivery that waits too long in the send queue is discarded and redelivered."""
 
 import asyncio
 import time
@@ -14,18 +14,18 @@ from scalable.api.ws.queue import dispatcher
 from scalable.node.runtime import node
 from scalable.services.messaging import queues
 from scalable.storage.base import ClaimResult
-from scalable.wire.frames.control import QueueAttach, Renew, decode_queue_delivery
+from scalable.wire.frames import QueueAttach, Renew, decode_queue_delivery
 from tests.support.ws.communicator import Message
-from tests.support.ws.peers import any_keys, ask, batch
+from tests.support.ws.peers import any_keys, batch, run_sync
 from tests.support.ws.queue_members import (
     QUEUE,
     QueuePeer,
-    Taken,
+    ReceivedMessage,
     make_queue,
     offsets,
     publish,
     queue_peer,
-    taken_of,
+    unpack_delivery,
 )
 from tests.support.ws.stalled_peer import StalledPeer
 
@@ -36,7 +36,7 @@ MESSAGES = 5
 
 @pytest.fixture
 async def member(transactional_db: None, redis_url: str) -> AsyncIterator[StalledPeer]:
-    """A consumer on a node of this process."""
+    """A consumer connected to an in-process node."""
     peer = StalledPeer(QUEUE)
     yield peer
     peer.flowing.set()
@@ -44,31 +44,31 @@ async def member(transactional_db: None, redis_url: str) -> AsyncIterator[Stalle
     await node.stop()
 
 
-def note_claims(monkeypatch: pytest.MonkeyPatch) -> "asyncio.Queue[ClaimResult]":
-    """What this process has claimed, also when that is nothing."""
+def record_claims(monkeypatch: pytest.MonkeyPatch) -> "asyncio.Queue[ClaimResult]":
+    """Record the result of every claim in this process, including empty ones."""
     claim, loop = queues.claim, asyncio.get_running_loop()
     claims: asyncio.Queue[ClaimResult] = asyncio.Queue()
 
-    def noted(**arguments: Any) -> ClaimResult:
+    def recording_claim(**arguments: Any) -> ClaimResult:
         result = claim(**arguments)
         loop.call_soon_threadsafe(claims.put_nowait, result)
         return result
 
-    monkeypatch.setattr(queues, "claim", noted)
+    monkeypatch.setattr(queues, "claim", recording_claim)
     return claims
 
 
-def taken(sent: list[Message]) -> list[Taken]:
-    """The messages that have come to a peer."""
+def taken(sent: list[Message]) -> list[ReceivedMessage]:
+    """Return the messages delivered to a client."""
     frames = (message.get("bytes") for message in sent)
-    return [each for data in frames if data for each in taken_of(decode_queue_delivery(data))]
+    return [each for data in frames if data for each in unpack_delivery(decode_queue_delivery(data))]
 
 
-async def test_what_waits_while_its_claim_runs_out_is_the_next_ones_and_nobody_elses(
+async def test_expired_delivery_is_not_sent(
     live_node: LiveNode, member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The answer to a renewal stands in the way of the delivery until another has acknowledged all of it."""
-    claims, topic = note_claims(monkeypatch), await ask(make_queue)
+    """The send queue is blocked until another consumer has acknowledged all the messages."""
+    claims, topic = record_claims(monkeypatch), await run_sync(make_queue)
     await publish(topic, batch(any_keys(3)))
     await stall(member)
     await member.say(QueueAttach(segment_id=0, permits=3, ack_timeout_ms=LEASE_MS))
@@ -79,20 +79,20 @@ async def test_what_waits_while_its_claim_runs_out_is_the_next_ones_and_nobody_e
         await other.acknowledge(*first)
         await publish(topic, batch(any_keys(3), first_sequence=3))
         member.flowing.set()
-        await member.until(lambda sent: len(taken(sent)) >= 3)  # with the permits of those that were late
+        await member.until(lambda sent: len(taken(sent)) >= 3)  # Uses the refunded permits.
     assert [(each.offset, each.deliveries) for each in first] == [(0, 2), (1, 2), (2, 2)]
     assert offsets(taken(member.sent)) == [3, 4, 5]
 
 
 @pytest.mark.parametrize("times", [1, 3])
-async def test_what_is_late_comes_again_at_once_and_counts_no_delivery(
+async def test_late_delivery_is_retried_without_counting(
     member: StalledPeer, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     lags_seconds = [LONG_MS / 1_000] * times
     monkeypatch.setattr(
         send_queue, "monotonic", lambda: time.monotonic() + (lags_seconds.pop() if lags_seconds else 0.0)
     )
-    await publish(await ask(make_queue), batch(any_keys(3)))
+    await publish(await run_sync(make_queue), batch(any_keys(3)))
     member.flowing.set()
     await member.open(consumer="a")
     await member.say(QueueAttach(segment_id=0, permits=3, ack_timeout_ms=LONG_MS))
@@ -102,7 +102,7 @@ async def test_what_is_late_comes_again_at_once_and_counts_no_delivery(
 
 
 async def stall(member: StalledPeer) -> None:
-    """Open the member's socket, then let an answer to a renewal stand in the way of all that follows."""
+    """Open the socket and block its send queue with a renewal response."""
     member.flowing.set()
     await member.open(consumer="a")
     await member.until(lambda sent: len(sent) > 1)
@@ -111,20 +111,20 @@ async def stall(member: StalledPeer) -> None:
 
 
 async def kept(live_node: LiveNode, member: StalledPeer) -> list[tuple[int, int]]:
-    """Let the member have its three messages, and another nothing: their offsets and deliveries."""
+    """Assert that only `member` receives the messages. Return their offsets and delivery counts."""
     member.flowing.set()
     await member.until(lambda sent: len(taken(sent)) >= 3)
     async with queue_peer(live_node, "b") as other:
         await other.attach(ack_timeout_ms=LONG_MS)
-        await other.nothing_comes()
+        await other.assert_no_delivery()
     return [(each.offset, each.deliveries) for each in taken(member.sent)]
 
 
-async def test_what_is_late_comes_back_to_an_idle_member_and_stays_with_it(
+async def test_idle_consumer_reclaims_late_delivery(
     live_node: LiveNode, member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More than half of an hour passes in front of the socket, while the member waits for more."""
-    waited_seconds, claims, topic = 0.0, note_claims(monkeypatch), await ask(make_queue)
+    """The delivery spends more than half of its lease in the send queue."""
+    waited_seconds, claims, topic = 0.0, record_claims(monkeypatch), await run_sync(make_queue)
     for module in (send_queue, dispatcher):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + waited_seconds)
     await publish(topic, batch(any_keys(3)))
@@ -136,11 +136,11 @@ async def test_what_is_late_comes_back_to_an_idle_member_and_stays_with_it(
     assert await kept(live_node, member) == [(0, 1), (1, 1), (2, 1)]
 
 
-async def test_a_claim_that_followed_one_that_ran_out_is_not_given_back_for_it(
+async def test_expired_delivery_does_not_return_newer_claim(
     live_node: LiveNode, member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The same member claims again what still waits in front of its socket: that comes once, and is its."""
-    claims, topic = note_claims(monkeypatch), await ask(make_queue)
+    """The consumer claims the messages again while their first delivery is still queued."""
+    claims, topic = record_claims(monkeypatch), await run_sync(make_queue)
     await publish(topic, batch(any_keys(3)))
     await stall(member)
     await member.say(QueueAttach(segment_id=0, permits=100, ack_timeout_ms=4 * LEASE_MS))
@@ -150,11 +150,10 @@ async def test_a_claim_that_followed_one_that_ran_out_is_not_given_back_for_it(
     assert await kept(live_node, member) == [(0, 2), (1, 2), (2, 2)]
 
 
-async def test_time_in_line_is_no_time_of_a_claim(
+async def test_waiting_for_messages_does_not_use_up_lease(
     member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An hour passes while the member waits for something to be there, which is claimed once."""
-    waited_seconds, claims, topic = 0.0, note_claims(monkeypatch), await ask(make_queue)
+    waited_seconds, claims, topic = 0.0, record_claims(monkeypatch), await run_sync(make_queue)
     for module in (send_queue, dispatcher):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + waited_seconds)
     member.flowing.set()
@@ -168,8 +167,8 @@ async def test_time_in_line_is_no_time_of_a_claim(
     assert len([each for each in found if each.batches]) == 1
 
 
-async def test_many_members_that_have_little_time_are_given_all_that_is_there(live_node: LiveNode) -> None:
-    topic, got = await ask(make_queue), set[int]()
+async def test_many_consumers_with_short_leases_receive_everything(live_node: LiveNode) -> None:
+    topic, got = await run_sync(make_queue), set[int]()
     complete = asyncio.Event()
 
     async def receive(peer: QueuePeer) -> None:

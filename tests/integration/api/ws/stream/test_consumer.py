@@ -1,4 +1,4 @@
-"""The consume socket against real nodes: permits, positions, the end of a segment, and hand-over."""
+"""The consume endpoint on real nodes: permits, positions, sealed segments and handover."""
 
 import asyncio
 
@@ -40,12 +40,11 @@ MIB = 1024 * 1024
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:
-    """The topic `orders` with two segments."""
     return make_topic("orders", segments=2)
 
 
 async def publish(topic: TopicRecord, segment_id: int, *batches: bytes) -> None:
-    """Append from the test's own process, which is no node."""
+    """Append directly from the test process."""
     await run_sync(
         streams.append,
         name=topic.name,
@@ -62,13 +61,12 @@ def low(count: int, first_sequence: int = 0) -> bytes:
 
 
 async def assert_no_delivery(peer: Peer, seconds: float = 0.5) -> None:
-    """Nothing is sent for a while."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(seconds):
             await peer.connection.recv()
 
 
-async def test_permits_bound_what_is_delivered(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_permits_limit_deliveries(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, *(low(2, 2 * number) for number in range(5)))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 0, permits=3)
@@ -80,18 +78,18 @@ async def test_permits_bound_what_is_delivered(live_node: LiveNode, topic: Topic
         assert (await peer.expect(Delivery)).base_offset == 4
 
 
-async def test_reading_goes_on_behind_what_is_acknowledged(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_reading_resumes_at_acknowledged_position(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, low(4))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         await attach(peer, a, 0)
-        whole = await peer.expect(Delivery)
-        assert (whole.generation, whole.base_offset, whole.first_offset) == (a.owned[0], 0, 0)
+        first = await peer.expect(Delivery)
+        assert (first.generation, first.base_offset, first.first_offset) == (a.owned[0], 0, 0)
         for position in (1, 3, 2):
             await peer.send(Ack(segment_id=0, generation=a.owned[0], position=position))
         assert (await peer.wait_for(Acked)).position in {1, 2, 3}
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=99))
-        refused = await peer.wait_for(ErrorFrame)
-        assert (refused.code, refused.segment_id) == ("position_invalid", 0)
+        rejected = await peer.wait_for(ErrorFrame)
+        assert (rejected.code, rejected.segment_id) == ("position_invalid", 0)
         await peer.send(Detach(segment_id=0))
         assert await peer.wait_for(Detached) == Detached(segment_id=0, generation=a.owned[0])
         await publish(topic, 0, low(1, 4))
@@ -102,7 +100,7 @@ async def test_reading_goes_on_behind_what_is_acknowledged(live_node: LiveNode, 
         assert (await peer.expect(Delivery)).base_offset == 4
 
 
-async def test_a_member_of_a_group_acknowledges_nothing(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_checkpoint_consumer_cannot_acknowledge(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, low(4))
     group = Register(kind="CHECKPOINT")
     async with member(live_node, "a", register=group) as a, reader(live_node, "a") as peer:
@@ -114,10 +112,8 @@ async def test_a_member_of_a_group_acknowledges_nothing(live_node: LiveNode, top
     assert await run_sync(get_backlog, get_storage(), SegmentKey(topic.incarnation, 0), subscription="s") == 4
 
 
-async def test_to_attach_again_begins_anew_and_is_not_answered_by_an_end(
-    live_node: LiveNode, topic: TopicRecord
-) -> None:
-    """A client that took such an answer for the end of its new reader would attach for ever."""
+async def test_reattach_restarts_without_detached_frame(live_node: LiveNode, topic: TopicRecord) -> None:
+    """A client would apply `detached` to the new reader and attach again in a loop."""
     await publish(topic, 0, low(4))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         for _ in range(3):
@@ -130,7 +126,7 @@ async def test_to_attach_again_begins_anew_and_is_not_answered_by_an_end(
         assert await peer.expect(Detached) == Detached(segment_id=0)
 
 
-async def test_an_append_wakes_its_readers_on_every_node(processes: ProcessFactory) -> None:
+async def test_append_notifies_all_nodes(processes: ProcessFactory) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)
     topic = await run_sync(make_topic, "orders", segments=1)
@@ -153,7 +149,7 @@ async def test_an_append_wakes_its_readers_on_every_node(processes: ProcessFacto
         assert (await here.expect(Delivery)).base_offset == 3
 
 
-async def test_a_lost_hint_heals_by_itself(processes: ProcessFactory) -> None:
+async def test_polling_recovers_lost_notification(processes: ProcessFactory) -> None:
     without = {"SCALABLE_PUBSUB_ENABLED": "false", "SCALABLE_WATCH_RESYNC_SECONDS": "1"}
     near, far = processes.node(**without), processes.node(**without)
     await run_sync(make_topic, "orders", segments=1)
@@ -170,7 +166,7 @@ async def test_a_lost_hint_heals_by_itself(processes: ProcessFactory) -> None:
             assert (await peer.expect(Delivery)).base_offset == 0
 
 
-async def test_children_follow_their_parent(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_children_are_assigned_after_parent_drains(live_node: LiveNode, topic: TopicRecord) -> None:
     await publish(topic, 0, low(3))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         parent = a.owned[0]
@@ -190,7 +186,7 @@ async def test_children_follow_their_parent(live_node: LiveNode, topic: TopicRec
         assert (await peer.expect(Delivery)).base_offset == 0
 
 
-async def test_children_open_within_a_second_of_the_last_acknowledgement_without_polling(
+async def test_children_are_assigned_promptly_without_polling(
     processes: ProcessFactory,
 ) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
@@ -207,16 +203,16 @@ async def test_children_open_within_a_second_of_the_last_acknowledgement_without
             await a.until_owned(1, 2)
 
 
-async def test_a_hand_over_doubles_nothing(live_node: LiveNode, topic: TopicRecord) -> None:
+async def test_handover_delivers_no_duplicates(live_node: LiveNode, topic: TopicRecord) -> None:
     for segment_id in (0, 1):
         keys = keys_in((LOW, HIGH)[segment_id], 1)
         await publish(topic, segment_id, *(batch(keys, first_sequence=number) for number in range(10)))
     async with member(live_node, "a") as a, reader(live_node, "a") as from_a:
         for segment_id in (0, 1):
             await attach(from_a, a, segment_id, permits=4)
-        seen = [place(await from_a.expect(Delivery)) for _ in range(8)]
+        seen = [message_id(await from_a.expect(Delivery)) for _ in range(8)]
         async with member(live_node, "b") as b, reader(live_node, "b") as from_b:
-            assert (b.owned, b.assignment.standby) == ({}, False), "its segment is on its way"
+            assert (b.owned, b.assignment.standby) == ({}, False), "a handover is pending"
             ((moving, _),) = (await a.next_assignment()).releasing
             generation = a.owned[moving]
             await from_a.send(Detach(segment_id=moving))
@@ -227,15 +223,15 @@ async def test_a_hand_over_doubles_nothing(live_node: LiveNode, topic: TopicReco
             await b.until_owned(moving)
             assert b.owned[moving] == generation + 1
             await attach(from_b, b, moving)
-            seen += [place(await from_b.expect(Delivery)) for _ in range(6)]
+            seen += [message_id(await from_b.expect(Delivery)) for _ in range(6)]
             await from_a.send(Flow(segment_id=1 - moving, permits=6))
-            seen += [place(await from_a.expect(Delivery)) for _ in range(6)]
+            seen += [message_id(await from_a.expect(Delivery)) for _ in range(6)]
             await from_a.send(Ack(segment_id=moving, generation=generation, position=9))
             assert (await from_a.wait_for(ErrorFrame)).code == "generation_superseded"
     assert sorted(seen) == [(segment_id, offset) for segment_id in (0, 1) for offset in range(10)]
 
 
-async def test_an_owner_that_does_not_let_go_is_cut_off(processes: ProcessFactory) -> None:
+async def test_handover_timeout_fences_previous_owner(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_HANDOVER_SECONDS="0.5")
     topic = await run_sync(make_topic, "orders", segments=2)
     async with member(node, "a") as a, reader(node, "a") as from_a:
@@ -263,7 +259,7 @@ async def test_only_owners_read(live_node: LiveNode, topic: TopicRecord) -> None
         await peer.expect(Detached)
 
 
-async def test_a_reader_that_does_not_read_is_closed(processes: ProcessFactory) -> None:
+async def test_slow_reader_is_disconnected(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="1")
     topic = await run_sync(make_topic, "orders", segments=2)
     megabyte = batch(keys_in(LOW, 1), value=bytes(MIB))
@@ -278,22 +274,19 @@ async def test_a_reader_that_does_not_read_is_closed(processes: ProcessFactory) 
         before = process.memory_info().rss
         await attach(stuck, a, 0)
         await attach(other, a, 1)
-        await asyncio.sleep(
-            3
-        )  # longer than a reader may stand still; it is the absence of reading that counts
+        await asyncio.sleep(3)  # Stop reading for longer than the send timeout.
         assert process.memory_info().rss - before < 40 * MIB
         await publish(topic, 1, batch(keys_in(HIGH, 1)))
         assert (await other.expect(Delivery)).segment_id == 1
         assert 0 < len(await stuck.frames_until_closed()) < 64
 
 
-def place(delivery: Delivery) -> tuple[int, int]:
+def message_id(delivery: Delivery) -> tuple[int, int]:
     """Segment and offset of a delivery that holds one record."""
     (_,) = decode_batch(delivery.batch)
     return delivery.segment_id, delivery.first_offset
 
 
 def split(topic: TopicRecord, segment_id: int) -> None:
-    """Split a segment in two."""
     operation = operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
