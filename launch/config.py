@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 import redis
-from django.core.exceptions import ImproperlyConfigured
+from environs import EnvError
 
 from launch.processes.process import ROOT, LaunchError
 from scalable.domain.errors import ScalableError
@@ -33,7 +33,7 @@ def load_settings() -> Mapping[str, Any]:
     """Evaluate the settings module. Raise LaunchError for the first invalid setting."""
     try:
         return runpy.run_path(str(ROOT / "scalable" / "settings.py"))
-    except (ImproperlyConfigured, ScalableError) as error:
+    except (EnvError, ScalableError) as error:
         raise LaunchError(str(error), HINT) from None
 
 

@@ -25,9 +25,9 @@ def write_tokens(directory: Path) -> None:
 
     for role in (authorization.ADMIN_ROLE, authorization.SYSTEM_ROLE):
         file = directory / f"{role}-token"
-        subject = tokens.listed(token=file.read_text().strip()) if file.exists() else None
+        subject = tokens.find_issued(token=file.read_text().strip()) if file.exists() else None
         if subject is None or subject.role != role:
-            issued = tokens.issue_token(role=role, actor=ACTOR, is_limited=False)
+            issued = tokens.issue_token(role=role, actor=ACTOR, enforce_quota=False)
             write_private_file(file, issued.token + "\n")
 
 

@@ -56,7 +56,7 @@ def rate_with_subscribers(bench: Bench, count: int) -> float:
     higher_is_better=True,
 )
 def idle(bench: Bench) -> Iterator[Comparison]:
-    events.silence(enqueue)
+    events.remove_listener(enqueue)
     try:
         yield bench.compare(
             "pub/sub subscribers",
@@ -66,4 +66,4 @@ def idle(bench: Bench) -> Iterator[Comparison]:
             " Their relative cost grows as splits get faster.",
         )
     finally:
-        events.listen(enqueue)
+        events.add_listener(enqueue)

@@ -128,8 +128,8 @@ async def baseline_p99(bench: Bench, node: LiveNode) -> float:
     goal="<= 5",
 )
 def pause(bench: Bench) -> Iterator[Comparison]:
-    events.silence(enqueue)
-    events.listen(enqueue)
+    events.remove_listener(enqueue)
+    events.add_listener(enqueue)
     bench.processes.run(worker_spec(environment={"REDIS_URL": bench.redis_url}, name="bench-pause"))
     with psycopg.connect(bench.database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE bench_pause AS SELECT 1 AS id, 0 AS value")
@@ -152,4 +152,4 @@ def pause(bench: Bench) -> Iterator[Comparison]:
             note="The split runs on the same two cores.",
             goal="<= 1.1",
         )
-    events.silence(enqueue)
+    events.remove_listener(enqueue)

@@ -23,7 +23,7 @@ from scalable.domain.subscriptions.assignment import BucketKey, assign
 from scalable.domain.topics.operations import Phase
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import Moment
+from scalable.services.operations.executor import ProbePoint
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames import PROTOCOL_VERSION, Assignment, Hello, Register, Released
 from tasks.apps import enqueue
@@ -187,8 +187,8 @@ class Group:
         """Split a segment and return the time of the commit."""
         committed_at = [0.0]
 
-        def probe(phase: Phase, moment: Moment) -> None:
-            if (phase, moment) == (Phase.COMMITTED, Moment.AFTER_RECORDING):
+        def probe(phase: Phase, moment: ProbePoint) -> None:
+            if (phase, moment) == (Phase.COMMITTED, ProbePoint.AFTER_RECORDING):
                 committed_at[0] = time.perf_counter()
 
         operation = operation_requests.request_split(
@@ -225,7 +225,7 @@ def _measured(node: LiveNode, commit: int) -> float:
 )
 def assign_new_segments(bench: Bench) -> Iterator[Comparison]:
     """Add 900 segments. This takes four splits because a split has at most 256 children."""
-    events.silence(enqueue)
+    events.remove_listener(enqueue)
     node = bench.node()
     for commit, which in ((0, "first"), (WIDE - 1, "last")):
         yield bench.compare(

@@ -17,9 +17,10 @@ from scalable import events
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Phase
 from scalable.metadata.topics.operations import read
+from scalable.node.pubsub import channel
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import Moment
+from scalable.services.operations.executor import ProbePoint
 from scalable.services.topics import lifecycle as topics
 from tasks.apps import enqueue
 
@@ -64,8 +65,8 @@ def inline_round_ms() -> float:
 def _inline_split_ms(topic: SplitTopic) -> float:
     committed_at: list[float] = []
 
-    def probe(phase: Phase, moment: Moment) -> None:
-        if (phase, moment) == (Phase.COMMITTED, Moment.AFTER_RECORDING):
+    def probe(phase: Phase, moment: ProbePoint) -> None:
+        if (phase, moment) == (Phase.COMMITTED, ProbePoint.AFTER_RECORDING):
             committed_at.append(perf_counter())
 
     started_at = perf_counter()
@@ -82,7 +83,7 @@ class WorkerSplits:
         bench.processes.run(replace(spec, argv=tuple(argv)))
         self._redis = redis.Redis.from_url(bench.redis_url, socket_timeout=None)
         self._pubsub = self._redis.pubsub(ignore_subscribe_messages=True)  # type: ignore[no-untyped-call]
-        self._pubsub.subscribe("scalable:notices")
+        self._pubsub.subscribe(channel())
 
     def round_ms(self) -> float:
         topic = SplitTopic()
@@ -104,7 +105,7 @@ class WorkerSplits:
 
 @bench_row(number=1, title="split request to committed layout vs. one durable commit", unit="ms", goal="<= 4")
 def split(bench: Bench) -> Iterator[Comparison]:
-    events.silence(enqueue)
+    events.remove_listener(enqueue)
     with psycopg.connect(bench.database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE bench_commit AS SELECT 1 AS id, 0 AS value")
         commit = partial(connection.execute, "UPDATE bench_commit SET value = value + 1")
@@ -127,8 +128,8 @@ def split(bench: Bench) -> Iterator[Comparison]:
 
 def worker_round_ms(worker: WorkerSplits) -> float:
     """Run one round with task enqueueing enabled."""
-    events.listen(enqueue)
+    events.add_listener(enqueue)
     try:
         return worker.round_ms()
     finally:
-        events.silence(enqueue)
+        events.remove_listener(enqueue)

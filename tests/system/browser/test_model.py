@@ -35,7 +35,7 @@ def random_history(seed: int) -> tuple[Topology, list[Delta], Topology]:
     deltas = []
     for _ in range(CHANGES):
         state, layout = change(state, layout, rng.choice(KINDS), rng.randrange(1000))
-        if not published.looks_like(state):
+        if not published.is_equivalent(state):
             deltas.append(delta(published, state))
             published = state
     return first, deltas, published

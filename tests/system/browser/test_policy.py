@@ -95,7 +95,7 @@ async def test_preview_save_and_remove_override(console: Console) -> None:
     ("field", "typed", "message"),
     [
         ("maxSegments", "1", "maxSegments (1) is below minSegments (2)"),
-        ("maxSegments", "many", "maxSegments cannot be 'many': it must be a whole number"),
+        ("maxSegments", "many", "Invalid value 'many' for policy field maxSegments: it must be an integer"),
         ("splitMsgRateInThreshold", "900", "(900) is not above mergeMsgRateInThreshold (1000)"),
     ],
 )

@@ -24,7 +24,7 @@ from spark.env import WITHHELD
 from tests.support.processes import Sandbox
 from tests.system.launch.test_instance import Launched
 from tests.system.launch.test_tls import LOCAL, Authority
-from tests.unit.test_settings import reads
+from tests.unit.test_settings import declared_settings
 
 PUBLIC = ("https://one.example.com", "https://two.example.com")
 SET_BY_OPTIONS = {"SCALABLE_DATA_DIR", "SCALABLE_NODE_URL"}  # Set by --data-dir and --url.
@@ -127,12 +127,12 @@ def valid_settings(folder: Path) -> dict[str, str]:
     return {
         name: values.get(reader)
         or (servers.get(name, "postgresql://given/name") if reader == "server" else str(get_default(name)))
-        for name, (reader, _) in reads().items()
+        for name, (reader, _) in declared_settings().items()
     }
 
 
 def get_default(name: str) -> object:
-    expression = reads()[name][1]
+    expression = declared_settings()[name][1]
     assert expression is not None
     return eval(compile(ast.Expression(expression), name, "eval"), vars(settings))
 
