@@ -9,7 +9,7 @@ import msgspec
 from scalable.domain.topics.layout import Layout
 from scalable.services.topics.watch import Topology, delta, snapshot
 from scalable.wire.frames import Delta, Snapshot, TopicDetail, encode
-from tests.integration.api.ws.test_watch_frames import change, state_of
+from tests.integration.api.ws.test_watch_frames import change, make_state
 from tests.system.browser.conftest import Console
 
 HISTORIES = 20
@@ -31,7 +31,7 @@ def random_history(seed: int) -> tuple[Topology, list[Delta], Topology]:
     """Return the initial state, deltas and final state of a random history."""
     rng = random.Random(seed)
     layout = Layout.initial(rng.randint(1, 4), 0)
-    first = state = published = state_of(layout, revision=1, detail=TopicDetail())
+    first = state = published = make_state(layout, revision=1, detail=TopicDetail())
     deltas = []
     for _ in range(CHANGES):
         state, layout = change(state, layout, rng.choice(KINDS), rng.randrange(1000))
