@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Django's command line for this product: `python manage.py <command>`."""
+"""Django's command-line utility."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Every HTTP door of a node."""
+"""The root URL configuration and the health probes."""
 
 import functools
 from collections.abc import Callable
@@ -11,39 +11,44 @@ from django.views.decorators.csrf import csrf_exempt
 from scalable.admin.access import site
 from scalable.api.core import errors
 from scalable.api.middleware import page_permissions
-from scalable.api.rest.urls import is_of_topics
+from scalable.api.rest.urls import is_topic_route
 from scalable.api.rest.urls import urlpatterns as api_urlpatterns
 from scalable.node import pubsub
 from scalable.node.runtime import node
 
-READS = ("GET", "HEAD")
+SAFE_METHODS = ("GET", "HEAD")
 
 
-def probe(answer: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest], HttpResponse]:
-    """Open a door to everybody who reads; what changes nothing needs no check for forged requests."""
+def probe(view: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest], HttpResponse]:
+    """Make a view public and allow only GET and HEAD."""
 
     @csrf_exempt
-    @functools.wraps(answer)
-    def door(request: HttpRequest) -> HttpResponse:
-        return answer(request) if request.method in READS else errors.wrong_method(str(request.method), READS)
+    @functools.wraps(view)
+    def wrapper(request: HttpRequest) -> HttpResponse:
+        return (
+            view(request)
+            if request.method in SAFE_METHODS
+            else errors.method_not_allowed(str(request.method), SAFE_METHODS)
+        )
 
-    return door
+    return wrapper
 
 
 @probe
 def livez(request: HttpRequest) -> HttpResponse:
-    """Answer as soon as this node serves; open to everybody, tells nothing."""
+    """Return 200 if the process is serving requests."""
     return HttpResponse("ok\n", content_type="text/plain")
 
 
 @probe
 def readyz(request: HttpRequest) -> HttpResponse:
-    """Answer 200 while this node's heartbeats are written, else 503; with each part's state, to everybody.
+    """Return 200 if the node can write its heartbeat, or 503 if it cannot.
 
-    Without notices a node works on: what others did it sees a few seconds later.
+    A pub/sub outage is reported in the body but does not fail the probe, because nodes fall back to
+    polling.
     """
-    trouble = node.trouble
-    parts = {"database": trouble, "notices": pubsub.hearing.trouble}
+    trouble = node.not_ready_reason
+    parts = {"database": trouble, "notices": pubsub.status.error}
     lines = ["ready" if trouble is None else f"not ready: {trouble}"]
     lines += [f"{part}: {state or 'ok'}" for part, state in parts.items()]
     body = "\n".join(lines) + "\n"
@@ -55,13 +60,12 @@ def readyz(request: HttpRequest) -> HttpResponse:
 
 handler400 = errors.bad_request
 handler403 = "webui.views.forbidden"
-handler404 = page_permissions.unknown
-handler500 = page_permissions.failed
+handler404 = page_permissions.not_found
+handler500 = page_permissions.server_error
 urlpatterns: list[URLPattern | URLResolver] = [
     path("livez", livez, name="livez"),
     path("readyz", readyz, name="readyz"),
-    *(entry for entry in api_urlpatterns if settings.SCALABLE_TOPICS_ENABLED or not is_of_topics(entry)),
+    *(entry for entry in api_urlpatterns if settings.SCALABLE_TOPICS_ENABLED or not is_topic_route(entry)),
     path("manage/", site.urls),
     path("", include("webui.urls")),
 ]
-"""Without `SCALABLE_TOPICS_ENABLED` the doors of scalable topics are not there; their data stays."""

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from csp.constants import UNSAFE_INLINE
+from csp.decorators import csp_update
 from django.conf import settings
 from django.contrib.auth.decorators import login_required
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
@@ -13,23 +15,16 @@ from django.views.decorators.csrf import ensure_csrf_cookie
 
 View = Callable[..., HttpResponseBase]
 
-# The pages run their own modules only: no inline script, no foreign host. Drawn colours are style attributes.
-CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; font-src 'self'; "
-    "img-src 'self' data: blob:; connect-src 'self' {sockets}; "
-    "frame-ancestors 'none'; base-uri 'none'; form-action 'self'"
-)
-
 
 def guarded(view: View) -> View:
-    """Let a page run its own scripts alone, and speak to its own host alone."""
+    """Extend the content security policy with inline styles, blob images and this host's WebSockets."""
 
     @wraps(view)
     def answer(request: HttpRequest, **given: Any) -> HttpResponseBase:
-        response = view(request, **given)
         sockets = f"{'wss' if request.is_secure() else 'ws'}://{request.get_host()}"  # not 'self' everywhere
-        response["Content-Security-Policy"] = CONTENT_SECURITY_POLICY.format(sockets=sockets)
-        return response
+        sources = {"style-src": [UNSAFE_INLINE], "img-src": ["blob:"], "connect-src": [sockets]}
+        decorated: View = csp_update(sources)(view)
+        return decorated(request, **given)
 
     return answer
 

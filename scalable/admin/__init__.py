@@ -1,0 +1,1 @@
+"""The Django admin site at /manage/."""

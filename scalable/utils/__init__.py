@@ -1,0 +1,1 @@
+"""Helpers for settings, logging and background work."""

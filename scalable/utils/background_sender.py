@@ -1,4 +1,4 @@
-"""Sends what processes tell each other from a thread of its own, so that nobody waits for a receiver."""
+"""Send best-effort notifications from a background thread, so that callers never block."""
 
 import atexit
 import logging
@@ -15,65 +15,63 @@ T = TypeVar("T", bound=Hashable)
 logger = logging.getLogger(__name__)
 
 
-class Sender(ABC, Generic[T]):
-    """The thread that sends; started with the first thing that is offered.
+class BackgroundSender(ABC, Generic[T]):
+    """A bounded, deduplicating queue whose sender thread starts on first use.
 
-    What is offered again while it waits is sent once; beyond the bound it is dropped, as any hint may be.
+    Items that exceed `max_pending` are dropped.
     """
 
-    def __init__(self, name: str, *, most: int, goodbye_seconds: float) -> None:
-        """Take the thread's name, how many things may wait, and how long the end of a process waits."""
-        self._name, self._most, self._goodbye_seconds = name, most, goodbye_seconds
+    def __init__(self, name: str, *, max_pending: int, close_timeout_seconds: float) -> None:
+        self._name, self._max_pending, self._close_timeout_seconds = name, max_pending, close_timeout_seconds
         self.reset()
 
     @abstractmethod
-    def send(self, things: Sequence[T]) -> None:
-        """Send what waited."""
+    def send(self, items: Sequence[T]) -> None:
+        """Send a batch of items. Runs in the sender thread."""
 
-    def at_home(self) -> None:
-        """Have the process close it at its end, and begin it anew after a fork."""
+    def register_process_hooks(self) -> None:
+        """Flush at process exit, and reset in the child after a fork."""
         os.register_at_fork(after_in_child=partial(type(self).reset, self))
         atexit.register(self.close)
 
     def reset(self) -> None:
-        """Begin anew, as after a fork, which leaves no thread behind."""
+        """Discard the queue and the thread, which does not survive a fork."""
         self._pending: dict[T, None] = {}
-        self._wake = threading.Condition()
+        self._condition = threading.Condition()
         self._thread: threading.Thread | None = None
         self._closing = False
 
     @property
     def pending(self) -> int:
-        """Count the things that wait to be sent."""
         return len(self._pending)
 
-    def offer(self, things: Iterable[T]) -> None:
-        """Send things soon."""
-        with self._wake:
-            room = self._most - len(self._pending)
-            self._pending.update(dict.fromkeys(islice(things, room)))
+    def offer(self, items: Iterable[T]) -> None:
+        """Enqueue items without blocking."""
+        with self._condition:
+            capacity = self._max_pending - len(self._pending)
+            self._pending.update(dict.fromkeys(islice(items, capacity)))
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
                 self._thread.start()
-            self._wake.notify()
+            self._condition.notify()
 
     def close(self) -> None:
-        """Send what is left, as far as there is time."""
-        with self._wake:
+        """Wait up to `close_timeout_seconds` for the pending items to be sent."""
+        with self._condition:
             thread, self._closing = self._thread, True
-            self._wake.notify()
+            self._condition.notify()
         if thread is not None:
-            thread.join(self._goodbye_seconds)
+            thread.join(self._close_timeout_seconds)
 
     def _run(self) -> None:
-        while things := self._take():
+        while items := self._take():
             try:
-                self.send(things)
-            except Exception:  # the thread outlives what it could not send
-                logger.exception("%s: %d were not sent", self._name, len(things))
+                self.send(items)
+            except Exception:  # A failed batch must not stop the thread.
+                logger.exception("%s failed to send %d items", self._name, len(items))
 
     def _take(self) -> Sequence[T]:
-        with self._wake:
-            self._wake.wait_for(lambda: self._pending or self._closing)
-            things, self._pending = list(self._pending), {}
-        return things
+        with self._condition:
+            self._condition.wait_for(lambda: self._pending or self._closing)
+            items, self._pending = list(self._pending), {}
+        return items

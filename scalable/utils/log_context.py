@@ -1,6 +1,6 @@
-"""What a log line and an entry of the audit are about: the request, the operation, whoever asks.
+"""The request id, operation id and actor that log lines and audit events carry, and logging filters.
 
-Held per task or thread; whatever runs a function on another thread copies the context (`node/executor.py`).
+The values live in a context variable. Code that moves work to another thread must copy the context.
 """
 
 from __future__ import annotations
@@ -15,61 +15,60 @@ NOT_IMPLEMENTED = 501
 
 
 @dataclass(frozen=True, slots=True)
-class Trace:
-    """Empty where there is none."""
+class LogContext:
+    """Fields that do not apply are empty strings."""
 
     request_id: str = ""
     operation_id: str = ""
     actor: str = ""
 
 
-_current: ContextVar[Trace] = ContextVar("scalable_trace", default=Trace())  # noqa: B039  (it is frozen)
+_current: ContextVar[LogContext] = ContextVar("scalable_log_context", default=LogContext())  # noqa: B039  (it is frozen)
 
 
-def current() -> Trace:
-    """Give what the running code is about."""
+def current() -> LogContext:
     return _current.get()
 
 
 @contextmanager
-def about(*, request_id: str = "", operation_id: str = "", actor: str = "") -> Iterator[None]:
-    """Name what the block is about, beside what is named already."""
-    named = {"request_id": request_id, "operation_id": operation_id, "actor": actor}
-    token = _current.set(replace(_current.get(), **{key: value for key, value in named.items() if value}))
+def bind(*, request_id: str = "", operation_id: str = "", actor: str = "") -> Iterator[None]:
+    """Add values to the current context for the duration of a block."""
+    values = {"request_id": request_id, "operation_id": operation_id, "actor": actor}
+    token = _current.set(replace(_current.get(), **{key: value for key, value in values.items() if value}))
     try:
         yield
     finally:
         _current.reset(token)
 
 
-def name_actor(actor: str) -> None:
-    """Name whoever asks, for the rest of the running request."""
+def set_actor(actor: str) -> None:
+    """Set the actor for the rest of the current request."""
     _current.set(replace(_current.get(), actor=actor))
 
 
 def clear() -> None:
-    """Forget what the running code was about, where one context serves one thing after the other."""
-    _current.set(Trace())
+    """Reset the context before it is reused for unrelated work."""
+    _current.set(LogContext())
 
 
-class TraceFilter(logging.Filter):
-    """Puts `request_id`, `operation_id` and `actor` on each record, and `about` with all of them."""
+class LogContextFilter(logging.Filter):
+    """Adds `request_id`, `operation_id`, `actor` and their formatted summary `bind` to each record."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        trace = current()
+        context = current()
         record.request_id, record.operation_id, record.actor = (
-            trace.request_id,
-            trace.operation_id,
-            trace.actor,
+            context.request_id,
+            context.operation_id,
+            context.actor,
         )
-        named = (("request", trace.request_id), ("operation", trace.operation_id), ("by", trace.actor))
-        parts = [f"{name}={value}" for name, value in named if value]
+        values = (("request", context.request_id), ("operation", context.operation_id), ("by", context.actor))
+        parts = [f"{name}={value}" for name, value in values if value]
         record.about = f" [{' '.join(parts)}]" if parts else ""
         return True
 
 
-class WithoutQuery(logging.Filter):
-    """Cuts the query off addresses in a line: somebody may have put a token there."""
+class StripQueryFilter(logging.Filter):
+    """Removes query strings from logged paths, because they may contain tokens."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         if isinstance(record.args, tuple):
@@ -77,11 +76,8 @@ class WithoutQuery(logging.Filter):
         return True
 
 
-class CalmRefusals(logging.Filter):
-    """Makes a warning in one line of what Django tells of a refused request: any stranger can cause those.
-
-    Also of what is not supported (501), which is no fault either.
-    """
+class ClientErrorFilter(logging.Filter):
+    """Logs 4xx and 501 responses as warnings without a traceback, because any client can cause them."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         status = getattr(record, "status_code", 0)

@@ -1,7 +1,4 @@
-"""Fixtures of the REST tests.
-
-The modules behind them want Django set up, which it is not yet when this file is imported.
-"""
+"""REST fixtures. They import lazily, because Django is not set up when pytest loads this file."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def rest(db: None) -> Rest:
-    """Calls as the superuser."""
+    """A REST client with the superuser role."""
     from tests.support.rest.client import Rest
 
     return Rest()

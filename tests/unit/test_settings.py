@@ -1,5 +1,4 @@
-"""`docs/reference/settings.md` names every setting that is read from the environment, with its default, and each is
-read: what makes no sense ends the process, and is named."""
+"""Settings are validated at startup and match docs/reference/settings.md."""
 
 import ast
 import os
@@ -11,25 +10,27 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from django.core.exceptions import ImproperlyConfigured
+from environs import EnvError
 
 from scalable import settings
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, SETTINGS
-from scalable.utils.env import READ_BY_PROGRAMS
+from scalable.utils.env import CLIENT_VARIABLES
 from spark.env import WITHHELD
 from tests.support.paths import ROOT
 
 FILE = ROOT / "scalable" / "settings.py"
-READERS = {
-    *("text", "number", "whole", "flag", "choice", "names", "networks", "origins", "site", "server"),
-    *("secret", "public_key", "file"),
+VALIDATORS = {
+    "validate_networks": "networks",
+    "validate_origins": "origins",
+    "validate_node_url": "site",
+    "url_scheme": "server",
 }
 WITH_FILES = {"secret", "public_key"}
-FREE_TEXTS = {"SCALABLE_DATA_DIR", "SPARK_MASTER"}
-UNREADABLE = {
-    "flag": ("ture", "2", "-", "null"),
-    "number": ("fast", "nan", "inf", "-1", "1s", "1e18"),
-    "whole": ("many", "1.5", "-1", "1e3", "5MB", "9" * 20),
+UNVALIDATED = {"SCALABLE_DATA_DIR", "SPARK_MASTER"}
+INVALID_VALUES = {
+    "bool": ("ture", "2", "-", "null"),
+    "float": ("fast", "nan", "inf", "-1", "1s", "1e18"),
+    "int": ("many", "1.5", "-1", "1e3", "5MB", "9" * 20),
     "choice": ("JSONL", "loud"),
     "networks": (
         "proxy",
@@ -46,24 +47,26 @@ UNREADABLE = {
     "public_key": ("not a key", "-----BEGIN PUBLIC KEY-----"),
     "file": ("missing.pem",),
 }
-TOLD_IN_WORDS = {
-    *("DATABASE_URL", "SCALABLE_SEGMENTS_DATABASE_URL", "SCALABLE_DATA_DIR", "SCALABLE_SECURE_COOKIES"),
+COMPUTED_DEFAULTS = {
+    *("DATABASE_URL", "SCALABLE_DATA_DIR", "SCALABLE_SECURE_COOKIES"),
     *("SCALABLE_REDIRECT_TO_HTTPS", "SCALABLE_HSTS_SECONDS"),
 }
-READ_ELSEWHERE = {"JAVA_HOME", *READ_BY_PROGRAMS}  # launch/java.py
+READ_ELSEWHERE = {"JAVA_HOME", *CLIENT_VARIABLES}  # launch/java.py
 NAME = re.compile(r"`([A-Z][A-Z_]+|scalableTopic[A-Za-z]+)`")
 
 
-def reads() -> dict[str, tuple[str, ast.expr | None]]:
-    """Give each name that `scalable/settings.py` reads, how, and the expression of its default."""
+def declared_settings() -> dict[str, tuple[str, ast.expr | None]]:
+    """Return the kind and the default expression of each variable that settings.py reads."""
     found: dict[str, tuple[str, ast.expr | None]] = {}
     for node in ast.walk(ast.parse(FILE.read_text())):
         match node:
             case ast.Call(
-                func=ast.Attribute(value=ast.Name(id="given"), attr=reader),
+                func=ast.Attribute(value=ast.Name(id="env"), attr=reader),
                 args=[ast.Constant(value=str(name)), *rest],
             ):
-                assert reader in READERS
+                source = ast.unparse(node)
+                reader = next((kind for check, kind in VALIDATORS.items() if check in source), reader)
+                assert reader in {*INVALID_VALUES, "str", "csv", "secret"}
                 found[name] = (reader, rest[0] if rest else None)
                 if reader in WITH_FILES:
                     found[f"{name}_FILE"] = (f"{reader}_file", None)
@@ -71,7 +74,7 @@ def reads() -> dict[str, tuple[str, ast.expr | None]]:
 
 
 def documented() -> Iterator[tuple[str, str]]:
-    """Yield each setting of the page with its default, as written there."""
+    """Yield each documented setting and its default."""
     for line in (ROOT / "docs" / "reference/settings.md").read_text().splitlines():
         cells = [cell.strip() for cell in line.split("|")[1:-1]]
         names = NAME.findall(cells[0]) if cells else []
@@ -80,63 +83,61 @@ def documented() -> Iterator[tuple[str, str]]:
 
 
 def load(monkeypatch: pytest.MonkeyPatch, **environment: str) -> dict[str, object]:
-    """Load the settings in this environment alone, as a process does that starts."""
-    for name in (*reads(), *SETTINGS, CHANGE_THRESHOLD):
+    """Load the settings with only these variables set."""
+    for name in (*declared_settings(), *SETTINGS, CHANGE_THRESHOLD):
         monkeypatch.delenv(name, raising=False)
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     return runpy.run_path(str(FILE))
 
 
-def test_every_setting_is_documented_and_no_other() -> None:
+def test_documented_settings_match_code() -> None:
     names = [name for name, _ in documented()]
     assert len(names) == len(set(names))
-    assert set(names) == set(reads()) | READ_ELSEWHERE
+    assert set(names) == set(declared_settings()) | READ_ELSEWHERE
 
 
-def test_defaults_are_those_of_the_page() -> None:
+def test_documented_defaults_match_code() -> None:
     page = dict(documented())
-    for name, (_, expression) in reads().items():
-        if expression is not None and name not in TOLD_IN_WORDS:
+    for name, (_, expression) in declared_settings().items():
+        if expression is not None and name not in COMPUTED_DEFAULTS:
             value = eval(compile(ast.Expression(expression), name, "eval"), vars(settings))
             assert page[name] == (str(value).lower() if isinstance(value, bool) else str(value)), name
 
 
-def test_every_text_is_free_for_a_reason() -> None:
-    assert {name for name, (reader, _) in reads().items() if reader == "text"} == FREE_TEXTS
+def test_only_expected_settings_are_unvalidated() -> None:
+    assert {name for name, (reader, _) in declared_settings().items() if reader == "str"} == UNVALIDATED
 
 
 @pytest.mark.parametrize(
-    "name", sorted(name for name, (reader, _) in reads().items() if reader in UNREADABLE)
+    "name", sorted(name for name, (reader, _) in declared_settings().items() if reader in INVALID_VALUES)
 )
-def test_a_setting_that_cannot_be_read_ends_the_process_and_is_named(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for value in UNREADABLE[reads()[name][0]]:
-        with pytest.raises(ImproperlyConfigured, match=name):
+def test_invalid_setting_is_named_in_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for value in INVALID_VALUES[declared_settings()[name][0]]:
+        with pytest.raises(EnvError, match=name):
             load(monkeypatch, **{name: value})
 
 
 @pytest.mark.parametrize("name", sorted({*SETTINGS, CHANGE_THRESHOLD}))
-def test_so_does_a_default_of_policies(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_policy_default_is_named_in_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("ture", "fast", "5parsecs"):
-        with pytest.raises(ImproperlyConfigured, match=name):
+        with pytest.raises(EnvError, match=name):
             load(monkeypatch, **{name: value})
 
 
-def test_defaults_of_policies_that_contradict_each_other_are_all_named(
+def test_conflicting_policy_defaults_are_all_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with pytest.raises(ImproperlyConfigured, match="MaxSegments, scalableTopicMinSegments cannot be read"):
+    with pytest.raises(EnvError, match="MaxSegments, scalableTopicMinSegments:"):
         load(monkeypatch, scalableTopicMaxSegments="2", scalableTopicMinSegments="4")
 
 
 @pytest.mark.parametrize(("heartbeat", "timeout"), [("10", "10"), ("30", ""), ("", "1.5")])
-def test_nodes_that_would_count_as_dead_between_heartbeats_do_not_start(
+def test_heartbeat_must_be_shorter_than_node_timeout(
     heartbeat: str, timeout: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    named = "SCALABLE_NODE_HEARTBEAT_SECONDS=.* is not below SCALABLE_NODE_TIMEOUT_SECONDS"
-    with pytest.raises(ImproperlyConfigured, match=named):
+    named = "SCALABLE_NODE_HEARTBEAT_SECONDS=.* must be less than SCALABLE_NODE_TIMEOUT_SECONDS"
+    with pytest.raises(EnvError, match=named):
         load(
             monkeypatch,
             SCALABLE_NODE_HEARTBEAT_SECONDS=heartbeat,
@@ -144,46 +145,46 @@ def test_nodes_that_would_count_as_dead_between_heartbeats_do_not_start(
         )
 
 
-def test_proxies_are_addresses_networks_or_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_addresses_accept_networks_and_wildcard(monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("*", "10.1.0.7", "10.1.0.0/16,::1", "fd00::/8, 127.0.0.1"):
         loaded = load(monkeypatch, SCALABLE_PROXY_ADDRESSES=value)["SCALABLE_PROXY_ADDRESSES"]
         assert loaded == [each.strip() for each in value.split(",")]
 
 
 @pytest.mark.parametrize(
-    "name", sorted(name for name, (reader, _) in reads().items() if reader.endswith("_file"))
+    "name", sorted(name for name, (reader, _) in declared_settings().items() if reader.endswith("_file"))
 )
-def test_a_file_that_is_not_there_or_not_for_us_alone_is_named(
+def test_missing_or_exposed_file_is_rejected(
     name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    with pytest.raises(ImproperlyConfigured, match=f"{name}=.*No such file"):
+    with pytest.raises(EnvError, match=f"{name}=.*No such file"):
         load(monkeypatch, **{name: str(tmp_path / "missing")})
-    if reads()[name][0] == "secret_file":
+    if declared_settings()[name][0] == "secret_file":
         shared = tmp_path / "shared"
         shared.write_text("a secret")
         shared.chmod(0o640)
-        with pytest.raises(ImproperlyConfigured, match=f"{name}=.*chmod 600"):
+        with pytest.raises(EnvError, match=f"{name}=.*chmod 600"):
             load(monkeypatch, **{name: str(shared)})
 
 
 @pytest.mark.parametrize(
     ("words", "value"), [(("1", "true", "Yes", "ON"), True), (("0", "false", "No", "OFF", ""), False)]
 )
-def test_flags_have_a_few_words(words: tuple[str, ...], value: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_boolean_spellings(words: tuple[str, ...], value: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     for word in words:
         assert load(monkeypatch, SCALABLE_READ_ONLY=word)["SCALABLE_READ_ONLY"] is value
 
 
-def test_words_are_known_in_capitals_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_choices_ignore_case(monkeypatch: pytest.MonkeyPatch) -> None:
     loaded = load(monkeypatch, SCALABLE_LOG_FORMAT="JSON", SCALABLE_LOG_LEVEL="warning")
     logging = loaded["LOGGING"]
     assert isinstance(logging, dict)
     assert (logging["handlers"]["console"]["formatter"], logging["root"]["level"]) == ("json", "WARNING")
 
 
-def test_no_error_shows_a_password(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("DATABASE_URL", "SCALABLE_SEGMENTS_DATABASE_URL", "REDIS_URL"):
-        with pytest.raises(ImproperlyConfigured, match=name) as caught:
+def test_errors_do_not_leak_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("DATABASE_URL", "REDIS_URL"):
+        with pytest.raises(EnvError, match=name) as caught:
             load(monkeypatch, **{name: "mysql://me:pa55word@host/name"})
         assert "pa55word" not in str(caught.value)
 
@@ -192,7 +193,7 @@ def test_no_error_shows_a_password(monkeypatch: pytest.MonkeyPatch) -> None:
     ("frame", "message", "fits"),
     [(8, 7, True), (16, 7, True), (16, 8, False), (8, 8, False), (4, 3, True), (4, 4, False)],
 )
-def test_a_message_that_no_batch_and_no_frame_can_carry_is_not_allowed(
+def test_message_limit_must_fit_frame_and_batch(
     frame: int, message: int, fits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = {
@@ -202,84 +203,78 @@ def test_a_message_that_no_batch_and_no_frame_can_carry_is_not_allowed(
     if fits:
         assert load(monkeypatch, **sizes)["SCALABLE_MAX_MESSAGE_BYTES"] == message * settings.MIB
     else:
-        with pytest.raises(ImproperlyConfigured, match="SCALABLE_MAX_MESSAGE_BYTES"):
+        with pytest.raises(EnvError, match="SCALABLE_MAX_MESSAGE_BYTES"):
             load(monkeypatch, **sizes)
 
 
-def test_no_frame_is_allowed_that_the_server_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frame_limit_cannot_exceed_uvicorn_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     from uvicorn.config import Config
 
-    most = Config("scalable.asgi:application").ws_max_size
-    assert load(monkeypatch, SCALABLE_MAX_FRAME_BYTES=str(most))
-    with pytest.raises(ImproperlyConfigured, match="SCALABLE_MAX_FRAME_BYTES"):
-        load(monkeypatch, SCALABLE_MAX_FRAME_BYTES=str(most + 1))
+    limit = Config("scalable.asgi:application").ws_max_size
+    assert load(monkeypatch, SCALABLE_MAX_FRAME_BYTES=str(limit))
+    with pytest.raises(EnvError, match="SCALABLE_MAX_FRAME_BYTES"):
+        load(monkeypatch, SCALABLE_MAX_FRAME_BYTES=str(limit + 1))
 
 
-def test_the_address_of_a_second_database_alone_chooses_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert load(monkeypatch)["SCALABLE_SEGMENT_PORT"] == "embedded"
-    chosen = load(monkeypatch, SCALABLE_SEGMENTS_DATABASE_URL="postgresql://host/messages")
-    assert chosen["SCALABLE_SEGMENT_PORT"] == "external"
-    databases = chosen["DATABASES"]
-    assert isinstance(databases, dict)
-    assert databases["segments"]["NAME"] == "messages"
-
-
-def test_processes_on_spark_get_no_server_and_no_secret() -> None:
-    hidden = {name for name, (reader, _) in reads().items() if reader in {"server", "secret", "secret_file"}}
+def test_spark_processes_receive_no_credentials() -> None:
+    hidden = {
+        name
+        for name, (reader, _) in declared_settings().items()
+        if reader in {"server", "secret", "secret_file"}
+    }
     assert hidden < WITHHELD
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [
-        ("SCALABLE_READONLY", "; was SCALABLE_READ_ONLY meant?"),
-        ("SCALABLE_SUPERUSER_ROLE", "; was SCALABLE_SUPERUSER_ROLES meant?"),
-        ("SCALABLE_TOKEN_PUBLICKEY_FILE", "; was SCALABLE_TOKEN_PUBLIC_KEY_FILE meant?"),
-        ("scalable_secure_cookies", "; was SCALABLE_SECURE_COOKIES meant?"),
-        ("SCALABLE_LOGIN_ATTEMPT", "; was SCALABLE_LOGIN_ATTEMPTS meant?"),
-        ("scalableTopicAutoScaleEnabeld", "; was scalableTopicAutoScaleEnabled meant?"),
-        ("scalableTopicMaxsegments", "; was scalableTopicMaxSegments meant?"),
-        ("SCALABLETOPICMINSEGMENTS", "; was scalableTopicMinSegments meant?"),
-        ("scalableTopicXyzzy", "; docs/reference/settings.md has all settings"),
-        ("SCALABLE_XYZZY", "; docs/reference/settings.md has all settings"),
+        ("SCALABLE_READONLY", "Did you mean SCALABLE_READ_ONLY?"),
+        ("SCALABLE_SUPERUSER_ROLE", "Did you mean SCALABLE_SUPERUSER_ROLES?"),
+        ("SCALABLE_TOKEN_PUBLICKEY_FILE", "Did you mean SCALABLE_TOKEN_PUBLIC_KEY_FILE?"),
+        ("scalable_secure_cookies", "Did you mean SCALABLE_SECURE_COOKIES?"),
+        ("SCALABLE_LOGIN_ATTEMPT", "Did you mean SCALABLE_LOGIN_ATTEMPTS?"),
+        ("scalableTopicAutoScaleEnabeld", "Did you mean scalableTopicAutoScaleEnabled?"),
+        ("scalableTopicMaxsegments", "Did you mean scalableTopicMaxSegments?"),
+        ("SCALABLETOPICMINSEGMENTS", "Did you mean scalableTopicMinSegments?"),
+        ("scalableTopicXyzzy", "See docs/reference/settings.md."),
+        ("SCALABLE_XYZZY", "See docs/reference/settings.md."),
     ],
 )
-def test_a_name_that_is_no_setting_is_told_without_its_value(
-    name: str, said: str, monkeypatch: pytest.MonkeyPatch
+def test_unknown_setting_warning_omits_value(
+    name: str, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (told,) = ignored(monkeypatch, **{name: "hunter2"})
-    assert told.startswith(f"{name} is set, is no setting, and is ignored{said}")
-    assert "hunter2" not in told
+    (reported,) = ignored(monkeypatch, **{name: "hunter2"})
+    assert reported.startswith(f"Ignoring unknown setting {name}. {message}")
+    assert "hunter2" not in reported
 
 
-def test_no_setting_is_told_as_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a process of its own: this one has read settings before."""
+def test_documented_settings_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     names = [name for name, _ in documented() if name.lower().startswith("scalable")]
-    asked = "from scalable import settings; print(settings.SCALABLE_IGNORED_NAMES)"
+    script = "from scalable import settings; print(settings.SCALABLE_IGNORED_NAMES)"
     environment = {**os.environ, **dict.fromkeys(names, "")}
     run = subprocess.run(
-        [sys.executable, "-c", asked], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
+        [sys.executable, "-c", script], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
     )
     assert run.stdout == "[]\n"
     assert ignored(monkeypatch, OTHERS_URL="x", _SCALABLE_TOPICS_COMPLETE="bash_source") == []
 
 
 @pytest.mark.parametrize(
-    ("given", "enabled"),
+    ("environment", "enabled"),
     [
         ({}, True),
         ({"scalableTopicEnabled": "false"}, False),
         ({"scalableTopicEnabled": "false", "SCALABLE_TOPICS_ENABLED": "true"}, True),
     ],
 )
-def test_the_feature_has_a_switch_of_two_names(
-    given: dict[str, str], enabled: bool, monkeypatch: pytest.MonkeyPatch
+def test_feature_switch_accepts_pulsar_name(
+    environment: dict[str, str], enabled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert load(monkeypatch, **given)["SCALABLE_TOPICS_ENABLED"] is enabled
+    assert load(monkeypatch, **environment)["SCALABLE_TOPICS_ENABLED"] is enabled
 
 
-def test_names_that_kubernetes_gives_for_a_service_are_no_slips(monkeypatch: pytest.MonkeyPatch) -> None:
-    ends = [
+def test_kubernetes_service_variables_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    results = [
         "PORT",
         "SERVICE_HOST",
         "SERVICE_PORT",
@@ -287,22 +282,24 @@ def test_names_that_kubernetes_gives_for_a_service_are_no_slips(monkeypatch: pyt
         "PORT_8080_TCP",
         "PORT_8080_TCP_ADDR",
     ]
-    assert ignored(monkeypatch, **{f"SCALABLE_TOPICS_{end}": "10.0.0.1" for end in ends}) == []
+    assert ignored(monkeypatch, **{f"SCALABLE_TOPICS_{end}": "10.0.0.1" for end in results}) == []
 
 
 def ignored(monkeypatch: pytest.MonkeyPatch, **environment: str) -> list[str]:
-    """Give what is told of the names in this environment alone."""
+    """Return the unknown-setting warnings for these variables."""
     for name in [each for each in os.environ if each.lower().startswith("scalable")]:
         monkeypatch.delenv(name)
-    told = load(monkeypatch, **environment)["SCALABLE_IGNORED_NAMES"]
-    assert isinstance(told, list)
-    return told
+    reported = load(monkeypatch, **environment)["SCALABLE_IGNORED_NAMES"]
+    assert isinstance(reported, list)
+    return reported
 
 
-@pytest.mark.parametrize(("content", "said"), [("", "is no public key"), ("junk", "is no public key")])
-def test_a_file_that_is_no_public_key_is_named(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: str, said: str
+@pytest.mark.parametrize(
+    ("content", "message"), [("", "is not a PEM public key"), ("junk", "is not a PEM public key")]
+)
+def test_invalid_public_key_file_is_rejected(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: str, message: str
 ) -> None:
     (file := tmp_path / "key.pem").write_text(content)
-    with pytest.raises(ImproperlyConfigured, match=rf"^SCALABLE_TOKEN_PUBLIC_KEY_FILE={file} .*{said}"):
+    with pytest.raises(EnvError, match=rf"^SCALABLE_TOKEN_PUBLIC_KEY_FILE={file} .*{message}"):
         load(monkeypatch, SCALABLE_TOKEN_PUBLIC_KEY_FILE=str(file))

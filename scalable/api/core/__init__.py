@@ -1,0 +1,1 @@
+"""Authentication, parsing and error handling shared by the HTTP and WebSocket APIs."""

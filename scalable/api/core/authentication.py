@@ -1,7 +1,4 @@
-"""Who asks over REST: a bearer token or the dashboard's session; and whether the door lets them in.
-
-Who shows a door nothing that could let him in, as far as the head of a request tells.
-"""
+"""Authenticate REST requests by bearer token or session, and check their permissions."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -12,12 +9,13 @@ from rest_framework.authentication import BaseAuthentication, get_authorization_
 from rest_framework.exceptions import MethodNotAllowed
 from rest_framework.permissions import BasePermission
 from rest_framework.request import Request
+from rest_framework.throttling import BaseThrottle
 
-from scalable.api.core.access_log import ACTOR
+from scalable.api.core.access_log import ACTOR_KEY
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.errors import AUTHENTICATE_HEADER
-from scalable.api.core.throttling import counted_address, rates
-from scalable.domain.access import Scope, Subject, role_of_user
+from scalable.api.core.throttling import address_key, request_buckets
+from scalable.domain.access import Scope, Subject, user_role
 from scalable.domain.errors import Unauthenticated
 from scalable.services.access import authorization
 from scalable.services.access.acl_cache import rules
@@ -28,10 +26,12 @@ if TYPE_CHECKING:
     from rest_framework.views import APIView
 
 SCHEME = b"bearer"
+API_PREFIX = "/admin/v2/"
+"""Every view under this prefix authenticates before it reads the body."""
 
 
 class TokenUser:
-    """What Django calls a user, for a request that came with a token."""
+    """The `request.user` of a request with a bearer token."""
 
     is_authenticated: ClassVar[bool] = True
     is_active: ClassVar[bool] = True
@@ -44,90 +44,101 @@ class TokenUser:
 
 
 class BearerAuthentication(BaseAuthentication):
-    """`Authorization: Bearer <token>`; raises Unauthenticated when there is a token that is no good."""
+    """Verifies `Authorization: Bearer <token>`. Invalid tokens are rate-limited by client address."""
 
     def authenticate(self, request: Request) -> tuple[TokenUser, str] | None:
         parts = get_authorization_header(request).split()
         if not parts or parts[0].lower() != SCHEME:
             return None
         try:
-            return _user_of(parts)
+            return _authenticate_header(parts)
         except Unauthenticated:
-            rates.take(f"address {counted_address(request.META.get('REMOTE_ADDR', ''))}")
+            request_buckets.take(f"address {address_key(request.META.get('REMOTE_ADDR', ''))}")
             raise
 
     def authenticate_header(self, request: Request) -> str:
         return AUTHENTICATE_HEADER
 
 
-def _user_of(header: list[bytes]) -> tuple[TokenUser, str]:
+def _authenticate_header(header: list[bytes]) -> tuple[TokenUser, str]:
     if len(header) != 2:
-        raise Unauthenticated(problem="the header is not 'Bearer <token>'")
+        raise Unauthenticated(problem="the header must have the form 'Bearer <token>'")
     token = header[1].decode("latin-1")
     return TokenUser(authorization.authenticate(token=token)), token
 
 
-def subject_of_user(user: "TokenUser | AbstractBaseUser | AnonymousUser") -> Subject | None:
-    """The subject behind a request's or a session's user; None when nobody logged in."""
+def user_to_subject(user: "TokenUser | AbstractBaseUser | AnonymousUser") -> Subject | None:
+    """Return the user's subject, or None for an anonymous or inactive user."""
     if isinstance(user, TokenUser):
         return user.subject
     if not user.is_authenticated or not user.is_active:
         return None
-    role = role_of_user(user.get_username())
+    role = user_role(user.get_username())
     return Subject(role, superuser=bool(getattr(user, "is_superuser", False)))
 
 
-class HasPermission(BasePermission):
-    """The subject has the right that the view's door of this method names; no door, no entry."""
+class RoleThrottle(BaseThrottle):
+    """Limits the request rate of each role, and raises TooManyRequests when it is exceeded.
 
-    def has_permission(self, request: Request, view: "APIView") -> bool:
-        subject = subject_of_user(request.user)
-        if subject is None:
-            raise Unauthenticated(problem="there is none")
-        rates.take(f"role {subject.role}")
-        doors: Mapping[str, Endpoint] = getattr(view, "doors", {})
-        door = doors.get("GET" if request.method == "HEAD" else str(request.method))
-        if door is None:
-            raise MethodNotAllowed(str(request.method))
-        log_context.name_actor(subject.role)
-        getattr(request._request, "scope", {})[ACTOR] = subject.role
-        authorization.require(subject=subject, right=door.right, scope=Scope.of_path(view.kwargs, door.level))
+    DRF's built-in throttles store a timestamp per request, which is too slow at 1,000 requests per second.
+    """
+
+    def allow_request(self, request: Request, view: "APIView") -> bool:
+        if (subject := user_to_subject(request.user)) is not None:
+            request_buckets.take(f"role {subject.role}")
         return True
 
 
-def subject_of(request: Request) -> Subject:
-    """The subject of a request that a door has let in; raises Unauthenticated without one."""
-    subject = subject_of_user(request.user)
+class HasPermission(BasePermission):
+    """Requires the permission that the endpoint declares. Undeclared methods are rejected."""
+
+    def has_permission(self, request: Request, view: "APIView") -> bool:
+        subject = user_to_subject(request.user)
+        if subject is None:
+            raise Unauthenticated(problem="no token was provided")
+        endpoints: Mapping[str, Endpoint] = getattr(view, "endpoints", {})
+        endpoint = endpoints.get("GET" if request.method == "HEAD" else str(request.method))
+        if endpoint is None:
+            raise MethodNotAllowed(str(request.method))
+        log_context.set_actor(subject.role)
+        getattr(request._request, "scope", {})[ACTOR_KEY] = subject.role
+        authorization.require(
+            subject=subject,
+            permission=endpoint.permission,
+            scope=Scope.from_path(view.kwargs, endpoint.level),
+        )
+        return True
+
+
+def get_subject(request: Request) -> Subject:
+    """Return the request's subject. Raises Unauthenticated if it has none."""
+    subject = user_to_subject(request.user)
     if subject is None:
-        raise Unauthenticated(problem="there is none")
+        raise Unauthenticated(problem="no token was provided")
     return subject
 
 
-def actor_of(request: Request) -> str:
-    """The name under which a change is recorded."""
-    subject = subject_of_user(request.user)
+def get_actor(request: Request) -> str:
+    """Return the caller's role, as recorded in the audit log."""
+    subject = user_to_subject(request.user)
     return subject.role if subject else ""
 
 
-DOORS = "/admin/v2/"
-"""Below it there are doors alone, which ask who enters before they read anything."""
-
-
 def is_unauthenticated(scope: Mapping[str, Any]) -> bool:
-    """True when a door will refuse the request, whatever its body; nothing is waited for.
+    """Return whether the headers alone show that authentication will fail.
 
-    The session behind a cookie is in the database, so who has a cookie is judged by the door alone.
+    This runs on the event loop and cannot query the database, so any session cookie passes.
     """
-    if not scope["path"].startswith(DOORS):
+    if not scope["path"].startswith(API_PREFIX):
         return False
-    shown = _header_of(scope, b"authorization").split()
-    if shown and shown[0].lower() == SCHEME:
-        return len(shown) != 2 or not _holds(shown[1].decode("latin-1"))
-    return settings.SESSION_COOKIE_NAME not in parse_cookie(_header_of(scope, b"cookie").decode("latin-1"))
+    parts = _get_header(scope, b"authorization").split()
+    if parts and parts[0].lower() == SCHEME:
+        return len(parts) != 2 or not _is_valid_token(parts[1].decode("latin-1"))
+    return settings.SESSION_COOKIE_NAME not in parse_cookie(_get_header(scope, b"cookie").decode("latin-1"))
 
 
-def _holds(token: str) -> bool:
-    """Tell whether a token was signed, has not expired, and is not known to be revoked."""
+def _is_valid_token(token: str) -> bool:
+    """Check a token's signature and expiry, and look it up in the cached revocations."""
     try:
         authorization.check_revoked(subject=authorization.read_token(token=token), known=rules.latest)
     except Unauthenticated:
@@ -135,6 +146,6 @@ def _holds(token: str) -> bool:
     return True
 
 
-def _header_of(scope: Mapping[str, Any], name: bytes) -> bytes:
-    """All values of a header with commas between, as Django has them; `name` in lower case."""
+def _get_header(scope: Mapping[str, Any], name: bytes) -> bytes:
+    """Join all values of a header with commas, as Django does. `name` must be lowercase."""
     return b",".join(value for key, value in scope["headers"] if key == name)

@@ -1,4 +1,4 @@
-"""A door: all about one method of one REST path; the checks and the OpenAPI description come from it."""
+"""Endpoint declarations, which drive authorization, validation and the OpenAPI schema."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -39,54 +39,58 @@ COMMON_ERRORS: tuple[type[ScalableError], ...] = (
     Unavailable,
     ReadOnly,
 )
-"""What every door may refuse with."""
+"""Errors that any endpoint can return."""
 
 BODY_ERRORS: tuple[type[ScalableError], ...] = (BodyTooSlow, MessageTooLarge)
-"""What a door may refuse with that reads a body."""
+"""Additional errors of endpoints that accept a body."""
 
-KEY_ERRORS: tuple[type[ScalableError], ...] = (IdempotencyKeyBusy, IdempotencyKeyReused, IdempotencyKeysFull)
-"""What a door may refuse with that takes idempotency keys."""
+IDEMPOTENCY_ERRORS: tuple[type[ScalableError], ...] = (
+    IdempotencyKeyBusy,
+    IdempotencyKeyReused,
+    IdempotencyKeysFull,
+)
+"""Additional errors of endpoints that accept an idempotency key."""
 
 
 class NoQuery(Query):
-    """No parameter is known."""
+    """Rejects all query parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Who may enter, what is read, what is answered, and how it is refused.
+    """The contract of one HTTP method on one path.
 
-    `answers` maps each status of success to the type of its body (None: none, bytes: octets, str: text).
-    `errors` are the refusals beside those that every door has. `body` is the type that is read; None allows
-    no body.
+    `responses` maps each success status to its body type: None for no body, bytes for binary, str for
+    text. `errors` lists the errors beyond `COMMON_ERRORS`. `body` is the request type, or None to reject a
+    body.
     """
 
+    operation_id: str
     summary: str
-    right: Permission
-    answers: Mapping[int, Any]
+    permission: Permission
+    responses: Mapping[int, Any]
     errors: tuple[type[ScalableError], ...] = ()
     query: type[Query] = NoQuery
     body: Any = None
     body_required: bool = True
     level: Level = Level.TOPIC
-    """Where the right must hold: in what the path names, down to this level."""
+    """The deepest part of the path at which a grant satisfies `permission`."""
     headers: Mapping[str, str] = field(default_factory=dict)
-    """Headers of the answer that carry something, with what they carry."""
+    """Descriptions of the response headers, by name."""
 
-    of_machinery: bool = False
-    """Whether the product's own pipeline reports by it what it saw, and changes nothing that users made."""
+    from_pipeline: bool = False
+    """True for reports from the load pipeline, which change no user data."""
 
     read_only: bool = False
-    """Whether nothing is changed by it though it is a POST, for what is asked comes in a body."""
+    """True for a POST that changes nothing."""
 
-    keeps_answer: bool = True
-    """Whether an answer may be kept for an idempotency key: none that holds a secret."""
+    replayable: bool = True
+    """False if the response must not be stored for an idempotency key, for example a secret."""
 
-    def takes_keys(self, method: str) -> bool:
-        """Tell whether a request by this method may come with an idempotency key."""
-        return method not in {"GET", "HEAD"} and self.keeps_answer
+    def accepts_idempotency_key(self, method: str) -> bool:
+        return method not in {"GET", "HEAD"} and self.replayable
 
     def changes(self, method: str, query: Query | None = None) -> bool:
-        """Tell whether a request changes what users made: no preview does, nor what reports load."""
+        """Return whether a request changes user data. Previews and load reports do not."""
         reads = method in {"GET", "HEAD"} or self.read_only or getattr(query, "preview", False)
-        return not reads and not self.of_machinery
+        return not reads and not self.from_pipeline

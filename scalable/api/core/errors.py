@@ -1,6 +1,6 @@
-"""How errors leave: one table from code to HTTP status and close code, and the body that REST answers.
+"""Map errors to HTTP responses and WebSocket close codes.
 
-Close codes are 4000 plus the HTTP status of the same meaning, so that both can be read without the table.
+Most close codes are 4000 plus the equivalent HTTP status.
 """
 
 import logging
@@ -16,7 +16,7 @@ from psycopg.errors import IdleInTransactionSessionTimeout
 from rest_framework import exceptions
 from rest_framework.response import Response
 
-from scalable.api.core.request import SHOWN_CHARACTERS, check_path
+from scalable.api.core.request import MAX_EXCERPT_LENGTH, check_path
 from scalable.domain.errors import (
     CrossSiteRequest,
     Internal,
@@ -39,21 +39,21 @@ WRONG_METHOD = "method_not_allowed"
 BAD_REQUEST = "bad_request"
 INTERNAL = "internal"
 PLAIN_HINTS = {
-    WRONG_METHOD: "The answer's Allow header names the methods that this path takes.",
-    BAD_REQUEST: "Mend the request; its Host must be a name of the node (SCALABLE_ALLOWED_HOSTS).",
-    INTERNAL: "Try again after a pause; the node's log tells what happened.",
+    WRONG_METHOD: "Use one of the methods in the Allow header.",
+    BAD_REQUEST: "Check the request. Its Host header must be listed in SCALABLE_ALLOWED_HOSTS.",
+    INTERNAL: "Retry later. See the node's log for the cause.",
 }
 
 
 class ErrorResponse(NamedTuple):
-    """How one error leaves: HTTP status, and the close code where it ends a socket."""
+    """The HTTP status and the WebSocket close code of an error."""
 
     status: int
     close_code: int
 
 
 ERROR_RESPONSES: dict[str, ErrorResponse] = {
-    # What was sent cannot be read.
+    # Malformed input.
     "batch_invalid": ErrorResponse(400, 4400),
     "frame_invalid": ErrorResponse(400, 4400),
     "frame_unknown_type": ErrorResponse(400, 4400),
@@ -68,12 +68,12 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "malformed_body": ErrorResponse(400, 4400),
     "protocol_unsupported": ErrorResponse(400, 4426),
     "hello_missing": ErrorResponse(400, 4425),
-    # Who asks.
+    # Authentication and authorization.
     "unauthenticated": ErrorResponse(401, 4401),
     "forbidden": ErrorResponse(403, 4403),
     "cross_site_request": ErrorResponse(403, 4403),
     "read_only": ErrorResponse(403, 4403),
-    # What is asked for is not there.
+    # Missing resources.
     "job_file_not_found": ErrorResponse(404, 4404),
     "job_not_found": ErrorResponse(404, 4404),
     "namespace_not_found": ErrorResponse(404, 4404),
@@ -87,7 +87,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "topic_not_found": ErrorResponse(404, 4404),
     "unknown_path": ErrorResponse(404, 4404),
     "topic_deleted": ErrorResponse(404, 4410),
-    # Somebody was faster, or holds it.
+    # Conflicts.
     "batch_partly_duplicate": ErrorResponse(409, 4409),
     "checkpoint_superseded": ErrorResponse(409, 4409),
     "cursor_in_use": ErrorResponse(409, 4409),
@@ -116,7 +116,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "tenant_not_empty": ErrorResponse(409, 4409),
     "term_superseded": ErrorResponse(409, 4409),
     "topic_exists": ErrorResponse(409, 4409),
-    # The thing is there and does not allow it.
+    # Failed preconditions.
     "access_quota_exceeded": ErrorResponse(412, 4412),
     "cluster_not_found": ErrorResponse(412, 4412),
     "bucket_count_unchanged": ErrorResponse(412, 4412),
@@ -143,7 +143,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "too_many_requests": ErrorResponse(429, 4429),
     "reader_too_slow": ErrorResponse(503, 4408),
     "operation_wait_limit": ErrorResponse(202, 4408),
-    # Somewhere else, later, or our own fault.
+    # Redirects and server errors.
     "not_leader": ErrorResponse(421, 4421),
     "no_leader": ErrorResponse(503, 4503),
     "segment_not_loaded": ErrorResponse(503, 4503),
@@ -157,96 +157,91 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
 
 
 def response_for(error: ScalableError) -> ErrorResponse:
-    """The row of the table for this error."""
     return ERROR_RESPONSES[error.code]
 
 
-def close_code_of(error: ScalableError) -> int:
-    """The code with which this error closes a socket."""
+def close_code_for(error: ScalableError) -> int:
     return response_for(error).close_code
 
 
 def internal_error(error: BaseException) -> Internal | Unavailable:
-    """Log an unexpected error under a reference and give the error that names only that reference."""
+    """Log an unexpected error. Return an error for the client that reveals only a log reference."""
     reference = uuid.uuid4().hex
-    if is_passing(error):  # by the hundred, while the database is away
-        logger.warning("The database is away, or busy for too long, reference %s: %s", reference, error)
+    if is_transient(error):  # No traceback: an outage causes hundreds of these.
+        logger.warning("The database is unavailable or timed out, reference %s: %s", reference, error)
         return Unavailable(reference=reference)
     logger.error("Unexpected error, reference %s", reference, exc_info=error)
     return Internal(reference=reference)
 
 
-def is_passing(error: BaseException | None) -> bool:
-    """Tell whether the database is away, or ended a transaction in which nothing was asked for too long.
+def is_transient(error: BaseException | None) -> bool:
+    """Return whether this is a database error that a retry may resolve.
 
-    That end is an internal error to the driver; here a node that is short of time comes to it.
+    psycopg classes an idle-in-transaction timeout as an internal error, but an overloaded node can cause
+    it.
     """
-    ended = isinstance(error, InternalError) and isinstance(error.__cause__, IdleInTransactionSessionTimeout)
-    return ended or isinstance(error, OperationalError)
+    timed_out = isinstance(error, InternalError) and isinstance(
+        error.__cause__, IdleInTransactionSessionTimeout
+    )
+    return timed_out or isinstance(error, OperationalError)
 
 
 def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
-    """Turn whatever a view raised into the documented body and status (named in the REST settings)."""
+    """Convert any exception from a view to an error response (DRF's EXCEPTION_HANDLER)."""
     if isinstance(error, ScalableError):
-        return _answer(error)
-    known = _known_error(error, context)
-    if known is not None:
-        return _answer(
-            known, status=error.status_code if isinstance(error, exceptions.APIException) else None
+        return _build_response(error)
+    translated = _translate_error(error, context)
+    if translated is not None:
+        return _build_response(
+            translated, status=error.status_code if isinstance(error, exceptions.APIException) else None
         )
     if isinstance(error, exceptions.APIException):
         return Response(_plain_body(str(error.default_code), str(error.detail)), error.status_code)
-    return _answer(internal_error(error))
-
-
-def body_of(error: ScalableError) -> dict[str, Any]:
-    """The body of an error answer: reason, code, fields, hint."""
-    return error.to_json()
+    return _build_response(internal_error(error))
 
 
 def unknown_path(request: HttpRequest, exception: Exception) -> JsonResponse:
-    """Answer a path that is no door of this product, or cannot be one (Django's handler404)."""
+    """Respond to an unknown or malformed path (Django's handler404)."""
     try:
         check_path(request)
         error: ScalableError = no_such_path(request.path)
     except InvalidName as invalid:
         error = invalid
-    return JsonResponse(body_of(error), status=response_for(error).status)
+    return JsonResponse(error.to_json(), status=response_for(error).status)
 
 
 def no_such_path(path: str) -> UnknownPath:
-    """The error for a path that is no door, whoever knocks."""
-    return UnknownPath(path=path[:SHOWN_CHARACTERS])
+    return UnknownPath(path=path[:MAX_EXCERPT_LENGTH])
 
 
 def bad_request(request: HttpRequest, exception: Exception) -> JsonResponse:
-    """Answer a request that is refused before any view sees it, as one for a foreign host (handler400)."""
+    """Respond to a request that Django rejects, such as one with a disallowed host (handler400)."""
     return JsonResponse(
-        _plain_body(BAD_REQUEST, f"The request is not acceptable ({type(exception).__name__})."), status=400
+        _plain_body(BAD_REQUEST, f"The request is invalid ({type(exception).__name__})."), status=400
     )
 
 
-def wrong_method(method: str, allowed: Sequence[str]) -> JsonResponse:
-    """Answer a method that a door outside REST does not take."""
+def method_not_allowed(method: str, allowed: Sequence[str]) -> JsonResponse:
+    """Build the 405 response for a view that does not use DRF."""
     body = _plain_body(WRONG_METHOD, f'Method "{method}" not allowed.')
     return JsonResponse(body, status=405, headers={"Allow": ", ".join(allowed)})
 
 
-def failure(error: BaseException | None) -> tuple[int, dict[str, Any]]:
-    """The status and the body for an error outside any REST view; Django has logged it already."""
-    if error is not None and is_passing(error):
-        known = internal_error(error)
-        return response_for(known).status, body_of(known)
-    return 500, _plain_body(INTERNAL, "Something went wrong inside the server.")
+def describe_failure(error: BaseException | None) -> tuple[int, dict[str, Any]]:
+    """Return the status and body for an exception outside DRF. Django has already logged it."""
+    if error is not None and is_transient(error):
+        translated = internal_error(error)
+        return response_for(translated).status, translated.to_json()
+    return 500, _plain_body(INTERNAL, "Internal server error.")
 
 
-def _answer(error: ScalableError, *, status: int | None = None) -> Response:
+def _build_response(error: ScalableError, *, status: int | None = None) -> Response:
     status = status or response_for(error).status
-    return Response(body_of(error), status=status, headers=headers_of(error, status))
+    return Response(error.to_json(), status=status, headers=headers_for(error, status))
 
 
-def headers_of(error: ScalableError, status: int) -> dict[str, str]:
-    """Give the headers of an answer that say what to do next."""
+def headers_for(error: ScalableError, status: int) -> dict[str, str]:
+    """Return the WWW-Authenticate or Retry-After header, if the error needs one."""
     if isinstance(error, Unauthenticated):
         return {"WWW-Authenticate": AUTHENTICATE_HEADER}
     if isinstance(error, TooManyRequests):
@@ -254,12 +249,12 @@ def headers_of(error: ScalableError, status: int) -> dict[str, str]:
     return {"Retry-After": str(RETRY_AFTER_SECONDS)} if status == 503 else {}
 
 
-def _known_error(error: Exception, context: dict[str, Any]) -> ScalableError | None:
+def _translate_error(error: Exception, context: dict[str, Any]) -> ScalableError | None:
     match error:
         case exceptions.AuthenticationFailed() | exceptions.NotAuthenticated():
             return Unauthenticated(problem=str(error.detail))
         case exceptions.PermissionDenied() | PermissionDenied():
-            # Only the session's check against requests forged by other sites raises these.
+            # Only the CSRF check of session authentication raises these.
             return CrossSiteRequest(problem=str(error).removeprefix("CSRF Failed: ").rstrip("."))
         case exceptions.ParseError() | exceptions.UnsupportedMediaType():
             return MalformedBody(problem=str(error.detail))
@@ -268,9 +263,9 @@ def _known_error(error: Exception, context: dict[str, Any]) -> ScalableError | N
         case RequestDataTooBig():
             return MessageTooLarge(size_bytes=-1, limit_bytes=-1)
         case TooManyFieldsSent():
-            most = settings.DATA_UPLOAD_MAX_NUMBER_FIELDS
+            limit = settings.DATA_UPLOAD_MAX_NUMBER_FIELDS
             return InvalidParameter(
-                parameter="query", value="...", problem=f"it has more than {most} parameters"
+                parameter="query", value="...", problem=f"it has more than {limit} parameters"
             )
         case _:
             return None

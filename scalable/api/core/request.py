@@ -1,7 +1,4 @@
-"""What of a path or query is lost once its percent escapes are resolved, and must not be.
-
-Requests as Django reads them, but for what their `Content-Type` says.
-"""
+"""Require UTF-8 in paths, query strings and forms, and reject ambiguous percent escapes."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,69 +13,67 @@ from django.utils.http import parse_header_parameters
 from scalable.domain.errors import InvalidName, InvalidParameter
 
 _QUOTED_SLASH = b"%2f"
-SHOWN_CHARACTERS = 255
+MAX_EXCERPT_LENGTH = 255
+UTF_8 = frozenset({"utf-8", "utf8"})
+FORM_TYPES = frozenset({"multipart/form-data", "application/x-www-form-urlencoded"})
+FALLBACK_CONTENT_TYPE = "application/octet-stream"
+_HEADER_PARSE_ERRORS = (LookupError, TypeError, ValueError)
+"""Django's header parser leaks these exceptions on invalid charsets and parameter numbers."""
 
 
 def check_path(request: HttpRequest) -> None:
-    """Refuse a path with a quoted slash, which would be taken for two parts, or with what is no UTF-8.
+    """Raise InvalidName if the raw path is not UTF-8 or has an encoded slash.
 
-    Raises InvalidName. A server that does not tell the path as it was sent has nothing to check.
+    After decoding, such a slash would look like a path separator.
     """
     check_scope(getattr(request, "scope", {}))
 
 
 def check_scope(scope: Mapping[str, Any]) -> None:
-    """Refuse such a path of a request or handshake that is not Django's; raises InvalidName."""
+    """Apply `check_path` to an ASGI scope. Does nothing if the server provides no raw path."""
     raw: bytes = scope.get("raw_path") or b""
-    shown = raw.decode("latin-1")[:SHOWN_CHARACTERS]
+    excerpt = raw.decode("latin-1")[:MAX_EXCERPT_LENGTH]
     if _QUOTED_SLASH in raw.lower():
-        raise InvalidName(field="path", value=shown, problem="a name in it contains '/'")
+        raise InvalidName(field="path", value=excerpt, problem="names must not contain '/'")
     try:
         unquote_to_bytes(raw).decode()
     except UnicodeDecodeError as error:
-        raise InvalidName(field="path", value=shown, problem="it is not UTF-8") from error
+        raise InvalidName(field="path", value=excerpt, problem="it is not UTF-8") from error
 
 
 def check_query(query: str) -> None:
-    """Refuse a query with what is no UTF-8, which would be taken for other text; raises InvalidParameter."""
+    """Raise InvalidParameter for invalid UTF-8, which Django would silently replace."""
     for part in query.split("&"):
         try:
             unquote_to_bytes(part).decode()
         except UnicodeDecodeError as error:
-            name, _, value = (unquote_plus(side)[:SHOWN_CHARACTERS] for side in part.partition("="))
+            name, _, value = (unquote_plus(side)[:MAX_EXCERPT_LENGTH] for side in part.partition("="))
             raise InvalidParameter(parameter=name, value=value, problem="it is not UTF-8") from error
 
 
-UTF_8 = frozenset({"utf-8", "utf8"})
-FORMS = frozenset({"multipart/form-data", "application/x-www-form-urlencoded"})
-UNREADABLE = "application/octet-stream"
-_UNFORESEEN = (LookupError, TypeError, ValueError)
-"""What reading of parameters raises, beside its own errors, where their charsets or numbers are nonsense."""
-
-
 class Utf8Request(ASGIRequest):
-    """A request whose query and forms are UTF-8; Django would decode both as the header says.
+    """Decodes queries and forms as UTF-8, whatever charset the Content-Type header declares.
 
-    Some of Python's encodings make characters that no database takes, others cannot decode at all.
+    Some Python codecs produce characters that PostgreSQL rejects, and others cannot decode text at all.
     """
 
     def _set_content_type_params(self, meta: dict[str, str]) -> None:
         try:
             self.content_type, self.content_params = parse_header_parameters(meta.get("CONTENT_TYPE", ""))
-        except _UNFORESEEN:
-            self.content_type, self.content_params = UNREADABLE, {}
+        except _HEADER_PARSE_ERRORS:
+            self.content_type, self.content_params = FALLBACK_CONTENT_TYPE, {}
 
     def _load_post_and_files(self) -> None:
-        """Read a form; raises BadRequest, MultiPartParserError."""
-        if self.method == "POST" and self.content_type in FORMS and not is_utf8(self):
-            raise BadRequest("A form is UTF-8.")
+        """Parse the form. Raises BadRequest or MultiPartParserError."""
+        if self.method == "POST" and self.content_type in FORM_TYPES and not is_utf8(self):
+            raise BadRequest("Forms must be encoded as UTF-8.")
         try:
             super()._load_post_and_files()
-        except _UNFORESEEN as error:
+        except _HEADER_PARSE_ERRORS as error:
             self._mark_post_parse_error()  # type: ignore[attr-defined]
-            raise MultiPartParserError("The parameters of a part cannot be read.") from error
+            raise MultiPartParserError("A part has malformed header parameters.") from error
 
 
 def is_utf8(request: HttpRequest) -> bool:
-    """Tell whether the body of a request is said to be UTF-8, as it is when nothing is said."""
+    """Return whether the declared charset is UTF-8, which is the default."""
     return (request.content_params or {}).get("charset", "utf-8").lower() in UTF_8

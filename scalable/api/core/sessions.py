@@ -1,4 +1,4 @@
-"""Where sessions of the dashboard are kept: in the database, by keys such as are made here."""
+"""Django's database session backend with stricter key validation."""
 
 import re
 
@@ -8,8 +8,10 @@ _KEY = re.compile("[a-z0-9]{32}")
 
 
 class SessionStore(db.SessionStore):
-    """Django's, which hands whatever a cookie holds to the database; the class's name salts what is kept."""
+    """Treats a malformed cookie as no session instead of sending it to the database.
+
+    Django salts session data with the class name, so do not rename this class.
+    """
 
     def _validate_session_key(self, key: object) -> bool:
-        """Take a key that can be one; any other is none, as one that is not known."""
         return isinstance(key, str) and _KEY.fullmatch(key) is not None

@@ -1,4 +1,4 @@
-"""How often a caller may ask this node: a bucket of turns for each, which fills up again by the second."""
+"""Per-node rate limiting with a token bucket for each caller."""
 
 import threading
 import time
@@ -12,13 +12,13 @@ from django.conf import settings
 from scalable.domain.errors import TooManyRequests
 
 BURST_SECONDS = 2.0
-CALLERS_MAX = 10_000
+MAX_CALLERS = 10_000
 IPV6_HOST_PREFIX = 64
-"""Bits of an IPv6 address that are not its holder's to choose: one machine has all addresses behind them."""
+"""One host usually controls a whole /64 network."""
 
 
-def counted_address(address: str) -> str:
-    """Give what attempts from an address are counted by: the address, of IPv6 its network of 64 bits."""
+def address_key(address: str) -> str:
+    """Return the key for rate limits: the address for IPv4, and the /64 network for IPv6."""
     try:
         parsed = ip_address(address)
     except ValueError:
@@ -32,12 +32,12 @@ def counted_address(address: str) -> str:
 
 @dataclass(slots=True)
 class _Bucket:
-    turns: float
+    tokens: float
     filled_at: float
 
 
-class Rates:
-    """The buckets of a node, those of the callers seen last; a new caller begins with a full one."""
+class TokenBuckets:
+    """Token buckets for the most recently seen callers. A new caller starts with a full bucket."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -45,7 +45,7 @@ class Rates:
         self._lock = threading.Lock()
 
     def take(self, caller: str) -> None:
-        """Take a turn; raises TooManyRequests when none is left. A rate of 0 lets everybody pass."""
+        """Take a token or raise TooManyRequests. A rate of 0 disables the limit."""
         per_second = settings.SCALABLE_REQUESTS_PER_SECOND
         if per_second <= 0:
             return
@@ -55,18 +55,18 @@ class Rates:
             raise TooManyRequests(limit=round(per_second), retry_after_seconds=missing / per_second)
 
     def _take(self, caller: str, per_second: float) -> float:
-        """Take a turn and give 0, or leave it and give how much of one is missing."""
-        now, most = self._clock(), max(1.0, per_second * BURST_SECONDS)
-        bucket = self._buckets.setdefault(caller, _Bucket(most, now))
+        """Take a token and return 0, or return the fraction of a token that is missing."""
+        now, capacity = self._clock(), max(1.0, per_second * BURST_SECONDS)
+        bucket = self._buckets.setdefault(caller, _Bucket(capacity, now))
         self._buckets.move_to_end(caller)
-        if len(self._buckets) > CALLERS_MAX:
+        if len(self._buckets) > MAX_CALLERS:
             self._buckets.popitem(last=False)
-        bucket.turns = min(most, bucket.turns + (now - bucket.filled_at) * per_second)
+        bucket.tokens = min(capacity, bucket.tokens + (now - bucket.filled_at) * per_second)
         bucket.filled_at = now
-        if bucket.turns < 1:
-            return 1 - bucket.turns
-        bucket.turns -= 1
+        if bucket.tokens < 1:
+            return 1 - bucket.tokens
+        bucket.tokens -= 1
         return 0
 
 
-rates = Rates()
+request_buckets = TokenBuckets()

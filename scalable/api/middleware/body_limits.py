@@ -1,7 +1,4 @@
-"""Refuses bodies that are too large or too slow before Django is asked, and awaits none from strangers.
-
-Sends answers: nobody who reads slowly, or is gone, keeps a connection to the database.
-"""
+"""ASGI middleware that protects Django from large request bodies and slow clients."""
 
 import asyncio
 import json
@@ -24,19 +21,19 @@ Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 
 BODY_BYTES_PER_SECOND = 8 * 1024
-"""A body that comes as fast as this, or faster, may take as long as it is large."""
+"""A body that arrives at least this fast never times out."""
+logger = logging.getLogger(__name__)
 
 
 def body_limit_seconds(size_bytes: int) -> float:
-    """How long a body, or a message of a socket, may take of which so much has come."""
+    """Return the time allowed for a body or WebSocket message, after `size_bytes` have arrived."""
     return float(settings.SCALABLE_REQUEST_BODY_SECONDS) + size_bytes / BODY_BYTES_PER_SECOND
 
 
-class LimitedBodies:
-    """An ASGI application around another: a body that is, or grows, too large is answered with 413.
+class BodyLimitMiddleware:
+    """Responds with 413 to an oversized body and with 408 to a slow one.
 
-    One that does not come in time is answered with 408. What a stranger sends is not awaited: the doors
-    judge it as if it had no body.
+    An unauthenticated request reaches Django at once with an empty body, so it cannot tie up the server.
     """
 
     def __init__(self, application: Application) -> None:
@@ -44,65 +41,64 @@ class LimitedBodies:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         limit_bytes: int = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
-        announced_bytes = _announced_bytes(scope)
-        if announced_bytes > limit_bytes:
-            await _refuse(send, MessageTooLarge(size_bytes=announced_bytes, limit_bytes=limit_bytes))
+        content_length = _content_length(scope)
+        if content_length > limit_bytes:
+            await _send_error(send, MessageTooLarge(size_bytes=content_length, limit_bytes=limit_bytes))
         elif _has_body(scope) and is_unauthenticated(scope):
-            await self._application(scope, _Unread(receive).receive, send)
+            await self._application(scope, _DiscardedBody(receive).receive, send)
         else:
-            body = _Body(receive, limit_bytes)
+            body = _LimitedBody(receive, limit_bytes)
             await self._application(scope, body.receive, send)
-            if body.refusal is not None:
-                await _refuse(send, body.refusal)
+            if body.error is not None:
+                await _send_error(send, body.error)
 
 
-class _Body:
-    """Counts what arrives; beyond a limit the application hears that the client went away."""
+class _LimitedBody:
+    """Enforces the limits while a body arrives. Django sees a violation as a client disconnect."""
 
     def __init__(self, receive: Receive, limit_bytes: int) -> None:
         self._receive = receive
         self._limit_bytes = limit_bytes
         self._size_bytes = 0
-        self._begun_at = time.monotonic()
-        self._is_whole = False
-        self.refusal: ScalableError | None = None
+        self._started_at = time.monotonic()
+        self._complete = False
+        self.error: ScalableError | None = None
 
     async def receive(self) -> Message:
-        """Give the next part of the body; after the last one, the end of the connection."""
-        if self._is_whole:
+        if self._complete:
             return await self._receive()
         try:
-            async with asyncio.timeout(self._limit_seconds - (time.monotonic() - self._begun_at)):
+            async with asyncio.timeout(self._limit_seconds - (time.monotonic() - self._started_at)):
                 message = await self._receive()
         except TimeoutError:
             limit_seconds = round(self._limit_seconds, 1)
-            return self._end(BodyTooSlow(size_bytes=self._size_bytes, limit_seconds=limit_seconds))
+            return self._abort(BodyTooSlow(size_bytes=self._size_bytes, limit_seconds=limit_seconds))
         self._size_bytes += len(message.get("body", b""))
         if self._size_bytes > self._limit_bytes:
-            return self._end(MessageTooLarge(size_bytes=self._size_bytes, limit_bytes=self._limit_bytes))
-        self._is_whole = not message.get("more_body", False)
+            return self._abort(MessageTooLarge(size_bytes=self._size_bytes, limit_bytes=self._limit_bytes))
+        self._complete = not message.get("more_body", False)
         return message
 
     @property
     def _limit_seconds(self) -> float:
         return body_limit_seconds(self._size_bytes)
 
-    def _end(self, refusal: ScalableError) -> Message:
-        self.refusal = refusal
+    def _abort(self, error: ScalableError) -> Message:
+        self.error = error
         return {"type": "http.disconnect"}
 
 
-class _Unread:
-    """An empty body, whatever arrives."""
+class _DiscardedBody:
+    """Replaces the request body with an empty one."""
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
-        self._is_given = False
+        self._delivered = False
 
     async def receive(self) -> Message:
-        """Give the empty body, then wait for the end of the connection."""
-        if not self._is_given:
-            self._is_given = True
+        """Return the empty body first. Then discard input until the client disconnects."""
+        if not self._delivered:
+            self._delivered = True
             return {"type": "http.request"}
         while (message := await self._receive())["type"] != "http.disconnect":
             pass
@@ -113,14 +109,14 @@ def _has_body(scope: Any) -> bool:
     return any(name in {b"content-length", b"transfer-encoding"} for name, _ in scope["headers"])
 
 
-def _announced_bytes(scope: Any) -> int:
+def _content_length(scope: Any) -> int:
     for name, value in scope["headers"]:
         if name == b"content-length" and value.isdigit():
             return int(value)
     return 0
 
 
-async def _refuse(send: Send, error: ScalableError) -> None:
+async def _send_error(send: Send, error: ScalableError) -> None:
     body = json.dumps(error.to_json()).encode()
     headers = [
         (b"content-type", b"application/json"),
@@ -131,35 +127,35 @@ async def _refuse(send: Send, error: ScalableError) -> None:
     await send({"type": "http.response.body", "body": body})
 
 
-logger = logging.getLogger(__name__)
+class ReleaseConnectionMiddleware:
+    """Releases a request's database connection before the response is sent.
 
-
-class FreeAnswers:
-    """An ASGI application around Django, which gives its connections back only after the answer was taken."""
+    Django would hold it until the client has read everything, so slow readers could exhaust the pool.
+    """
 
     def __init__(self, application: Application) -> None:
         self._application = application
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        await self._application(scope, receive, _Answer(send).send)
+        await self._application(scope, receive, _ResponseSender(send).send)
 
 
-class _Answer:
+class _ResponseSender:
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._is_lost = False
+        self._disconnected = False
 
     async def send(self, message: Message) -> None:
-        """Pass a message on; one that nobody takes any more is thrown away.
+        """Forward a message, or drop it if the client has disconnected.
 
-        Django, whose task this is, would end by the error without giving back what it holds.
+        If the error reached Django, it would skip the request's cleanup.
         """
         if message["type"] == "http.response.start":
-            await sync_to_async(close_old_connections)()  # in the thread in which the view ran
-        if self._is_lost:
+            await sync_to_async(close_old_connections)()  # Runs in the view's thread.
+        if self._disconnected:
             return
         try:
             await self._send(message)
-        except (OSError, RuntimeError) as error:  # uvloop says the latter of a transport that is closed
-            logger.info("an answer was not taken: %s", error)
-            self._is_lost = True
+        except (OSError, RuntimeError) as error:  # uvloop raises RuntimeError on a closed transport.
+            logger.info("The client disconnected before the response was sent: %s", error)
+            self._disconnected = True

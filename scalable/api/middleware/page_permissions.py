@@ -1,4 +1,4 @@
-"""Who may see which page of the dashboard; what a page shows comes from doors that check for themselves."""
+"""Authorization and error pages for the dashboard. The REST API separately protects the pages' data."""
 
 import json
 import sys
@@ -11,22 +11,18 @@ from django.shortcuts import render
 from django.template.loader import render_to_string
 
 from scalable.api.core import errors
-from scalable.api.core.authentication import subject_of_user
+from scalable.api.core.authentication import user_to_subject
 from scalable.domain.access import GRANTABLE, Permission, Scope, Subject
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
 from scalable.services.access import authorization
 
-CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
-    "frame-ancestors 'none'; base-uri 'none'; form-action 'self'"
-)
-PAGES = "webui"
-MANAGE = "admin"
-"""Pages of Django itself, which hand the query to the database as it is; `scalable.admin.access` says to whom."""
+DASHBOARD_APP = "webui"
+ADMIN_APP = "admin"
+"""The Django admin site authorizes its own pages."""
 
-OPEN = frozenset({"login", "logout", "favicon"})
-RIGHTS: Mapping[str, Permission] = {
+PUBLIC_PAGES = frozenset({"login", "logout", "favicon"})
+PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "home": Permission.KNOWN,
     "topics": Permission.KNOWN,
     "topic": Permission.LOOKUP,
@@ -34,11 +30,11 @@ RIGHTS: Mapping[str, Permission] = {
     "nodes": Permission.SUPERUSER,
     "jobs": Permission.SUPERUSER,
 }
-"""The right that each page wants, in the scope of its path; a page without a rule is shut."""
+"""The permission that each page requires in the scope of its path. Unlisted pages are forbidden."""
 
 
-class GuardedPages:
-    """Middleware that refuses pages with 403; who is not logged in is led to the login by the page itself."""
+class PagePermissionMiddleware:
+    """Responds with 403 if a user lacks a page's permission. The views redirect anonymous users."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response
@@ -49,73 +45,62 @@ class GuardedPages:
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], arguments: Any, path: dict[str, str]
     ) -> None:
-        """Check the page that the path leads to; raises PermissionDenied, BadRequest."""
         match = request.resolver_match
-        if match is not None and match.app_name == MANAGE:
-            _check_query(request)
-        if match is None or match.app_name != PAGES or match.url_name in OPEN:
+        if match is not None and match.app_name == ADMIN_APP:
+            _reject_nul(request)
+        if match is None or match.app_name != DASHBOARD_APP or match.url_name in PUBLIC_PAGES:
             return
-        subject = subject_of_user(request.user)
+        subject = user_to_subject(request.user)
         if subject is None:
             return
-        right, scope = RIGHTS.get(str(match.url_name)), Scope.of_path(path)
-        if right is None:
+        permission, scope = PAGE_PERMISSIONS.get(str(match.url_name)), Scope.from_path(path)
+        if permission is None:
             raise PermissionDenied
         try:
-            authorization.require(subject=subject, right=right, scope=scope)
+            authorization.require(subject=subject, permission=permission, scope=scope)
         except Forbidden as error:
             raise PermissionDenied from error
         if path:
-            request.here = _told_of(subject, scope)  # type: ignore[attr-defined]
+            request.here = _page_context(subject, scope)  # type: ignore[attr-defined]
 
 
-def _told_of(subject: Subject, scope: Scope) -> dict[str, list[str]]:
-    """What a page of a scope is told: what it need not offer in vain, and which profiles a policy may have.
-
-    The doors check for themselves.
-    """
-    rights = [
-        right.value for right in GRANTABLE if authorization.may(subject=subject, right=right, scope=scope)
+def _page_context(subject: Subject, scope: Scope) -> dict[str, list[str]]:
+    """Return the user's permissions and the policy profiles, which the page uses to set up its controls."""
+    granted = [
+        permission.value
+        for permission in GRANTABLE
+        if authorization.has_permission(subject=subject, permission=permission, scope=scope)
     ]
-    return {"rights": sorted(rights), "profiles": list(PROFILES)}
+    return {"rights": sorted(granted), "profiles": list(PROFILES)}
 
 
-def failed(request: HttpRequest) -> HttpResponse:
-    """Say that the database is out of reach just now, or that something went wrong (Django's handler500).
-
-    The page reads nothing, not even who is logged in.
-    """
-    status, body = errors.failure(sys.exception())
+def server_error(request: HttpRequest) -> HttpResponse:
+    """Report a server error without using the database or the session (Django's handler500)."""
+    status, body = errors.describe_failure(sys.exception())
     headers = {"Retry-After": str(errors.RETRY_AFTER_SECONDS)} if status == 503 else {}
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status, headers=headers)
     page = render_to_string("webui/failed.html", {"unavailable": status == 503, "reason": body["reason"]})
-    answer = HttpResponse(page, status=status, headers=headers)
-    answer["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
-    return answer
+    return HttpResponse(page, status=status, headers=headers)
 
 
-def unknown(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """Answer a path where nothing is: a person with a page, a program as REST does (Django's handler404)."""
-    answer = errors.unknown_path(request, exception)
+def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
+    """Report an unknown path as HTML to browsers and as JSON to other clients (Django's handler404)."""
+    response = errors.unknown_path(request, exception)
     if "text/html" not in request.headers.get("Accept", ""):
-        return answer
-    reason = json.loads(answer.content)["reason"]
-    page = render(request, "webui/unknown.html", {"reason": reason}, status=answer.status_code)
-    page["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
-    return page
+        return response
+    reason = json.loads(response.content)["reason"]
+    return render(request, "webui/unknown.html", {"reason": reason}, status=response.status_code)
 
 
-def refused(request: HttpRequest, error: ScalableError) -> HttpResponse:
-    """Say what a service refused and what helps: to a person with a page, to a program as REST does."""
-    status, body = errors.response_for(error).status, errors.body_of(error)
+def service_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
+    """Report a service error as HTML to browsers and as JSON to other clients."""
+    status, body = errors.response_for(error).status, error.to_json()
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status)
-    page = render(request, "webui/refused.html", body, status=status)
-    page["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
-    return page
+    return render(request, "webui/refused.html", body, status=status)
 
 
-def _check_query(request: HttpRequest) -> None:
+def _reject_nul(request: HttpRequest) -> None:
     if any("\x00" in value for values in request.GET.lists() for value in (values[0], *values[1])):
-        raise BadRequest("NUL")
+        raise BadRequest("The query string must not contain NUL.")

@@ -1,40 +1,34 @@
-"""Headers that every answer carries: what a browser may do with it.
-
-A request says for which host it is.
-"""
+"""Security headers and Host header validation."""
 
 from collections.abc import Callable
 
 from django.core.exceptions import DisallowedHost
 from django.http import HttpRequest, HttpResponseBase
 
-NOTHING = "default-src 'none'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
-"""The content security policy of answers that are no pages; a page brings its own."""
-FIRST = {
-    "Content-Security-Policy": NOTHING,
+DEFAULT_HEADERS = {
     "Permissions-Policy": "camera=(), geolocation=(), microphone=(), payment=(), usb=()",
     "Cache-Control": "no-store",
 }
 GetResponse = Callable[[HttpRequest], HttpResponseBase]
 
 
-class SafeHeaders:
-    """Middleware that adds what a view has not set."""
+class SecurityHeadersMiddleware:
+    """Adds the default security headers that a view has not set."""
 
     def __init__(self, get_response: GetResponse) -> None:
         self._get_response = get_response
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         response = self._get_response(request)
-        for name, value in FIRST.items():
+        for name, value in DEFAULT_HEADERS.items():
             response.headers.setdefault(name, value)
         return response
 
 
-class NamedHost:
-    """Middleware that refuses a request by HTTP/1.1 without a `Host` (RFC 9112, section 3.2).
+class RequireHostMiddleware:
+    """Rejects HTTP/1.1 requests without a Host header (RFC 9112, section 3.2).
 
-    Django takes the address that the server listens on for its host.
+    Django would fall back to the server's listening address.
     """
 
     def __init__(self, get_response: GetResponse) -> None:
@@ -43,5 +37,5 @@ class NamedHost:
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         version = getattr(request, "scope", {}).get("http_version")
         if version == "1.1" and "HTTP_HOST" not in request.META:
-            raise DisallowedHost("There is no Host.")
+            raise DisallowedHost("The Host header is missing.")
         return self._get_response(request)

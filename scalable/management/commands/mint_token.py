@@ -1,7 +1,6 @@
-"""`manage.py mint_token admin [--ttl-seconds 3600]`: print a bearer token of a role.
+"""`manage.py mint_token ROLE [--ttl-seconds N]` prints a bearer token.
 
-With `DATABASE_URL` the token is noted there, so that it is listed and can be revoked like those of REST;
-without one only a change of the secret ends it before its time.
+If DATABASE_URL is set, the token is also recorded, so it appears in the token list.
 """
 
 from typing import Any
@@ -15,18 +14,16 @@ ACTOR = "manage.py mint_token"
 
 
 class Command(BaseCommand):
-    """Prints a token signed with this installation's secret."""
-
-    help = "Print a bearer token of a role (admin, system)."
+    help = "Print a bearer token for a role, such as admin or system."
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("role")
         parser.add_argument("--ttl-seconds", type=float, default=None)
 
     def handle(self, *args: Any, **options: Any) -> str:
-        if not settings.SCALABLE_TOKEN_SECRET_GIVEN:
-            raise CommandError("SCALABLE_TOKEN_SECRET is not set: no node would accept the token")
+        if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
+            raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
         role, ttl_seconds = options["role"], options["ttl_seconds"]
-        if not settings.SCALABLE_DATABASE_GIVEN:
+        if not settings.SCALABLE_DATABASE_CONFIGURED:
             return authorization.mint_token(role=role, ttl_seconds=ttl_seconds)
         return tokens.issue_token(role=role, ttl_seconds=ttl_seconds, actor=ACTOR).token

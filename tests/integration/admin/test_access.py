@@ -1,4 +1,4 @@
-"""Django's admin: for superusers alone, through the services, with the audit to be read and nothing more."""
+"""Access control and auditing in the Django admin site."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -26,7 +26,7 @@ from scalable.services.audit import log as audit_log
 
 ROOT = "/manage/"
 PARTS = {"<path:object_id>": "1", "<id>": "1", "<app_label>": "scalable"}
-LEADING_AWAY = {f"{ROOT}login/", f"{ROOT}logout/"}
+REDIRECTING = {f"{ROOT}login/", f"{ROOT}logout/"}
 USERS = f"{ROOT}auth/user/"
 GRANTS = f"{ROOT}scalable/grant/"
 TOPIC = Scope("public", "default", "orders")
@@ -52,51 +52,52 @@ def _addresses() -> list[str]:
 
 @pytest.fixture
 def ada(db: None) -> Client:
-    """A superuser's browser."""
+    """A client logged in as a superuser."""
     client = Client()
     client.force_login(User.objects.create_superuser("ada", password="x"))
     return client
 
 
 def form(**fields: object) -> dict[str, object]:
-    """A grant as the form sends it."""
     return {"tenant": "public", "namespace": "default", "topic": "orders", "role": "worker", **fields}
 
 
 @pytest.mark.parametrize("address", _addresses())
-def test_who_is_no_superuser_sees_nothing(db: None, address: str) -> None:
-    nobody = Client().get(address)
-    assert (nobody.status_code, nobody["Location"].partition("?")[0]) == (302, "/login")
+def test_only_superusers_have_access(db: None, address: str) -> None:
+    anonymous = Client().get(address)
+    assert (anonymous.status_code, anonymous["Location"].partition("?")[0]) == (302, "/login")
     client = Client()
     client.force_login(User.objects.create_user("bob", is_staff=True))
-    answer = client.get(address)
-    assert answer.status_code == 403 or address in LEADING_AWAY, address
+    response = client.get(address)
+    assert response.status_code == 403 or address in REDIRECTING, address
     assert client.post(address, {}).status_code in {302, 403}
 
 
-def test_every_list_opens_under_the_policy_of_pages(ada: Client) -> None:
+def test_list_pages_comply_with_csp(ada: Client) -> None:
     grants.grant(scope=TOPIC, role="worker", actions=["consume"], actor="test")
     tokens.issue_token(role="worker", actor="test")
     lists = ("auth/user", "auth/group", *(f"scalable/{name}" for name in ("grant", "tenant")))
     for name in (*lists, "scalable/servicetoken", "scalable/auditevent"):
         page = ada.get(f"{ROOT}{name}/")
         assert page.status_code == 200, name
-        assert "script-src 'self';" in page["Content-Security-Policy"]
+        assert "script-src 'self'" in page["Content-Security-Policy"].split("; ")
         assert not re.search(rb"<script(?![^>]*(?: src=|application/json))", page.content)
 
 
-def test_a_grant_is_made_changed_and_taken_away(ada: Client) -> None:
+def test_create_update_and_delete_grant(ada: Client) -> None:
     worker = Subject("worker")
     assert ada.post(f"{GRANTS}add/", form(actions=["consume"])).status_code == 302
-    assert authorization.may(subject=worker, right=Permission.CONSUME, scope=TOPIC)
+    assert authorization.has_permission(subject=worker, permission=Permission.CONSUME, scope=TOPIC)
     row = Grant.objects.get()
     changed = form(role="other", actions=["produce"])
     assert ada.post(f"{GRANTS}{row.pk}/change/", changed).status_code == 302
-    assert not authorization.may(subject=worker, right=Permission.CONSUME, scope=TOPIC)
-    assert authorization.may(subject=Subject("other"), right=Permission.PRODUCE, scope=TOPIC)
+    assert not authorization.has_permission(subject=worker, permission=Permission.CONSUME, scope=TOPIC)
+    assert authorization.has_permission(subject=Subject("other"), permission=Permission.PRODUCE, scope=TOPIC)
     row = Grant.objects.get()
     assert ada.post(f"{GRANTS}{row.pk}/delete/", {"post": "yes"}).status_code == 302
-    assert not authorization.may(subject=Subject("other"), right=Permission.PRODUCE, scope=TOPIC)
+    assert not authorization.has_permission(
+        subject=Subject("other"), permission=Permission.PRODUCE, scope=TOPIC
+    )
     events = AuditEvent.objects.order_by("pk").values_list("actor", "action")
     assert set(events) == {("user:ada", "grant.set"), ("user:ada", "grant.remove")}
 
@@ -104,12 +105,12 @@ def test_a_grant_is_made_changed_and_taken_away(ada: Client) -> None:
 def test_users_are_audited_without_their_passwords(ada: Client) -> None:
     address = f"{ROOT}auth/user/"
     password = {"password1": "a long password 1", "password2": "a long password 1"}
-    made = ada.post(f"{address}add/", {"username": "bob", "usable_password": "true", **password})
-    assert made.status_code == 302, made.content
+    created = ada.post(f"{address}add/", {"username": "bob", "usable_password": "true", **password})
+    assert created.status_code == 302, created.content
     bob = User.objects.get(username="bob")
     times = {"date_joined_0": "2026-01-01", "date_joined_1": "00:00:00"}
-    raised = {"username": "bob", "is_active": "on", "is_superuser": "on", **times}
-    assert ada.post(f"{address}{bob.pk}/change/", raised).status_code == 302
+    promoted = {"username": "bob", "is_active": "on", "is_superuser": "on", **times}
+    assert ada.post(f"{address}{bob.pk}/change/", promoted).status_code == 302
     other = {"password1": "another password 2", "password2": "another password 2", "usable_password": "true"}
     assert ada.post(f"{address}{bob.pk}/password/", other).status_code == 302
     chosen = {"action": "delete_selected", "_selected_action": [bob.pk], "post": "yes"}
@@ -119,16 +120,16 @@ def test_users_are_audited_without_their_passwords(ada: Client) -> None:
     assert [(each.actor, each.action, each.target) for each in events] == [
         ("user:ada", f"user.{verb}", "users/bob") for verb in ("create", "change", "change", "delete")
     ]
-    raised_event: Any = events[1].after
-    assert raised_event["superuser"]
+    promotion: Any = events[1].after
+    assert promotion["superuser"]
     assert "password 1" not in str(list(events.values()))
     assert ada.post(f"{ROOT}auth/group/add/", {"name": "operators"}).status_code == 302
     assert AuditEvent.objects.filter(action="group.create", target="groups/operators").exists()
 
 
 def delete_one(ada: Client, bob: User) -> None:
-    answer = ada.post(f"{USERS}{bob.pk}/delete/", {"post": "yes"})
-    assert answer.status_code == 302
+    response = ada.post(f"{USERS}{bob.pk}/delete/", {"post": "yes"})
+    assert response.status_code == 302
 
 
 def delete_chosen(ada: Client, bob: User) -> None:
@@ -143,9 +144,7 @@ def rename(ada: Client, bob: User, name: str = "robert") -> None:
 
 
 @pytest.mark.parametrize("leave", [delete_one, delete_chosen, rename])
-def test_the_next_user_of_a_name_has_nothing_of_the_former_one(
-    ada: Client, leave: Callable[[Client, User], None]
-) -> None:
+def test_reused_username_inherits_no_grants(ada: Client, leave: Callable[[Client, User], None]) -> None:
     bob = User.objects.create_user("bob")
     grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")
     grants.grant(scope=TOPIC, role="user:carla", actions=["consume"], actor="test")
@@ -154,17 +153,21 @@ def test_the_next_user_of_a_name_has_nothing_of_the_former_one(
     assert not User.objects.filter(username="bob").exists()
     left = [role for role in ("user:bob", "user:carl", "user:carla") if role in rules.refresh().grants]
     assert left == ["user:carla"]
-    told = AuditEvent.objects.filter(action="grant.remove").values_list("actor", "target")
-    assert list(told) == [("user:ada", "public/default/orders/permissions/user:bob")]
+    events = AuditEvent.objects.filter(action="grant.remove").values_list("actor", "target")
+    assert list(events) == [("user:ada", "public/default/orders/permissions/user:bob")]
 
 
-def test_what_was_granted_follows_a_new_name_and_stays_with_an_old_one(ada: Client) -> None:
+def test_grants_follow_renamed_user(ada: Client) -> None:
     bob = User.objects.create_user("bob")
     grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")
     rename(ada, bob, "bob")
-    assert authorization.may(subject=Subject("user:bob"), right=Permission.CONSUME, scope=TOPIC)
+    assert authorization.has_permission(
+        subject=Subject("user:bob"), permission=Permission.CONSUME, scope=TOPIC
+    )
     rename(ada, bob)
-    assert authorization.may(subject=Subject("user:robert"), right=Permission.CONSUME, scope=TOPIC)
+    assert authorization.has_permission(
+        subject=Subject("user:robert"), permission=Permission.CONSUME, scope=TOPIC
+    )
 
 
 @pytest.mark.parametrize(
@@ -177,25 +180,25 @@ def test_what_was_granted_follows_a_new_name_and_stays_with_an_old_one(ada: Clie
         {"actions": ["all"]},
     ],
 )
-def test_what_the_service_refuses_the_form_refuses(ada: Client, wrong: dict[str, object]) -> None:
+def test_service_errors_become_form_errors(ada: Client, wrong: dict[str, object]) -> None:
     page = ada.post(f"{GRANTS}add/", form(actions=["consume"]) | wrong)
     assert page.status_code == 200
     assert b"errornote" in page.content
     assert not Grant.objects.exists()
 
 
-def test_the_admin_roles_of_a_tenant_are_changed(ada: Client) -> None:
+def test_update_tenant_admin_roles(ada: Client) -> None:
     address = f"{ROOT}scalable/tenant/"
     acme, system = Tenant.objects.get(name="public"), Tenant.objects.get(name="system")
     assert ada.post(f"{address}{acme.pk}/change/", {"admin_roles": "boss,chief"}).status_code == 302
-    assert authorization.may(subject=Subject("chief"), right=Permission.ADMIN, scope=TOPIC)
-    refused = ada.post(f"{address}{system.pk}/change/", {"admin_roles": "boss"})
-    assert refused.status_code == 200
-    assert b"errornote" in refused.content
+    assert authorization.has_permission(subject=Subject("chief"), permission=Permission.ADMIN, scope=TOPIC)
+    rejected = ada.post(f"{address}{system.pk}/change/", {"admin_roles": "boss"})
+    assert rejected.status_code == 200
+    assert b"errornote" in rejected.content
     assert ada.get(f"{address}add/").status_code == 403
 
 
-def test_tokens_are_revoked_and_never_changed(ada: Client) -> None:
+def test_tokens_can_only_be_revoked(ada: Client) -> None:
     issued = tokens.issue_token(role="worker", actor="test")
     row = ServiceToken.objects.get()
     address = f"{ROOT}scalable/servicetoken/"
@@ -207,7 +210,7 @@ def test_tokens_are_revoked_and_never_changed(ada: Client) -> None:
         authorization.authenticate(token=issued.token)
 
 
-def test_the_audit_is_read_alone(ada: Client) -> None:
+def test_audit_log_is_read_only(ada: Client) -> None:
     grants.grant(scope=TOPIC, role="worker", actions=["consume"], actor="test")
     address = f"{ROOT}scalable/auditevent/"
     event = AuditEvent.objects.get()
@@ -218,19 +221,19 @@ def test_the_audit_is_read_alone(ada: Client) -> None:
 
 
 @pytest.mark.parametrize("model", list(site._registry), ids=lambda model: model.__name__)
-def test_who_asks_for_a_form_that_there_is_not_is_told_what_to_do(ada: Client, model: type[Model]) -> None:
-    answer = ada.get(f"{ROOT}{model._meta.app_label}/{model._meta.model_name}/add/")
-    if answer.status_code != 200:
+def test_disabled_add_page_names_alternative(ada: Client, model: type[Model]) -> None:
+    response = ada.get(f"{ROOT}{model._meta.app_label}/{model._meta.model_name}/add/")
+    if response.status_code != 200:
         rows: Any = site._registry[model]
-        assert answer.status_code == 403
-        assert escape(rows.made_by) in answer.content.decode()
-        for words in re.findall("`scalable-topics ([a-z -]+)", rows.made_by):
+        assert response.status_code == 403
+        assert escape(rows.creation_hint) in response.content.decode()
+        for words in re.findall("`scalable-topics ([a-z -]+)", rows.creation_hint):
             command: Any = command_line.command
             for word in words.split():
                 command = command.commands[word]
 
 
-def test_a_page_of_the_audit_costs_as_many_statements_as_an_empty_one(ada: Client) -> None:
+def test_audit_page_query_count_is_constant(ada: Client) -> None:
     address = f"{ROOT}scalable/auditevent/"
     with CaptureQueriesContext(connection) as few:
         assert ada.get(address).status_code == 200
@@ -242,7 +245,7 @@ def test_a_page_of_the_audit_costs_as_many_statements_as_an_empty_one(ada: Clien
     assert len(many) <= len(few)
 
 
-def test_the_audit_is_filtered_by_what_there_is(ada: Client) -> None:
+def test_audit_filter_offers_existing_values(ada: Client) -> None:
     for action in ("test.one", "test.other"):
         audit_log.record(action, f"target of {action}", actor="a")
     page = ada.get(f"{ROOT}scalable/auditevent/?action=test.one")
@@ -264,7 +267,7 @@ def test_the_audit_is_filtered_by_what_there_is(ada: Client) -> None:
         "auth/group/?name__regex=(",
     ],
 )
-def test_lists_are_filtered_by_plain_values_alone(ada: Client, query: str) -> None:
+def test_complex_lookups_are_rejected(ada: Client, query: str) -> None:
     assert ada.get(f"{ROOT}{query}").status_code == 400
 
 
@@ -278,7 +281,7 @@ def test_lists_are_filtered_by_plain_values_alone(ada: Client, query: str) -> No
         "id=1",
     ],
 )
-def test_the_filters_of_a_list_are_taken(ada: Client, query: str) -> None:
+def test_simple_lookups_are_accepted(ada: Client, query: str) -> None:
     assert ada.get(f"{USERS}?{query}").status_code == 200
 
 
@@ -287,14 +290,12 @@ def test_the_filters_of_a_list_are_taken(ada: Client, query: str) -> None:
     ("address", "action"),
     [(USERS, "delete_selected"), (GRANTS, "delete_selected"), (f"{ROOT}scalable/servicetoken/", "revoke")],
 )
-def test_a_row_is_chosen_by_its_number(ada: Client, address: str, action: str, key: str) -> None:
+def test_invalid_selected_key_is_rejected(ada: Client, address: str, action: str, key: str) -> None:
     chosen = {"action": action, "_selected_action": [key], "post": "yes"}
     assert ada.post(address, chosen).status_code == 400
 
 
-def test_a_value_that_the_database_does_not_take_is_refused(
-    ada: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unstorable_value_returns_400(ada: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def read(*_: object) -> None:
         raise DataError("out of range")
 
@@ -302,39 +303,38 @@ def test_a_value_that_the_database_does_not_take_is_refused(
     assert ada.get(GRANTS).status_code == 400
 
 
-def refusals() -> list[tuple[str, str, str, str]]:
-    """What the audit tells of attempts."""
-    told = AuditEvent.objects.exclude(outcome="done").order_by("pk")
-    return list(told.values_list("actor", "action", "target", "outcome"))
+def denied_events() -> list[tuple[str, str, str, str]]:
+    events = AuditEvent.objects.exclude(outcome="done").order_by("pk")
+    return list(events.values_list("actor", "action", "target", "outcome"))
 
 
-def test_attempts_that_are_refused_are_noted(ada: Client, settings: Settings) -> None:
+def test_denied_changes_are_audited(ada: Client, settings: Settings) -> None:
     bob = Client()
     bob.force_login(User.objects.create_user("bob", is_staff=True))
     add, tokens_add = f"{GRANTS}add/", f"{ROOT}scalable/servicetoken/add/"
-    assert bob.get(add).status_code == 403  # who only looks changes nothing, as by REST
+    assert bob.get(add).status_code == 403  # Denied reads are not audited.
     assert bob.post(add, form(actions=["consume"])).status_code == 403
     assert ada.post(tokens_add, {}).status_code == 403
     settings.SCALABLE_READ_ONLY = True
     assert ada.post(add, form(actions=["consume"])).status_code == 403
-    assert refusals() == [
+    assert denied_events() == [
         ("user:bob", "POST admin:scalable_grant_add", add, "forbidden"),
         ("user:ada", "POST admin:scalable_servicetoken_add", tokens_add, "forbidden"),
         ("user:ada", "POST admin:scalable_grant_add", add, "read_only"),
     ]
 
 
-def test_a_refused_login_is_noted_without_its_password(db: None) -> None:
+def test_failed_login_is_audited_without_password(db: None) -> None:
     User.objects.create_user("bob", password="right")
     for name, password in (("bob", "wrong"), ("nobody\x01", "guess"), ("bob", "right")):
         Client().post("/login", {"username": name, "password": password})
-    assert refusals() == [
+    assert denied_events() == [
         ("nobody", "login", f"users/{name}", "unauthenticated") for name in ("bob", "nobody")
     ]
     assert "wrong" not in str(list(AuditEvent.objects.values()))
 
 
-def test_in_read_only_mode_nothing_is_changed(ada: Client, settings: Settings) -> None:
+def test_read_only_mode_rejects_changes(ada: Client, settings: Settings) -> None:
     settings.SCALABLE_READ_ONLY = True
     assert ada.get(GRANTS).status_code == 200
     assert ada.post(f"{GRANTS}add/", form(actions=["consume"])).status_code == 403

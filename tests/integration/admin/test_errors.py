@@ -1,4 +1,4 @@
-"""What a service refuses Django's admin, and how: a status and a sentence, an event, nothing changed."""
+"""Service errors in the Django admin site are reported, audited and rolled back."""
 
 import re
 
@@ -25,22 +25,21 @@ FORM = {"tenant": "public", "namespace": "default", "topic": "orders", "actions"
 
 @pytest.fixture
 def ada(db: None) -> Client:
-    """A superuser's browser."""
+    """A client logged in as a superuser."""
     client = Client(headers=HTML)
     client.force_login(User.objects.create_superuser("ada", password="x"))
     return client
 
 
 @pytest.fixture
-def unwarned(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a form tries passes, as when the world changes before the form is saved."""
-    monkeypatch.setattr(access, "_try", lambda call: None)
+def skip_validation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate a concurrent change between form validation and saving."""
+    monkeypatch.setattr(access, "_validate_by_dry_run", lambda call: None)
 
 
-def refusals() -> list[tuple[str, str, str, str]]:
-    """What the audit tells of attempts."""
-    told = AuditEvent.objects.exclude(outcome="done").order_by("pk")
-    return list(told.values_list("actor", "action", "target", "outcome"))
+def denied_events() -> list[tuple[str, str, str, str]]:
+    events = AuditEvent.objects.exclude(outcome="done").order_by("pk")
+    return list(events.values_list("actor", "action", "target", "outcome"))
 
 
 @pytest.fixture
@@ -50,30 +49,30 @@ def row(db: None) -> Grant:
 
 
 @pytest.mark.parametrize("role", ["worker", "other"])
-def test_a_grant_is_not_saved_in_a_namespace_that_is_being_deleted(
-    ada: Client, unwarned: None, row: Grant, role: str
+def test_grant_in_deleting_namespace_is_rejected(
+    ada: Client, skip_validation: None, row: Grant, role: str
 ) -> None:
     Namespace.objects.filter(tenant="public", name="default").update(deleting=True)
     address = f"{GRANTS}{row.pk}/change/"
-    answer = ada.post(address, {**FORM, "role": role})
-    assert answer.status_code == 409
-    assert escape("public/default") in answer.content.decode()
-    assert "default-src" in answer["Content-Security-Policy"]
+    response = ada.post(address, {**FORM, "role": role})
+    assert response.status_code == 409
+    assert escape("public/default") in response.content.decode()
+    assert "default-src" in response["Content-Security-Policy"]
     row.refresh_from_db()
     assert (row.role, row.actions) == ("worker", ["consume"])
-    assert refusals() == [("user:ada", "POST admin:scalable_grant_change", address, "namespace_deleting")]
+    assert denied_events() == [
+        ("user:ada", "POST admin:scalable_grant_change", address, "namespace_deleting")
+    ]
 
 
-def test_a_refused_move_leaves_the_grant_where_it_was(ada: Client, unwarned: None, row: Grant) -> None:
+def test_failed_move_keeps_original_grant(ada: Client, skip_validation: None, row: Grant) -> None:
     moved = {**FORM, "namespace": "nowhere", "role": "other"}
     assert ada.post(f"{GRANTS}{row.pk}/change/", moved).status_code == 404
     assert list(Grant.objects.values_list("namespace", "role")) == [("default", "worker")]
     assert not AuditEvent.objects.filter(action="grant.remove").exists()
 
 
-def test_a_grant_is_moved_by_who_holds_its_scope_and_the_rows_of_both_roles(
-    ada: Client, unwarned: None, row: Grant
-) -> None:
+def test_moving_grant_takes_locks_in_order(ada: Client, skip_validation: None, row: Grant) -> None:
     with CaptureQueriesContext(connection) as executed:
         assert ada.post(f"{GRANTS}{row.pk}/change/", {**FORM, "role": "other"}).status_code == 302
     statements = [each["sql"] for each in executed]
@@ -86,34 +85,36 @@ def test_a_grant_is_moved_by_who_holds_its_scope_and_the_rows_of_both_roles(
     assert locks == ["tenant", "namespace", "grant"]
 
 
-def test_a_grant_whose_namespace_went_is_not_found(ada: Client) -> None:
+def test_grant_of_missing_namespace_returns_404(ada: Client) -> None:
     lost = Grant.objects.create(
         tenant="public", namespace="nowhere", role="worker", actions=["consume"], created_at=ClockTimestamp()
     )
     address = f"{GRANTS}{lost.pk}/delete/"
-    answer = ada.post(address, {"post": "yes"}, headers={"Accept": "application/json"})
-    assert (answer.status_code, answer.json()["code"]) == (404, "namespace_not_found")
-    assert refusals() == [("user:ada", "POST admin:scalable_grant_delete", address, "namespace_not_found")]
+    response = ada.post(address, {"post": "yes"}, headers={"Accept": "application/json"})
+    assert (response.status_code, response.json()["code"]) == (404, "namespace_not_found")
+    assert denied_events() == [
+        ("user:ada", "POST admin:scalable_grant_delete", address, "namespace_not_found")
+    ]
 
 
-def test_a_fixed_tenant_stays_as_it_is(ada: Client, unwarned: None) -> None:
+def test_system_tenant_is_protected(ada: Client, skip_validation: None) -> None:
     system = Tenant.objects.get(name="system")
     address = f"/manage/scalable/tenant/{system.pk}/change/"
     assert ada.post(address, {"admin_roles": "boss"}).status_code == 412
-    assert refusals() == [("user:ada", "POST admin:scalable_tenant_change", address, "tenant_protected")]
+    assert denied_events() == [("user:ada", "POST admin:scalable_tenant_change", address, "tenant_protected")]
 
 
-def test_an_attempt_that_says_nothing_is_not_noted(ada: Client, unwarned: None) -> None:
+def test_invalid_input_is_not_audited(ada: Client, skip_validation: None) -> None:
     assert ada.post(f"{GRANTS}add/", {**FORM, "role": "a/b"}).status_code == 400
-    assert refusals() == []
+    assert denied_events() == []
 
 
-def test_chosen_grants_are_taken_away(ada: Client, row: Grant) -> None:
+def test_bulk_delete_revokes_selected_grants(ada: Client, row: Grant) -> None:
     grants.grant(scope=TOPIC, role="other", actions=["consume"], actor="test")
     grants.grant(scope=Scope("public"), role="worker", actions=["consume"], actor="test")
     chosen = list(Grant.objects.filter(topic="orders").values_list("pk", flat=True))
-    answer = ada.post(GRANTS, {"action": "delete_selected", "_selected_action": chosen, "post": "yes"})
-    assert answer.status_code == 302
+    response = ada.post(GRANTS, {"action": "delete_selected", "_selected_action": chosen, "post": "yes"})
+    assert response.status_code == 302
     assert list(Grant.objects.values_list("role", "topic")) == [("worker", "")]
     removed = AuditEvent.objects.filter(action="grant.remove").values_list("actor", "target")
     assert sorted(removed) == [
@@ -121,6 +122,6 @@ def test_chosen_grants_are_taken_away(ada: Client, row: Grant) -> None:
     ]
 
 
-def test_nothing_is_completed_as_one_types(ada: Client) -> None:
-    asked = {"app_label": "auth", "model_name": "group", "field_name": "user"}
-    assert ada.get("/manage/autocomplete/", asked).status_code == 404
+def test_autocomplete_is_disabled(ada: Client) -> None:
+    params = {"app_label": "auth", "model_name": "group", "field_name": "user"}
+    assert ada.get("/manage/autocomplete/", params).status_code == 404

@@ -1,4 +1,4 @@
-"""Every kind of caller that a door may meet, and which of them each right lets in."""
+"""The kinds of caller in the authorization tests, and the permissions that each has."""
 
 import uuid
 from collections.abc import Mapping
@@ -7,43 +7,43 @@ from scalable.domain.access import Level, Permission, Scope
 from scalable.services.access import authorization, grants, tenants, tokens
 
 NAMESPACE = Scope("public", "default")
-GRANTED = {"producer": "produce", "consumer": "consume", "looker": "lookup", "namespace admin": "admin"}
-VALID = frozenset({*GRANTED, "tenant admin", "other tenant", "stranger", "superuser", "system"})
+GRANTED = {"producer": "produce", "consumer": "consume", "reader": "lookup", "namespace admin": "admin"}
+VALID = frozenset({*GRANTED, "tenant admin", "other tenant", "outsider", "superuser", "system"})
 INVALID = ("nobody", "forger", "expired", "revoked")
 
 _ADMINS = {"namespace admin", "tenant admin", "superuser"}
-MAY_ENTER: Mapping[Permission, frozenset[str]] = {
+AUTHORIZED: Mapping[Permission, frozenset[str]] = {
     Permission.PRODUCE: frozenset({"producer", *_ADMINS}),
     Permission.CONSUME: frozenset({"consumer", *_ADMINS}),
-    Permission.LOOKUP: frozenset({"producer", "consumer", "looker", *_ADMINS, "system"}),
+    Permission.LOOKUP: frozenset({"producer", "consumer", "reader", *_ADMINS, "system"}),
     Permission.ADMIN: frozenset(_ADMINS),
     Permission.SUPERUSER: frozenset({"superuser"}),
     Permission.SYSTEM: frozenset({"system"}),
     Permission.OBSERVE: frozenset({"superuser", "system"}),
     Permission.KNOWN: VALID,
 }
-"""Who may enter by which right a door of `public/default` or below."""
+"""The callers that have each permission in `public/default`."""
 
 
-def may_enter(right: Permission, level: Level) -> frozenset[str]:
-    """Who may enter a door of the tenant `public`, when the right must hold at this level."""
-    return MAY_ENTER[right] - ({"namespace admin"} if level is Level.TENANT else set())
+def authorized_callers(permission: Permission, level: Level) -> frozenset[str]:
+    """Return the callers that have a permission at this level of `public/default`."""
+    return AUTHORIZED[permission] - ({"namespace admin"} if level is Level.TENANT else set())
 
 
 def make_callers() -> dict[str, str]:
-    """Grant each kind of caller what its name says, and give their tokens; nobody has none."""
+    """Create the grants for each kind of caller and return the callers' tokens."""
     for role, action in GRANTED.items():
         grants.grant(scope=NAMESPACE, role=role, actions=[action], actor="test")
     tenants.update_tenant(tenant="public", admin_roles=["tenant admin"], actor="test")
     tenants.create_tenant(tenant="elsewhere", admin_roles=["other tenant"], actor="test")
     revoked = tokens.issue_token(role="admin", actor="test")
     tokens.revoke_token(token_id=revoked.token_id, actor="test")
-    given = {
-        role: token_of(role) for role in (*GRANTED, "tenant admin", "other tenant", "stranger", "system")
+    role_tokens = {
+        role: make_token(role) for role in (*GRANTED, "tenant admin", "other tenant", "outsider", "system")
     }
     return {
-        **given,
-        "superuser": token_of("admin"),
+        **role_tokens,
+        "superuser": make_token("admin"),
         "forger": "forged",
         "expired": authorization.mint_token(role="admin", ttl_seconds=-1),
         "revoked": revoked.token,
@@ -51,6 +51,6 @@ def make_callers() -> dict[str, str]:
     }
 
 
-def token_of(role: str) -> str:
-    """A token with an id, as those that are given out have."""
+def make_token(role: str) -> str:
+    """Create a token with an id, like the tokens that the API issues."""
     return authorization.mint_token(role=role, token_id=str(uuid.uuid4()))

@@ -1,4 +1,4 @@
-"""Connections that do not send what they began, on plain sockets."""
+"""Send incomplete or malformed HTTP requests over raw sockets."""
 
 import asyncio
 import json
@@ -18,85 +18,83 @@ DRIP_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
-class Begun:
-    """What is sent at once, and what again and again after it."""
+class RawRequest:
+    """`sent` is written once. `dripped` is then written repeatedly."""
 
     sent: bytes
     dripped: bytes = b""
 
 
 @dataclass(frozen=True)
-class End:
-    """What came back until the server closed, and after how long."""
+class RawResult:
+    """The bytes received before the server closed the connection, and the elapsed time."""
 
-    answer: bytes
+    response: bytes
     seconds: float
 
     @property
     def statuses(self) -> tuple[int, ...]:
-        """The status of each answer."""
-        return tuple(int(part[:3]) for part in self.answer.split(b"HTTP/1.1 ")[1:])
+        return tuple(int(part[:3]) for part in self.response.split(b"HTTP/1.1 ")[1:])
 
     @property
     def code(self) -> str:
-        """The code in the body of the only answer."""
-        return str(json.loads(self.answer.partition(b"\r\n\r\n")[2])["code"])
+        """The error code of a single response."""
+        return str(json.loads(self.response.partition(b"\r\n\r\n")[2])["code"])
 
 
 def head(line: str, **headers: str) -> bytes:
-    """The lines of a head without its end."""
+    """Build a request line and headers, without the terminating blank line."""
     fields = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items())
     return f"{line} HTTP/1.1\r\n{fields}".encode()
 
 
-def callers(node: LiveNode) -> set[tuple[str, int]]:
-    """Give the other ends of the connections that were made to a node."""
-    place = urlsplit(node.url)
-    links = psutil.Process(node.process.pid).net_connections("tcp4")
-    return {tuple(each.raddr) for each in links if each.raddr and each.laddr.port == place.port}
+def client_addresses(node: LiveNode) -> set[tuple[str, int]]:
+    """Return the remote addresses of a node's open client connections."""
+    address = urlsplit(node.url)
+    connections = psutil.Process(node.process.pid).net_connections("tcp4")
+    return {tuple(each.raddr) for each in connections if each.raddr and each.laddr.port == address.port}
 
 
-def all_told(node: LiveNode) -> str:
-    """Stop a node, and give its whole log."""
+def stop_and_read_log(node: LiveNode) -> str:
     node.process.stop()
     return node.process.log.tail(100_000)
 
 
-async def end_of(node: LiveNode, begun: Begun, context: ssl.SSLContext | None = None) -> End:
-    """Begin and go on until the server closes; raises TimeoutError when it does not."""
-    place = urlsplit(node.url)
-    begun_at = time.monotonic()
-    reader, writer = await asyncio.open_connection(place.hostname, place.port, ssl=context)
-    dripping = asyncio.create_task(_drip(writer, begun))
+async def send_raw(node: LiveNode, raw: RawRequest, context: ssl.SSLContext | None = None) -> RawResult:
+    """Send a request and read until the server closes the connection. Raises TimeoutError."""
+    address = urlsplit(node.url)
+    started_at = time.monotonic()
+    reader, writer = await asyncio.open_connection(address.hostname, address.port, ssl=context)
+    dripping = asyncio.create_task(_drip(writer, raw))
     try:
         async with asyncio.timeout(WAIT_SECONDS):
-            answer = await _read(reader)
+            response = await _read(reader)
     finally:
         dripping.cancel()
         writer.close()
-    return End(answer, time.monotonic() - begun_at)
+    return RawResult(response, time.monotonic() - started_at)
 
 
-async def ends_of(
-    node: LiveNode, every: Mapping[str, Begun], context: ssl.SSLContext | None = None
-) -> dict[str, End]:
-    """The ends of connections that are all begun at once."""
-    ends = await asyncio.gather(*(end_of(node, begun, context) for begun in every.values()))
-    return dict(zip(every, ends, strict=True))
+async def send_all_raw(
+    node: LiveNode, requests: Mapping[str, RawRequest], context: ssl.SSLContext | None = None
+) -> dict[str, RawResult]:
+    """Send requests concurrently, each on its own connection."""
+    results = await asyncio.gather(*(send_raw(node, raw, context) for raw in requests.values()))
+    return dict(zip(requests, results, strict=True))
 
 
-async def _drip(writer: asyncio.StreamWriter, begun: Begun) -> None:
+async def _drip(writer: asyncio.StreamWriter, raw: RawRequest) -> None:
     with suppress(OSError):
-        writer.write(begun.sent)
-        while begun.dripped:
+        writer.write(raw.sent)
+        while raw.dripped:
             await asyncio.sleep(DRIP_SECONDS)
-            writer.write(begun.dripped)
+            writer.write(raw.dripped)
             await writer.drain()
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
     parts = []
-    with suppress(OSError):  # what is dripped on a closed connection resets it
+    with suppress(OSError):  # Writing to a closed connection resets it.
         while part := await reader.read(65_536):
             parts.append(part)
     return b"".join(parts)

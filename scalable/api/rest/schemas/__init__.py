@@ -1,0 +1,1 @@
+"""Request and response types. Their docstrings appear in the OpenAPI schema."""

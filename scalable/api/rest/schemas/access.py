@@ -1,35 +1,36 @@
-"""What REST reads and answers about grants and tokens.
-
-What REST reads and answers about tenants and namespaces (names as in Pulsar's TenantInfo).
-"""
+"""Request and response types for tenants, namespaces, grants and tokens."""
 
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from scalable.api.core.parsing import MAX_NAMES_PAGE, Body, Identifier, Query
+from scalable.api.core.parsing import Body
+from scalable.api.rest.schemas.common import MAX_NAMES_PAGE, Page, PageQuery
 from scalable.domain.errors import ClusterNotFound
 from scalable.metadata.access.tenants import TenantRecord
 from scalable.metadata.access.tokens import TokenRecord
 from scalable.services.access.tokens import IssuedToken
 
-SHORTEST_TTL_SECONDS = 0.001
-LONGEST_TTL_SECONDS = 100 * 366 * 24 * 3600
+MIN_TTL_SECONDS = 0.001
+MAX_TTL_SECONDS = 100 * 366 * 24 * 3600
 Action = Literal["produce", "consume", "lookup", "admin"]
 Actions = Annotated[list[Action], Meta(min_length=1, max_length=4)]
 Permissions = dict[str, list[Action]]
-"""The actions of each role."""
+"""The granted actions, by role."""
+CLUSTER = "standalone"
+"""The name of the only cluster. Pulsar uses the same name in standalone mode."""
+Role = Annotated[str, Meta(min_length=1, max_length=255)]
 
 
-class MintBody(Body):
-    """For which role, and for how many seconds; `null` is for ever."""
+class CreateTokenBody(Body):
+    """A request for a token. Without `ttlSeconds`, the token never expires."""
 
     role: Annotated[str, Meta(min_length=1, max_length=255)]
-    ttl_seconds: Annotated[float, Meta(ge=SHORTEST_TTL_SECONDS, le=LONGEST_TTL_SECONDS)] | None = None
+    ttl_seconds: Annotated[float, Meta(ge=MIN_TTL_SECONDS, le=MAX_TTL_SECONDS)] | None = None
 
 
-class IssuedBody(Body):
-    """A new token, shown this once."""
+class IssuedTokenBody(Body):
+    """A new token. The server cannot show it again."""
 
     id: str
     role: str
@@ -38,7 +39,7 @@ class IssuedBody(Body):
 
 
 class TokenBody(Body):
-    """A token that was given out, without the token itself."""
+    """The metadata of an issued token."""
 
     id: str
     role: str
@@ -48,15 +49,14 @@ class TokenBody(Body):
     revoked_at_ms: int | None
 
 
-class TokensBody(Body):
-    """A page of the tokens, the newest first, and how many there are."""
+class TokenPage(Page):
+    """A page of tokens, newest first."""
 
     tokens: list[TokenBody]
     total: int
 
 
-def issued_body(issued: IssuedToken) -> dict[str, Any]:
-    """Write a new token."""
+def serialize_issued_token(issued: IssuedToken) -> dict[str, Any]:
     return {
         "id": issued.token_id,
         "role": issued.role,
@@ -65,39 +65,30 @@ def issued_body(issued: IssuedToken) -> dict[str, Any]:
     }
 
 
-def token_body(view: TokenRecord) -> dict[str, Any]:
-    """Write a token of a list."""
+def serialize_token(record: TokenRecord) -> dict[str, Any]:
     return {
-        "id": view.token_id,
-        "role": view.role,
-        "createdBy": view.created_by,
-        "createdAtMs": view.created_at_ms,
-        "expiresAtMs": view.expires_at_ms,
-        "revokedAtMs": view.revoked_at_ms,
+        "id": record.token_id,
+        "role": record.role,
+        "createdBy": record.created_by,
+        "createdAtMs": record.created_at_ms,
+        "expiresAtMs": record.expires_at_ms,
+        "revokedAtMs": record.revoked_at_ms,
     }
 
 
-CLUSTER = "standalone"
-"""The one cluster there is, by the name that Pulsar gives to a single one."""
-Role = Annotated[str, Meta(min_length=1, max_length=255)]
-
-
-class NamesQuery(Query):
-    """A page of names."""
-
+class NamesQuery(PageQuery):
     limit: Annotated[int, Meta(ge=1, le=MAX_NAMES_PAGE)] = 1_000
-    offset: Identifier = 0
 
 
 class TenantInfoBody(Body):
-    """The roles that administer a tenant, and its clusters, of which there is one."""
+    """A tenant's admin roles and allowed clusters (Pulsar's TenantInfo)."""
 
     admin_roles: Annotated[list[Role], Meta(max_length=1_000)] = []
     allowed_clusters: Annotated[list[str], Meta(max_length=100)] = []
 
 
 class NamespaceBody(Body):
-    """What a namespace sets for its topics; what is null, they take from the defaults."""
+    """A namespace and its policies. A null policy means that the server default applies."""
 
     scalable_topic_auto_scale_policy: dict[str, Any] | None
     retention_seconds: int | None
@@ -106,14 +97,13 @@ class NamespaceBody(Body):
     created_at_ms: int
 
 
-def admin_roles_of(body: TenantInfoBody) -> list[str]:
-    """The admin roles that a body names; raises ClusterNotFound for a cluster that is not there."""
+def parse_admin_roles(body: TenantInfoBody) -> list[str]:
+    """Return the admin roles. Raises ClusterNotFound if the body names an unknown cluster."""
     for cluster in body.allowed_clusters:
         if cluster != CLUSTER:
             raise ClusterNotFound(cluster=cluster[:255], known=CLUSTER)
     return body.admin_roles
 
 
-def tenant_info(view: TenantRecord) -> dict[str, Any]:
-    """Write a tenant."""
-    return {"adminRoles": list(view.admin_roles), "allowedClusters": [CLUSTER]}
+def serialize_tenant(record: TenantRecord) -> dict[str, Any]:
+    return {"adminRoles": list(record.admin_roles), "allowedClusters": [CLUSTER]}

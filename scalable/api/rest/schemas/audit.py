@@ -1,30 +1,30 @@
-"""The audit as REST reads and writes it."""
+"""Request and response types for the audit log."""
 
 from typing import Annotated, Any
 
 from msgspec import Meta
+from msgspec.structs import fields
 
-from scalable.api.core.parsing import Body, Identifier, PageSize, Query, TimeMs
+from scalable.api.core.parsing import Body
+from scalable.api.rest.schemas.common import Identifier, Page, PageQuery, TimeMs
 from scalable.metadata.audit.log import AuditFilter, AuditRecord
 
-Sought = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
-"""What a column is compared with: as long as the longest, and without the character that none can hold."""
+FilterText = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
+"""A filter value. PostgreSQL text cannot contain NUL."""
 
 
-class AuditQuery(Query):
-    """Which events are wanted, and how many."""
+class AuditQuery(PageQuery):
+    """Audit log filters. `target` matches by prefix."""
 
-    actor: Sought = ""
-    action: Sought = ""
-    target: Sought = ""
-    outcome: Sought = ""
+    actor: FilterText = ""
+    action: FilterText = ""
+    target: FilterText = ""
+    outcome: FilterText = ""
     from_ms: TimeMs | None = None
     to_ms: TimeMs | None = None
-    below_id: Identifier | None = None
-    limit: PageSize = 100
+    before_id: Identifier | None = None
 
-    def wanted(self) -> AuditFilter:
-        """What is looked for."""
+    def to_filter(self) -> AuditFilter:
         return AuditFilter(
             actor=self.actor,
             action=self.action,
@@ -32,12 +32,12 @@ class AuditQuery(Query):
             outcome=self.outcome,
             from_ms=self.from_ms,
             to_ms=self.to_ms,
-            below_id=self.below_id,
+            before_id=self.before_id,
         )
 
 
 class AuditEventBody(Body):
-    """Who did or tried what, to what, when; `outcome` is `done` or the code of the error."""
+    """A change or a denied attempt. `outcome` is `done` or an error code."""
 
     event_id: int
     at_ms: int
@@ -50,19 +50,11 @@ class AuditEventBody(Body):
     outcome: str
 
 
-class AuditBody(Body):
-    """A page of the audit, the newest first; `nextBelowId` reads on, null at the end."""
+class AuditEventPage(Page):
+    """A page of audit events, newest first."""
 
     events: list[AuditEventBody]
-    next_below_id: int | None
 
 
-def audit_body(events: list[AuditRecord], *, limit: int) -> AuditBody:
-    """Write a page."""
-    return AuditBody(
-        events=[
-            AuditEventBody(**{name: getattr(one, name) for name in AuditEventBody.__struct_fields__})
-            for one in events
-        ],
-        next_below_id=events[-1].event_id if len(events) == limit else None,
-    )
+def serialize_event(event: AuditRecord) -> dict[str, Any]:
+    return {field.encode_name: getattr(event, field.name) for field in fields(AuditEventBody)}

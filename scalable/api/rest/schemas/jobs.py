@@ -1,45 +1,33 @@
-"""What REST reads and answers about batch jobs."""
+"""Request and response types for batch jobs."""
 
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from scalable.api.core.parsing import Body, Identifier, PageSize, Query
-from scalable.domain.jobs import MAX_POLICIES, JobKind, JobState
+from scalable.api.core.parsing import Body
+from scalable.api.rest.schemas.common import Page, PageQuery, PageSize
+from scalable.domain.jobs import MAX_POLICIES
 from scalable.metadata.jobs import JobRecord
 
 Kind = Literal["daily_report", "compact", "policy_replay"]
 State = Literal["QUEUED", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"]
 Day = Annotated[str, Meta(extra_json_schema={"format": "date"})]
-"""The domain says what is wrong with one."""
+"""An ISO 8601 date. The domain layer validates it and has the better error message."""
 Rate = Annotated[float, Meta(ge=0)]
 NamespaceText = Annotated[str, Meta(max_length=511, pattern=r"^[^\x00]*$")]
 
 
-class JobsQuery(Query):
-    """Which jobs are wanted, and how many."""
-
+class JobsQuery(PageQuery):
     kind: Kind | None = None
     state: State | None = None
     limit: PageSize = 50
-    offset: Identifier = 0
-
-    @property
-    def wanted(self) -> dict[str, Any]:
-        """What the service is asked for."""
-        return {
-            "kind": None if self.kind is None else JobKind(self.kind),
-            "state": None if self.state is None else JobState(self.state),
-            "limit": self.limit,
-            "offset": self.offset,
-        }
 
 
 class StartJobBody(Body):
-    """The job that is wanted; a kind refuses the options of the others.
+    """A request to start a job. Options that do not apply to its `kind` are rejected.
 
-    `profiles` are rules to replay, `policies` fields of policies by the names that their results get.
+    A policy replay compares the built-in `profiles` and the custom `policies`, which are keyed by label.
     """
 
     kind: Kind
@@ -55,21 +43,21 @@ class StartJobBody(Body):
     policies: Annotated[dict[str, Any], Meta(max_length=MAX_POLICIES)] | UnsetType = UNSET
 
     def options(self) -> dict[str, Any]:
-        """Give what was said, by its names on the wire, without the kind."""
-        said: dict[str, Any] = msgspec.to_builtins(self)
-        del said["kind"]
-        return said
+        """Return the options that were set, under their JSON names."""
+        options: dict[str, Any] = msgspec.to_builtins(self)
+        del options["kind"]
+        return options
 
 
-class CountsBody(Body):
-    """Done, and known so far."""
+class JobProgressBody(Body):
+    """Progress of a job. `total` grows as Spark plans more work."""
 
     done: int
     total: int
 
 
 class JobBody(Body):
-    """A job; `result` has what it found, and under `files` the names of what can be fetched."""
+    """A batch job. `result.files` lists the files that can be downloaded."""
 
     job_id: str
     kind: str
@@ -81,20 +69,19 @@ class JobBody(Body):
     ended_at_ms: int | None
     attempts: int
     cancel_requested: bool
-    stages: CountsBody
-    tasks: CountsBody
+    stages: JobProgressBody
+    tasks: JobProgressBody
     result: dict[str, Any] | None
     error: str
 
 
-class JobsBody(Body):
-    """A page of the jobs, the newest first."""
+class JobPage(Page):
+    """A page of jobs, newest first."""
 
     jobs: list[JobBody]
 
 
-def job_body(job: JobRecord) -> dict[str, Any]:
-    """Write a job."""
+def serialize_job(job: JobRecord) -> dict[str, Any]:
     return {
         "jobId": job.job_id,
         "kind": job.kind.value,

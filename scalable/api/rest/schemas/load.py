@@ -1,19 +1,20 @@
-"""Loads, tiles and reports of them as REST reads and answers them."""
+"""Request and response types for segment load and its history."""
 
 from typing import Any
 
-from scalable.api.core.parsing import MAX_TIME_MS, Body, Identifier, Query, TimeMs
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.schemas.common import MAX_TIME_MS, Identifier, TimeMs
 
 
 class LoadHistoryQuery(Query):
-    """A span of minutes, both ends included."""
+    """A time range, inclusive at both ends."""
 
     from_ms: TimeMs = 0
     to_ms: TimeMs = MAX_TIME_MS
 
 
 class LoadReportBody(Body):
-    """Rates that a reporter computed, and up to when its input was complete."""
+    """Segment rates from the load pipeline. Its input is complete up to `watermarkMs`."""
 
     reporter: str
     watermark_ms: TimeMs
@@ -21,23 +22,23 @@ class LoadReportBody(Body):
 
 
 class RollupReportBody(Body):
-    """One-minute tiles; one that is there is replaced."""
+    """One-minute load rollups. Each replaces any stored rollup for the same segment and minute."""
 
-    tiles: list[dict[str, Any]]
+    rollups: list[dict[str, Any]]
 
 
 class LoadsBody(Body):
-    """Rates per segment id, as of the pipeline's watermark; `known` is false when that is too old."""
+    """Rates by segment id, as of the pipeline's watermark. `known` is false if the watermark is stale."""
 
     watermark_ms: int | None
     known: bool
     segments: dict[str, dict[str, float]]
 
 
-class TileBody(Body):
-    """Messages into a segment per second, mean and largest, per 1/32 of its range.
+class LoadRollupBody(Body):
+    """Mean and peak incoming messages per second, for each 1/32 of a segment's hash range.
 
-    Of `spanMs` from `minuteMs` on; the mean is over the `observedMs` of them.
+    The rollup covers `spanMs` from `minuteMs`. The mean is taken over the `observedMs` that have data.
     """
 
     segment_id: Identifier
@@ -49,13 +50,13 @@ class TileBody(Body):
 
 
 class LoadHistoryBody(Body):
-    """Tiles, ascending by time."""
+    """Load rollups, oldest first."""
 
-    tiles: list[TileBody]
+    rollups: list[LoadRollupBody]
 
 
 class ReportOutcomeBody(Body):
-    """How many entries were written, needed no writing, or named what is not there."""
+    """The number of entries that were written, were unchanged, or named an unknown segment."""
 
     written: int
     unchanged: int

@@ -1,33 +1,27 @@
-"""What REST reads and answers about nodes."""
+"""Response types for nodes."""
 
 from typing import Any
 
-from scalable.api.core.parsing import Body, Identifier, PageSize, Query
+from scalable.api.core.parsing import Body
+from scalable.api.rest.schemas.common import Page, PageQuery
 from scalable.metadata.controller.leases import LedTopic
 from scalable.metadata.controller.nodes import NodeRecord
 from scalable.services.controller.nodes import NodePage
 
 
-class PageQuery(Query):
-    """A page of the list."""
-
-    limit: PageSize = 100
-    offset: Identifier = 0
-
-
 class NodeBody(Body):
-    """A web node; `alive` while its heartbeat is younger than `timeoutMs`."""
+    """A web node. It is `alive` if its last heartbeat is less than `timeoutMs` old."""
 
     node_id: str
     url: str
     started_at_ms: int
     heartbeat_age_ms: int
     alive: bool
-    list_led_topics: int
+    topics_led: int
 
 
-class NodesBody(Body):
-    """A page of the nodes, the oldest first, and how many there are."""
+class NodeListPage(Page):
+    """A page of nodes, oldest first."""
 
     nodes: list[NodeBody]
     total: int
@@ -35,39 +29,37 @@ class NodesBody(Body):
 
 
 class LedTopicBody(Body):
-    """A topic, the term under which the node leads it, and since when."""
+    """A topic that the node leads, with the leadership term and its start time."""
 
     topic: str
     term: int
     since_ms: int | None
 
 
-class LedTopicsBody(Body):
-    """A page of the topics that a node leads, the longest led first."""
+class LedTopicPage(Page):
+    """A page of the topics that a node leads, oldest leadership first."""
 
     topics: list[LedTopicBody]
 
 
-def nodes_body(page: NodePage) -> dict[str, Any]:
-    """Write a page of nodes."""
+def serialize_nodes(page: NodePage, query: PageQuery) -> dict[str, Any]:
     return {
-        "nodes": [_node_body(node, alive=page.is_alive(node)) for node in page.nodes],
+        **query.paginate("nodes", [_serialize_node(node, alive=page.is_alive(node)) for node in page.nodes]),
         "total": page.total,
         "timeoutMs": round(page.timeout_seconds * 1000),
     }
 
 
-def _node_body(node: NodeRecord, *, alive: bool) -> dict[str, Any]:
+def _serialize_node(node: NodeRecord, *, alive: bool) -> dict[str, Any]:
     return {
         "nodeId": str(node.node_id),
         "url": node.url,
         "startedAtMs": node.started_at_ms,
         "heartbeatAgeMs": max(0, round(node.heartbeat_age_seconds * 1000)),
         "alive": alive,
-        "topicsLed": node.list_led_topics,
+        "topicsLed": node.topics_led,
     }
 
 
-def led_topic_body(led: LedTopic) -> dict[str, Any]:
-    """Write a topic that a node leads."""
+def serialize_led_topic(led: LedTopic) -> dict[str, Any]:
     return {"topic": str(led.name), "term": led.term, "sinceMs": led.since_ms}

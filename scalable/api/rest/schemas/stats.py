@@ -1,22 +1,21 @@
-"""What REST answers about one segment (names as in Pulsar's SegmentTopicStats).
-
-What REST answers about a topic as a whole: its statistics, as PIP-483 extends them.
-"""
+"""Response types for segment and topic statistics (Pulsar's SegmentTopicStats and PIP-483)."""
 
 from typing import Any, Literal
 
-from scalable.api.core.parsing import Body, EffectivePolicyBody, HashRangeBody, Identifier
+from scalable.api.core.parsing import Body
+from scalable.api.rest.schemas.autoscale import EffectivePolicyBody
+from scalable.api.rest.schemas.common import HashRangeBody, Identifier
 from scalable.api.rest.schemas.load import LoadsBody
 from scalable.api.rest.schemas.subscriptions import SubscriptionKind, TopicStatsBody
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.load.rates import LoadRecord
 from scalable.domain.names import SegmentName
 from scalable.services.load.reports import TopicLoads
-from scalable.services.stats.segments import InSegment, SegmentFigures
+from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
 
 
-class InSegmentBody(Body):
-    """A subscription in the segment; `consumers` own it or one of its entry buckets."""
+class SegmentSubscriptionStatsBody(Body):
+    """A subscription's state in one segment. `consumers` own the segment or one of its entry buckets."""
 
     type: SubscriptionKind
     msg_backlog: int
@@ -28,9 +27,9 @@ class InSegmentBody(Body):
 
 
 class SegmentStatsBody(Body):
-    """A segment's place, offsets, size in bytes, load and subscriptions.
+    """A segment's hash range, offsets, size in bytes, load and subscriptions.
 
-    Rates are those last reported; `loadKnown` is false when that is too long ago.
+    The rates come from the last load report. `loadKnown` is false if that report is stale.
     """
 
     name: str
@@ -50,15 +49,14 @@ class SegmentStatsBody(Body):
     average_msg_size: float
     load_known: bool
     load_modified_at_ms: int
-    subscriptions: dict[str, InSegmentBody]
+    subscriptions: dict[str, SegmentSubscriptionStatsBody]
 
 
-def segment_stats_body(figures: SegmentFigures) -> dict[str, Any]:
-    """Write a segment in numbers."""
-    segment, store = figures.segment, figures.store
-    inside = {each.subscription.name: _in_segment(each) for each in figures.subscriptions}
+def serialize_segment_stats(stats: SegmentDetails) -> dict[str, Any]:
+    segment, store = stats.segment, stats.store
+    subscriptions = {entry.subscription.name: _serialize_subscription(entry) for entry in stats.subscriptions}
     return {
-        "name": str(SegmentName(figures.topic, segment.hash_range, segment.segment_id)),
+        "name": str(SegmentName(stats.topic, segment.hash_range, segment.segment_id)),
         "segmentId": segment.segment_id,
         "hashRange": {"start": segment.hash_range.start, "end": segment.hash_range.end},
         "state": segment.state.value,
@@ -67,16 +65,16 @@ def segment_stats_body(figures: SegmentFigures) -> dict[str, Any]:
         "endOffset": store.end_offset,
         "topicCreationTimeMs": store.created_at_ms,
         "storageSize": store.bytes_stored,
-        "backlogSize": max((each["backlogSize"] for each in inside.values()), default=0),
-        **load_body(figures.load),
-        "loadKnown": figures.load_known,
-        "loadModifiedAtMs": figures.load.modified_at_ms,
-        "subscriptions": inside,
+        "backlogSize": max((entry["backlogSize"] for entry in subscriptions.values()), default=0),
+        **serialize_load(stats.load),
+        "loadKnown": stats.load_known,
+        "loadModifiedAtMs": stats.load.modified_at_ms,
+        "subscriptions": subscriptions,
     }
 
 
-def load_body(load: LoadRecord) -> dict[str, float]:
-    """Write rates by the names of Pulsar's stats."""
+def serialize_load(load: LoadRecord) -> dict[str, float]:
+    """Serialize rates under Pulsar's field names."""
     rates = load.rates
     average = rates.bytes_rate_in / rates.msg_rate_in if rates.msg_rate_in else 0.0
     return {
@@ -88,25 +86,25 @@ def load_body(load: LoadRecord) -> dict[str, float]:
     }
 
 
-def _in_segment(each: InSegment) -> dict[str, Any]:
+def _serialize_subscription(entry: SegmentSubscription) -> dict[str, Any]:
     return {
-        "type": each.subscription.type.value,
-        "msgBacklog": each.backlog.messages,
-        "backlogExact": each.backlog.exact,
-        "backlogSize": each.backlog_bytes,
-        "position": each.backlog.position,
-        "endOffset": each.backlog.end_offset,
-        "consumers": list(each.consumers),
+        "type": entry.subscription.type.value,
+        "msgBacklog": entry.backlog.messages,
+        "backlogExact": entry.backlog.exact,
+        "backlogSize": entry.backlog_bytes,
+        "position": entry.backlog.position,
+        "endOffset": entry.backlog.end_offset,
+        "consumers": list(entry.consumers),
     }
 
 
 class ExtendedStatsBody(TopicStatsBody):
-    """A topic's statistics with the last load of each active segment, and the policy that rules it."""
+    """Topic statistics, with the load of each active segment and the effective autoscale policy."""
 
     load: LoadsBody
     auto_scale_policy: EffectivePolicyBody
 
 
-def extension_of(loads: TopicLoads, policy: EffectivePolicy) -> dict[str, Any]:
-    """Write what PIP-483 adds."""
+def serialize_autoscale_stats(loads: TopicLoads, policy: EffectivePolicy) -> dict[str, Any]:
+    """Serialize the fields that PIP-483 adds to topic statistics."""
     return {"load": loads.to_json(), "autoScalePolicy": policy.to_json()}

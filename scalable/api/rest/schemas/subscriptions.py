@@ -1,7 +1,4 @@
-"""What REST reads and answers about subscriptions; names are those of the wire (PIP-468, Admin API).
-
-Subscriptions, their backlog, consumers, moves and next messages as REST answers them.
-"""
+"""Request and response types for subscriptions (PIP-468, Admin API)."""
 
 from base64 import b64encode
 from collections import Counter
@@ -10,29 +7,32 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from scalable.api.core.parsing import MAX_BIGINT, Body, Identifier, Query, TimeMs
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.schemas.common import MAX_BIGINT, Identifier, TimeMs
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
-from scalable.metadata.subscriptions.assignments import Attendant
+from scalable.metadata.subscriptions.assignments import AssignedConsumer
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.leader import SessionState
 from scalable.services.controller.membership import Unit
 from scalable.services.stats.subscriptions import Assignments, SubscriptionStats, TopicStats
-from scalable.services.subscriptions.peek import Peeked, PeekedMessage
-from scalable.services.subscriptions.seek import Moved
+from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
+from scalable.services.subscriptions.seek import SeekResult
 
 MAX_PEEKED = 100
 SubscriptionKind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
 SegmentIdText = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})(?!\n)$")]
+SessionLookup = Callable[[str], SessionState]
+"""Returns the session state for a consumer name."""
 
 
-# Queries and bodies that are read
+# Requests
 
 
 class CreateSubscriptionQuery(Query):
-    """The kind, which never changes, and where it begins: `initialPosition` or `timestamp`, or the body."""
+    """The start position is one of `initialPosition`, `timestamp` or the positions in the body."""
 
     type: SubscriptionKind = "STREAM"
     key_shared: bool = False
@@ -42,39 +42,35 @@ class CreateSubscriptionQuery(Query):
 
 
 class SeekQuery(Query):
-    """A time in milliseconds, unless the body names positions; `preview` only tells what it would do."""
+    """`timestamp` is in milliseconds. It is required unless the body has positions."""
 
     timestamp: TimeMs | UnsetType = UNSET
     preview: bool = False
 
 
 class PreviewQuery(Query):
-    """`preview` only tells what it would do."""
-
     preview: bool = False
 
 
 class SkipQuery(Query):
-    """How many messages to skip; `preview` only tells what it would do."""
+    """`count` is the number of messages to skip."""
 
     count: Annotated[int, Meta(ge=1, le=MAX_BIGINT)] = 1
     preview: bool = False
 
 
 class PeekQuery(Query):
-    """How many messages to give at most."""
-
     count: Annotated[int, Meta(ge=1, le=MAX_PEEKED)] = 10
 
 
-class StartBody(Body):
-    """The next offset by segment, as a checkpoint has it; a segment without an entry is unread."""
+class StartPositionsBody(Body):
+    """The next offset to read, by segment id. Segments without an entry count as unread."""
 
     positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
     incarnation: Identifier | UnsetType = UNSET
 
 
-# Bodies that are answered
+# Responses
 
 
 class SubscriptionBody(Body):
@@ -88,23 +84,23 @@ class SubscriptionBody(Body):
 
 
 class SubscriptionsBody(Body):
-    """The subscriptions of a topic, by name."""
+    """The subscriptions of a topic, sorted by name."""
 
     subscriptions: list[SubscriptionBody]
 
 
-class WaitBody(Body):
-    """An ancestor that keeps a segment shut until its messages are acknowledged."""
+class BlockingAncestorBody(Body):
+    """An ancestor segment whose messages must be acknowledged before its descendant is delivered."""
 
     segment_id: Identifier
     unacked_messages: int
 
 
 class SubscriptionSegmentBody(Body):
-    """A subscription in one segment: how many messages it has still to receive, and what that waits for.
+    """A subscription's backlog in one segment, and the ancestors that block its delivery.
 
-    `backlogSize` is in bytes as stored, about. `unackedMessages` are delivered and not acknowledged; it is
-    null but for a QUEUE.
+    `backlogSize` is an estimate in stored bytes. `unackedMessages` counts delivered, unacknowledged
+    messages. It is null unless the subscription is a QUEUE.
     """
 
     msg_backlog: int
@@ -113,14 +109,15 @@ class SubscriptionSegmentBody(Body):
     position: int
     end_offset: int
     consumer_count: int
-    waits_for: list[WaitBody]
+    waits_for: list[BlockingAncestorBody]
 
 
 class ConsumerBody(Body):
-    """A registered consumer; whether it is connected is the leader's memory, unknown (null) elsewhere.
+    """A registered consumer.
 
-    One that stands by owns nothing, and nothing is on its way to it. `entryBuckets` names by segment the
-    entry buckets that it owns, as ranges of the low 16 bits of key hashes; null where no keys are shared.
+    `connected` is null if the topic's leader could not be reached. A `standby` consumer has no current or
+    pending assignment. For key-shared subscriptions, `entryBuckets` lists the buckets that the consumer
+    owns in each segment, as ranges of the low 16 bits of the key hash.
     """
 
     consumer_name: str
@@ -133,10 +130,10 @@ class ConsumerBody(Body):
 
 
 class SubscriptionStatsBody(Body):
-    """A subscription's backlog, segment by segment, and its consumers.
+    """A subscription's backlog and consumers.
 
-    `backlogExact` is false when entry buckets stand too far apart to be counted: then it is the most.
-    `backlogSize` and `unackedMessages` are the sums over the segments.
+    If `backlogExact` is false, `msgBacklog` is an upper bound, because the entry buckets' cursors are too
+    far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
     """
 
     type: SubscriptionKind
@@ -152,14 +149,14 @@ class SubscriptionStatsBody(Body):
 
 
 class LeaderBody(Body):
-    """Who leads the topic, under which term; without a `url` nobody does just now."""
+    """The topic's leader and its term. `url` is null if the topic has no leader."""
 
     term: int
     url: str | None
 
 
 class LayoutSegmentBody(Body):
-    """A segment of the layout; `storageSize` is in bytes."""
+    """A segment in the layout. `storageSize` is in bytes."""
 
     name: str
     state: Literal["ACTIVE", "SEALED"]
@@ -170,23 +167,23 @@ class LayoutSegmentBody(Body):
 
 
 class LayoutBody(Body):
-    """The layout by segment id."""
+    """The current layout, with its segments keyed by id."""
 
     epoch: int
     segments: dict[str, LayoutSegmentBody]
 
 
 class ProducerBody(Body):
-    """A producer that gives sequences, and the last that is stored of it."""
+    """A producer that sets sequence ids, and its last stored sequence id."""
 
     producer_name: str
     last_sequence: int
 
 
 class TopicStatsBody(Body):
-    """A topic's layout, rates, sizes in bytes, and subscriptions (PIP-483, ScalableTopicStats).
+    """A topic's layout, rates, sizes in bytes and subscriptions (PIP-483, ScalableTopicStats).
 
-    `backlogSize` sums up the largest of each segment; `producers` are the first 1,000 by name.
+    `backlogSize` is the sum of each segment's largest backlog. `producers` has the first 1,000 by name.
     """
 
     layout: LayoutBody
@@ -202,10 +199,10 @@ class TopicStatsBody(Body):
     subscriptions: dict[str, SubscriptionStatsBody]
 
 
-class UnitBody(Body):
-    """A segment, or one of its entry buckets, with its owner; acknowledgements carry the generation.
+class AssignmentUnitBody(Body):
+    """An assigned segment or entry bucket. Acknowledgements must carry its `generation`.
 
-    With a `nextOwner` the owner is asked to release it until `releaseDeadlineMs`.
+    If `nextOwner` is set, the current owner must release the unit by `releaseDeadlineMs`.
     """
 
     segment_id: Identifier
@@ -217,15 +214,15 @@ class UnitBody(Body):
 
 
 class AssignedConsumerBody(ConsumerBody):
-    """A consumer with all that it owns."""
+    """A consumer and its assigned segments or entry buckets."""
 
-    units: list[UnitBody]
+    units: list[AssignmentUnitBody]
 
 
 class AssignmentsBody(Body):
-    """Who reads what of a subscription, as of a generation, which rises with any change, and an epoch.
+    """The assignment of segments to consumers. `generation` increases with every change.
 
-    `waitsFor` names for each segment that is shut the ancestors that are not drained.
+    `waitsFor` lists the undrained ancestors of each blocked segment.
     """
 
     epoch: int
@@ -235,8 +232,8 @@ class AssignmentsBody(Body):
     waits_for: dict[str, list[Identifier]]
 
 
-class SegmentMoveBody(Body):
-    """Where a subscription stands in a segment and will stand, and how many messages are left each time."""
+class SegmentSeekPreviewBody(Body):
+    """A subscription's position and backlog in one segment, before and after a seek or skip."""
 
     segment_id: Identifier
     state: Literal["ACTIVE", "SEALED"]
@@ -246,17 +243,17 @@ class SegmentMoveBody(Body):
     backlog_after: int
 
 
-class MovedBody(Body):
-    """What a seek or skip would do."""
+class SeekPreviewBody(Body):
+    """The effect that a seek or skip would have."""
 
     epoch: int
     backlog_before: int
     backlog_after: int
-    segments: list[SegmentMoveBody]
+    segments: list[SegmentSeekPreviewBody]
 
 
 class PeekedMessageBody(Body):
-    """A message; `value` is its beginning in base64, `sizeBytes` the length of the whole."""
+    """A message. `value` is base64 and may be truncated. `sizeBytes` is the full length."""
 
     segment_id: Identifier
     offset: int
@@ -270,31 +267,25 @@ class PeekedMessageBody(Body):
     deliver_at_ms: int
 
 
-class PeekedBody(Body):
-    """The next messages; not `complete` when the look ended before it had found as many as there are."""
+class PeekResultBody(Body):
+    """The next messages. `complete` is false if the scan reached its limit before it found enough."""
 
     messages: list[PeekedMessageBody]
     complete: bool
 
 
-Sessions = Callable[[str], SessionState]
-"""What is known of the session of a subscription's consumer, by its name."""
-
-
-def subscription_body(view: SubscriptionRecord) -> dict[str, Any]:
-    """A subscription of a list."""
+def serialize_subscription(record: SubscriptionRecord) -> dict[str, Any]:
     return {
-        "name": view.name,
-        "type": view.type.value,
-        "keyShared": view.key_shared,
-        "holdsPruning": view.holds_pruning,
-        "createdAtMs": view.created_at_ms,
+        "name": record.name,
+        "type": record.type.value,
+        "keyShared": record.key_shared,
+        "holdsPruning": record.holds_pruning,
+        "createdAtMs": record.created_at_ms,
     }
 
 
-def stats_body(stats: SubscriptionStats, sessions: Sessions) -> dict[str, Any]:
-    """A subscription with its backlog and consumers."""
-    settings, ranges = subscription_body(stats.subscription), _bucket_ranges(stats)
+def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLookup) -> dict[str, Any]:
+    settings, ranges = serialize_subscription(stats.subscription), _bucket_ranges(stats)
     del settings["name"]
     return {
         **settings,
@@ -302,9 +293,9 @@ def stats_body(stats: SubscriptionStats, sessions: Sessions) -> dict[str, Any]:
         "backlogExact": stats.backlog.exact,
         "backlogSize": sum(each.backlog_bytes for each in stats.usage.values()),
         "unackedMessages": _unacked(stats),
-        "segments": _segments(stats),
+        "segments": _serialize_segments(stats),
         "consumers": [
-            _consumer(each.name, sessions(each.name), each.registered_at_ms)
+            _serialize_consumer(each.name, sessions(each.name), each.registered_at_ms)
             | {
                 "standby": each.standby,
                 "segmentIds": list(each.segment_ids),
@@ -316,23 +307,23 @@ def stats_body(stats: SubscriptionStats, sessions: Sessions) -> dict[str, Any]:
 
 
 def _bucket_ranges(stats: SubscriptionStats) -> dict[int, tuple[HashRange, ...]]:
-    """Give the entry buckets of all segments, once for all consumers."""
+    """Return the entry bucket ranges of each segment."""
     if not stats.subscription.key_shared:
         return {}
     segments = stats.backlog.segments
-    return {key: bucket_ranges(one.segment.entry_bucket_splits) for key, one in segments.items()}
+    return {key: bucket_ranges(backlog.segment.entry_bucket_splits) for key, backlog in segments.items()}
 
 
 def _entry_buckets(
-    stats: SubscriptionStats, consumer: Attendant, ranges: Mapping[int, Sequence[HashRange]]
+    stats: SubscriptionStats, consumer: AssignedConsumer, ranges: Mapping[int, Sequence[HashRange]]
 ) -> dict[str, list[str]] | None:
     if not stats.subscription.key_shared:
         return None
-    found: dict[str, list[str]] = {}
+    by_segment: dict[str, list[str]] = {}
     for segment_id, bucket in consumer.units:
         if segment_id in ranges:
-            found.setdefault(str(segment_id), []).append(ranges[segment_id][bucket].hex)
-    return found
+            by_segment.setdefault(str(segment_id), []).append(ranges[segment_id][bucket].hex)
+    return by_segment
 
 
 def _unacked(stats: SubscriptionStats) -> int | None:
@@ -341,26 +332,26 @@ def _unacked(stats: SubscriptionStats) -> int | None:
     return sum(each.claimed or 0 for each in stats.usage.values())
 
 
-def _segments(stats: SubscriptionStats) -> dict[str, Any]:
+def _serialize_segments(stats: SubscriptionStats) -> dict[str, Any]:
     consumers = Counter(segment_id for each in stats.consumers for segment_id in each.segment_ids)
     return {
         str(key): {
-            "msgBacklog": one.messages,
+            "msgBacklog": backlog.messages,
             "backlogSize": stats.usage[key].backlog_bytes,
             "unackedMessages": stats.usage[key].claimed,
-            "position": one.position,
-            "endOffset": one.end_offset,
+            "position": backlog.position,
+            "endOffset": backlog.end_offset,
             "consumerCount": consumers[key],
             "waitsFor": [
                 {"segmentId": wait.segment_id, "unackedMessages": wait.unacknowledged}
                 for wait in stats.backlog.waits.get(key, ())
             ],
         }
-        for key, one in stats.backlog.segments.items()
+        for key, backlog in stats.backlog.segments.items()
     }
 
 
-def _consumer(name: str, state: SessionState, registered_at_ms: int) -> dict[str, Any]:
+def _serialize_consumer(name: str, state: SessionState, registered_at_ms: int) -> dict[str, Any]:
     connected = None if state is SessionState.UNKNOWN else state is SessionState.CONNECTED
     return {
         "consumerName": name,
@@ -370,8 +361,10 @@ def _consumer(name: str, state: SessionState, registered_at_ms: int) -> dict[str
     }
 
 
-def topic_stats_body(stats: TopicStats, sessions: Callable[[SubscriptionRecord], Sessions]) -> dict[str, Any]:
-    """A topic with all its subscriptions, by the names of PIP-483."""
+def serialize_topic_stats(
+    stats: TopicStats, sessions: Callable[[SubscriptionRecord], SessionLookup]
+) -> dict[str, Any]:
+    """Serialize topic statistics under the field names of PIP-483."""
     topic = stats.topic
     segments = {
         str(key): {
@@ -387,62 +380,61 @@ def topic_stats_body(stats: TopicStats, sessions: Callable[[SubscriptionRecord],
     return {
         "layout": {"epoch": topic.epoch, "segments": segments},
         "leader": {"term": stats.term, "url": stats.leader_url},
-        "msgRateIn": _sum(stats, "msgRateIn"),
-        "byteRateIn": _sum(stats, "bytesRateIn"),
-        "msgRateOut": _sum(stats, "msgRateOut"),
-        "byteRateOut": _sum(stats, "bytesRateOut"),
+        "msgRateIn": _total_rate(stats, "msgRateIn"),
+        "byteRateIn": _total_rate(stats, "bytesRateIn"),
+        "msgRateOut": _total_rate(stats, "msgRateOut"),
+        "byteRateOut": _total_rate(stats, "bytesRateOut"),
         "averageMsgSize": _average_size(stats),
         "storageSize": sum(stats.sizes.values()),
-        "backlogSize": _slowest(stats),
+        "backlogSize": _backlog_bytes(stats),
         "producers": [
             {"producerName": name, "lastSequence": last} for name, last in stats.last_sequences.items()
         ],
         "subscriptions": {
-            each.subscription.name: stats_body(each, sessions(each.subscription))
+            each.subscription.name: serialize_subscription_stats(each, sessions(each.subscription))
             for each in stats.subscriptions
         },
     }
 
 
 def _average_size(stats: TopicStats) -> float:
-    messages = _sum(stats, "msgRateIn")
-    return round(_sum(stats, "bytesRateIn") / messages, 3) if messages else 0.0
+    messages = _total_rate(stats, "msgRateIn")
+    return round(_total_rate(stats, "bytesRateIn") / messages, 3) if messages else 0.0
 
 
-def _slowest(stats: TopicStats) -> int:
-    """Sum up over the segments what the subscription that is furthest behind there has to receive."""
-    most: dict[int, int] = {}
+def _backlog_bytes(stats: TopicStats) -> int:
+    """Sum the largest subscription backlog of each segment."""
+    largest: dict[int, int] = {}
     for subscription in stats.subscriptions:
         for key, usage in subscription.usage.items():
-            most[key] = max(most.get(key, 0), usage.backlog_bytes)
-    return sum(most.values())
+            largest[key] = max(largest.get(key, 0), usage.backlog_bytes)
+    return sum(largest.values())
 
 
-def _sum(stats: TopicStats, metric: str) -> float:
+def _total_rate(stats: TopicStats, metric: str) -> float:
     return round(sum(rates[metric] for rates in stats.rates.values()), 3)
 
 
-def assignments_body(view: Assignments, sessions: Sessions) -> dict[str, Any]:
-    """Who reads what."""
-    members = view.membership
+def serialize_assignments(record: Assignments, sessions: SessionLookup) -> dict[str, Any]:
+    members = record.membership
     return {
         "epoch": members.epoch,
         "generation": members.generation,
         "leader": {"term": members.term, "url": members.leader_url},
         "consumers": [
-            _consumer(each.name, sessions(each.name), each.registered_at_ms)
-            | _owned(
+            _serialize_consumer(each.name, sessions(each.name), each.registered_at_ms)
+            | _serialize_units(
                 members.owned_by(each.name),
                 standby=members.is_standby(each.name),
-                key_shared=view.subscription.key_shared,
+                key_shared=record.subscription.key_shared,
             )
             for each in members.consumers
         ],
-        "waitsFor": {str(key): list(waited) for key, waited in members.waits.items()},
+        "waitsFor": {str(key): list(ancestors) for key, ancestors in members.waits.items()},
     }
 
 
-def _owned(units: Sequence[Unit], *, standby: bool, key_shared: bool) -> dict[str, Any]:
+def _serialize_units(units: Sequence[Unit], *, standby: bool, key_shared: bool) -> dict[str, Any]:
     return {
         "standby": standby,
         "segmentIds": sorted({unit.key.segment_id for unit in units}),
@@ -462,18 +454,17 @@ def _owned(units: Sequence[Unit], *, standby: bool, key_shared: bool) -> dict[st
 
 
 def _ranges(units: Sequence[Unit]) -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {}
+    by_segment: dict[str, list[str]] = {}
     for unit in units:
-        found.setdefault(str(unit.key.segment_id), []).append(unit.bucket_range.hex)
-    return found
+        by_segment.setdefault(str(unit.key.segment_id), []).append(unit.bucket_range.hex)
+    return by_segment
 
 
-def moved_body(moved: Moved) -> dict[str, Any]:
-    """What a move would do."""
+def serialize_seek_preview(result: SeekResult) -> dict[str, Any]:
     return {
-        "epoch": moved.epoch,
-        "backlogBefore": moved.backlog_before,
-        "backlogAfter": moved.backlog_after,
+        "epoch": result.epoch,
+        "backlogBefore": result.backlog_before,
+        "backlogAfter": result.backlog_after,
         "segments": [
             {
                 "segmentId": each.segment_id,
@@ -483,17 +474,16 @@ def moved_body(moved: Moved) -> dict[str, Any]:
                 "backlogBefore": each.backlog_before,
                 "backlogAfter": each.backlog_after,
             }
-            for each in moved.segments
+            for each in result.segments
         ],
     }
 
 
-def peeked_body(peeked: Peeked) -> dict[str, Any]:
-    """The next messages."""
-    return {"messages": [_message(each) for each in peeked.messages], "complete": peeked.complete}
+def serialize_peek_result(result: PeekResult) -> dict[str, Any]:
+    return {"messages": [_serialize_message(each) for each in result.messages], "complete": result.complete}
 
 
-def _message(message: PeekedMessage) -> dict[str, Any]:
+def _serialize_message(message: PeekedMessage) -> dict[str, Any]:
     record = message.record
     return {
         "segmentId": message.segment_id,

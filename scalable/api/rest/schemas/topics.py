@@ -1,24 +1,118 @@
-"""What REST reads and answers about a topic's layout: keys, lineage, and changes on paper."""
+"""Request and response types for topics, their layouts and key lookups."""
 
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from scalable.api.core.parsing import Body, HashRangeBody, Identifier, PageSize, Query, TimeMs
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.schemas.common import (
+    MAX_BIGINT,
+    MAX_NAMES_PAGE,
+    EpochQuery,
+    HashRangeBody,
+    Identifier,
+    Page,
+    PageQuery,
+    PageSize,
+    TimeMs,
+)
 from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
-from scalable.domain.load.projection import Passing
+from scalable.domain.load.projection import Reassignment
 from scalable.domain.topics.layout import Segment
-from scalable.metadata.topics.pruned_segments import PastSegment
+from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
 from scalable.services.operations.preview import Child, Preview
-from scalable.services.stats.key_lookup import Known, Lineage, Located, Reading
+from scalable.services.stats.key_lookup import AnySegment, KeyLocation, Lineage, ReadProgress
 
 MAX_KEY_CHARACTERS = 4_096
 MAX_HASH = 0xFFFF_FFFF
 LineageSize = Annotated[int, Meta(ge=0, le=10_000)]
+TopicState = Literal["STEADY", "RESHAPING"]
+PropertyKey = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
+PropertyValue = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*$")]
+Properties = Annotated[dict[PropertyKey, PropertyValue], Meta(max_length=100)]
+
+
+class ListTopicsQuery(PageQuery):
+    """`property=key=value` can be repeated. A topic must match every filter."""
+
+    property: list[str] = []
+    limit: Annotated[int, Meta(ge=1, le=MAX_NAMES_PAGE)] = 1_000
+
+
+class ListSummariesQuery(PageQuery):
+    """`search` matches part of the name, ignoring case. `sort=rate` uses the incoming message rate."""
+
+    search: Annotated[str, Meta(max_length=255, pattern=r"^[^\x00]*$")] = ""
+    property: list[str] = []
+    state: TopicState | None = None
+    sort: Literal["name", "created", "segments", "rate"] = "name"
+    descending: bool = False
+    limit: PageSize = 50
+
+
+class CreateTopicQuery(Query):
+    num_initial_segments: Annotated[int, Meta(ge=-MAX_BIGINT, le=MAX_BIGINT)] = 1
+
+
+class DeleteTopicQuery(EpochQuery):
+    """`force` deletes the topic even if clients are connected."""
+
+    force: bool = False
+
+
+class SegmentBody(Body):
+    """A segment. While it is ACTIVE, `sealedAtEpoch` is 0 and `sealedAtMs` is -1."""
+
+    segment_id: Identifier
+    hash_range: HashRangeBody
+    state: Literal["ACTIVE", "SEALED"]
+    parent_ids: list[Identifier]
+    child_ids: list[Identifier]
+    created_at_epoch: int
+    sealed_at_epoch: int
+    created_at_ms: int
+    sealed_at_ms: int
+    entry_bucket_splits: list[Annotated[int, Meta(ge=1, le=65_535)]]
+
+
+class TopicBody(Body):
+    """A topic's metadata, with its segments keyed by id."""
+
+    name: str
+    incarnation: int
+    epoch: int
+    revision: int
+    next_segment_id: Identifier
+    segments: dict[str, SegmentBody]
+    properties: dict[str, str]
+    auto_scale_policy: dict[str, Any] | None
+    created_at_ms: int
+
+
+class TopicSummary(Body):
+    """A topic's state and key statistics."""
+
+    name: str
+    epoch: int
+    active_segments: int
+    sealed_segments: int
+    created_at_ms: int
+    state: TopicState
+    msg_rate_in: float
+    properties: dict[str, str]
+    last_decision: dict[str, Any] | None
+
+
+class TopicSummaryPage(Page):
+    """A page of topic summaries. If `totalExact` is false, at least 10,000 topics match."""
+
+    topics: list[TopicSummary]
+    total: int
+    total_exact: bool
 
 
 class LocateQuery(Query):
-    """A key, or the hash of one (Murmur3_32 of its UTF-8 form); `atTime` in milliseconds asks about then."""
+    """Takes a `key` or its `hash` (Murmur3_32 of the UTF-8 bytes). `atTime` is in milliseconds."""
 
     key: Annotated[str, Meta(max_length=MAX_KEY_CHARACTERS)] | UnsetType = UNSET
     hash: Annotated[int, Meta(ge=0, le=MAX_HASH)] | UnsetType = UNSET
@@ -26,21 +120,17 @@ class LocateQuery(Query):
 
 
 class LineageQuery(Query):
-    """How many pruned segments are told, those pruned last first, behind an offset."""
+    """Selects the pruned segments to include, most recently pruned first."""
 
     pruned: LineageSize = 1_000
     pruned_offset: Identifier = 0
 
 
-class HistoryQuery(Query):
-    """A page, those pruned last first."""
-
-    limit: PageSize = 100
-    offset: Identifier = 0
-
-
 class SegmentNodeBody(Body):
-    """A segment that is or was: `sealedAtMs` -1 while ACTIVE; `prunedAtMs` and `endOffset` once PRUNED."""
+    """A current or pruned segment.
+
+    `sealedAtMs` is -1 while the segment is ACTIVE. `prunedAtMs` and `endOffset` are set once it is PRUNED.
+    """
 
     segment_id: Identifier
     hash_range: HashRangeBody
@@ -54,14 +144,14 @@ class SegmentNodeBody(Body):
 
 
 class EdgeBody(Body):
-    """A segment that was replaced, and one that replaced it."""
+    """An edge from a sealed segment to one of its children."""
 
     parent_id: Identifier
     child_id: Identifier
 
 
 class LineageBody(Body):
-    """Nodes by id; edges between those that are told; `prunedTotal` are remembered."""
+    """The segment DAG. `prunedTotal` counts all recorded pruned segments, including those not returned."""
 
     epoch: int
     nodes: list[SegmentNodeBody]
@@ -69,15 +159,15 @@ class LineageBody(Body):
     pruned_total: int
 
 
-class HistoryBody(Body):
-    """A page of pruned segments, those pruned last first, and how many are remembered."""
+class PrunedSegmentPage(Page):
+    """A page of pruned segments, most recently pruned first."""
 
     segments: list[SegmentNodeBody]
     total: int
 
 
-class ReadingBody(Body):
-    """A subscription in a segment of the key's line; `position` and `owner` are of the key's entry bucket."""
+class KeyProgressBody(Body):
+    """A subscription's progress in a segment. `position` and `owner` refer to the key's entry bucket."""
 
     segment_id: Identifier
     position: int
@@ -86,10 +176,11 @@ class ReadingBody(Body):
     owner: str | None
 
 
-class LocatedBody(Body):
-    """Where a key is, or was at `atTimeMs`: null before the topic was.
+class KeyLocationBody(Body):
+    """The segment that holds a key, now or at `atTimeMs`. It is null if the topic did not exist yet.
 
-    `lineage` has all segments that held the key, the oldest first; what is pruned no subscription reads.
+    `lineage` lists every segment that has held the key, oldest first. `subscriptions` omits pruned
+    segments.
     """
 
     epoch: int
@@ -100,7 +191,7 @@ class LocatedBody(Body):
     segment: SegmentNodeBody | None
     entry_bucket: int | None
     lineage: list[SegmentNodeBody]
-    subscriptions: dict[str, list[ReadingBody]]
+    subscriptions: dict[str, list[KeyProgressBody]]
 
 
 class RatesBody(Body):
@@ -112,8 +203,8 @@ class RatesBody(Body):
     bytes_rate_out: float
 
 
-class ChildBody(Body):
-    """A segment that would be made, under this id unless another change comes first."""
+class PlannedSegmentBody(Body):
+    """A segment that the change would create. Its id will differ if another change comes first."""
 
     segment_id: Identifier
     hash_range: HashRangeBody
@@ -121,8 +212,8 @@ class ChildBody(Body):
     estimated_rates: RatesBody | None
 
 
-class PassingBody(Body):
-    """A segment or entry bucket that would pass from one consumer (null: none) to another."""
+class ReassignmentBody(Body):
+    """A segment or entry bucket that would move to another consumer."""
 
     segment_id: Identifier
     bucket: int
@@ -130,52 +221,49 @@ class PassingBody(Body):
     to_consumer: str
 
 
-class PreviewBody(Body):
-    """What a change would do. Rates are estimated by `tiles` of the map, by `width`, or `unknown`.
+class LayoutChangePreviewBody(Body):
+    """The effect that a split, merge or rebucket would have.
 
-    `moves` has, for the first 100 subscriptions that are assigned, what would pass to another consumer once
-    the parents are drained.
+    `ratesBy` says whether the children's rates are estimated from load history or from range width.
+    `moves` lists the reassignments that follow once the parents are drained, for up to 100 subscriptions.
     """
 
     epoch: int
     kind: Literal["SPLIT", "MERGE", "REBUCKET"]
     parent_ids: list[Identifier]
-    children: list[ChildBody]
-    rates_by: Literal["tiles", "width", "unknown"]
-    moves: dict[str, list[PassingBody]]
+    children: list[PlannedSegmentBody]
+    rates_by: Literal["history", "width", "unknown"]
+    moves: dict[str, list[ReassignmentBody]]
     subscriptions_total: int
 
 
-def located_body(located: Located, at_time_ms: int | None) -> dict[str, Any]:
-    """Write where a key is."""
+def serialize_key_location(location: KeyLocation, at_time_ms: int | None) -> dict[str, Any]:
     return {
-        "epoch": located.epoch,
-        "hash": located.hash32,
-        "segmentHash": segment_hash(located.hash32),
-        "entryBucketHash": bucket_hash(located.hash32),
+        "epoch": location.epoch,
+        "hash": location.hash32,
+        "segmentHash": segment_hash(location.hash32),
+        "entryBucketHash": bucket_hash(location.hash32),
         "atTimeMs": at_time_ms,
-        "segment": None if located.segment is None else node_body(located.segment),
-        "entryBucket": located.bucket,
-        "lineage": [node_body(segment) for segment in located.line],
+        "segment": None if location.segment is None else serialize_segment_node(location.segment),
+        "entryBucket": location.bucket,
+        "lineage": [serialize_segment_node(segment) for segment in location.lineage],
         "subscriptions": {
-            subscription.name: [_reading(each) for each in readings]
-            for subscription, readings in located.readings
+            subscription.name: [_serialize_progress(each) for each in readings]
+            for subscription, readings in location.readings
         },
     }
 
 
-def lineage_body(lineage: Lineage) -> dict[str, Any]:
-    """Write a DAG."""
+def serialize_lineage(lineage: Lineage) -> dict[str, Any]:
     return {
         "epoch": lineage.epoch,
-        "nodes": [node_body(segment) for segment in lineage.segments],
+        "nodes": [serialize_segment_node(segment) for segment in lineage.segments],
         "edges": [{"parentId": parent, "childId": child} for parent, child in lineage.edges],
         "prunedTotal": lineage.pruned_total,
     }
 
 
-def node_body(segment: Known) -> dict[str, Any]:
-    """Write a segment, kept or pruned."""
+def serialize_segment_node(segment: AnySegment) -> dict[str, Any]:
     body: dict[str, Any] = {
         "segmentId": segment.segment_id,
         "hashRange": _range(segment.hash_range),
@@ -184,7 +272,7 @@ def node_body(segment: Known) -> dict[str, Any]:
         "createdAtMs": segment.created_at_ms,
         "sealedAtMs": segment.sealed_at_ms,
     }
-    if isinstance(segment, PastSegment):
+    if isinstance(segment, PrunedSegmentRecord):
         return body | {
             "state": "PRUNED",
             "prunedAtMs": segment.pruned_at_ms,
@@ -193,16 +281,16 @@ def node_body(segment: Known) -> dict[str, Any]:
     return body | _kept(segment)
 
 
-def preview_body(preview: Preview) -> dict[str, Any]:
-    """Write a change on paper."""
+def serialize_preview(preview: Preview) -> dict[str, Any]:
     return {
         "epoch": preview.epoch,
         "kind": preview.plan.kind.value,
         "parentIds": list(preview.plan.parent_ids),
-        "children": [_child(child) for child in preview.children],
+        "children": [_serialize_child(child) for child in preview.children],
         "ratesBy": preview.basis,
         "moves": {
-            subscription.name: [_passing(each) for each in moved] for subscription, moved in preview.moves
+            subscription.name: [_serialize_reassignment(each) for each in moved]
+            for subscription, moved in preview.moves
         },
         "subscriptionsTotal": preview.subscriptions_total,
     }
@@ -216,17 +304,17 @@ def _range(hash_range: HashRange) -> dict[str, int]:
     return {"start": hash_range.start, "end": hash_range.end}
 
 
-def _reading(reading: Reading) -> dict[str, Any]:
+def _serialize_progress(progress: ReadProgress) -> dict[str, Any]:
     return {
-        "segmentId": reading.segment_id,
-        "position": reading.position,
-        "endOffset": reading.end_offset,
-        "msgBacklog": reading.messages,
-        "owner": reading.owner,
+        "segmentId": progress.segment_id,
+        "position": progress.position,
+        "endOffset": progress.end_offset,
+        "msgBacklog": progress.messages,
+        "owner": progress.owner,
     }
 
 
-def _child(child: Child) -> dict[str, Any]:
+def _serialize_child(child: Child) -> dict[str, Any]:
     rates = child.rates
     return {
         "segmentId": child.planned.segment_id,
@@ -238,10 +326,10 @@ def _child(child: Child) -> dict[str, Any]:
     }
 
 
-def _passing(passing: Passing) -> dict[str, Any]:
+def _serialize_reassignment(move: Reassignment) -> dict[str, Any]:
     return {
-        "segmentId": passing.key.segment_id,
-        "bucket": passing.key.bucket,
-        "fromConsumer": passing.before,
-        "toConsumer": passing.after,
+        "segmentId": move.key.segment_id,
+        "bucket": move.key.bucket,
+        "fromConsumer": move.before,
+        "toConsumer": move.after,
     }

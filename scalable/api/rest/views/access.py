@@ -1,7 +1,4 @@
-"""What roles may do in a tenant, a namespace or a topic (Pulsar's permissions).
-
-Service tokens: given out, listed, revoked.
-"""
+"""Permissions on tenants, namespaces and topics, and service tokens."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,20 +6,20 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import actor_of
+from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query
 from scalable.api.rest.schemas.access import (
     Actions,
-    IssuedBody,
-    MintBody,
+    CreateTokenBody,
+    IssuedTokenBody,
     Permissions,
-    TokensBody,
-    issued_body,
-    token_body,
+    TokenPage,
+    serialize_issued_token,
+    serialize_token,
 )
-from scalable.api.rest.schemas.nodes import PageQuery
-from scalable.api.rest.views.base import EndpointView, body_of
+from scalable.api.rest.schemas.common import PageQuery
+from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.domain.access import Level, Permission, Scope
 from scalable.domain.errors import (
     AccessQuotaExceeded,
@@ -36,171 +33,159 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.services.access import grants, tokens
 
-_MISSING: Mapping[Level, tuple[type[ScalableError], ...]] = {
+_NOT_FOUND_ERRORS: Mapping[Level, tuple[type[ScalableError], ...]] = {
     Level.TENANT: (TenantNotFound,),
     Level.NAMESPACE: (TenantNotFound, NamespaceNotFound),
     Level.TOPIC: (TenantNotFound, NamespaceNotFound),
 }
+NO_STORE = {"Cache-Control": "no-store"}
 
 
-def _list_door(level: Level) -> dict[str, Endpoint]:
-    where = "on a topic, with those of its namespace and tenant" if level is Level.TOPIC else f"on a {level}"
+def _list_endpoints(level: Level) -> dict[str, Endpoint]:
+    where = "on a topic, including inherited ones" if level is Level.TOPIC else f"on a {level}"
     return {
         "GET": Endpoint(
-            summary=f"List what each role may do {where}",
-            right=Permission.ADMIN,
+            operation_id=f"get{level.title()}Permissions",
+            summary=f"List the permissions {where}",
+            permission=Permission.ADMIN,
             level=level,
-            answers={200: Permissions},
-            errors=_MISSING[level],
+            responses={200: Permissions},
+            errors=_NOT_FOUND_ERRORS[level],
         )
     }
 
 
-def _role_doors(level: Level) -> dict[str, Endpoint]:
+def _role_endpoints(level: Level) -> dict[str, Endpoint]:
     return {
         "POST": Endpoint(
-            summary=f"Let a role do these actions on a {level}, in place of what it could there",
-            right=Permission.ADMIN,
+            operation_id=f"grantOn{level.title()}",
+            summary=f"Replace a role's permissions on a {level}",
+            permission=Permission.ADMIN,
             level=level,
             body=Actions,
-            answers={204: None},
-            errors=(*_MISSING[level], NamespaceDeleting, TenantProtected, AccessQuotaExceeded),
+            responses={204: None},
+            errors=(*_NOT_FOUND_ERRORS[level], NamespaceDeleting, TenantProtected, AccessQuotaExceeded),
         ),
         "DELETE": Endpoint(
-            summary=f"Take away what a role was granted on a {level}",
-            right=Permission.ADMIN,
+            operation_id=f"revokeOn{level.title()}",
+            summary=f"Revoke a role's permissions on a {level}",
+            permission=Permission.ADMIN,
             level=level,
-            answers={204: None},
-            errors=_MISSING[level],
+            responses={204: None},
+            errors=_NOT_FOUND_ERRORS[level],
         ),
     }
 
 
 class PermissionsView(EndpointView):
-    """All grants of a scope."""
+    """Base view that lists the grants in a scope."""
 
     tag = "Access"
 
     def get(self, request: Request, **path: str) -> Response:
-        scope = _scope_of(path)
+        scope = _parse_scope(path)
         granted = grants.effective_grants(scope=scope) if scope.topic else grants.list_grants(scope=scope)
         return Response({role: sorted(actions) for role, actions in granted.items()})
 
 
 class RolePermissionsView(EndpointView):
-    """The grant of a role in a scope."""
+    """Base view that changes one role's grant in a scope."""
 
     tag = "Access"
 
     def post(self, request: Request, **path: str) -> Response:
-        actions: list[Any] = body_of(request, Actions)
-        grants.grant(scope=_scope_of(path), role=path["role"], actions=actions, actor=actor_of(request))
+        actions: list[Any] = parse_body(request, Actions)
+        grants.grant(scope=_parse_scope(path), role=path["role"], actions=actions, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        grants.revoke(scope=_scope_of(path), role=path["role"], actor=actor_of(request))
+        grants.revoke(scope=_parse_scope(path), role=path["role"], actor=get_actor(request))
         return Response(status=204)
 
 
 class TenantPermissionsView(PermissionsView):
-    """All grants of a tenant."""
-
-    doors = _list_door(Level.TENANT)
+    endpoints = _list_endpoints(Level.TENANT)
 
 
 class TenantRolePermissionsView(RolePermissionsView):
-    """The grant of a role in a tenant."""
-
-    doors = _role_doors(Level.TENANT)
+    endpoints = _role_endpoints(Level.TENANT)
 
 
 class NamespacePermissionsView(PermissionsView):
-    """All grants of a namespace."""
-
-    doors = _list_door(Level.NAMESPACE)
+    endpoints = _list_endpoints(Level.NAMESPACE)
 
 
 class NamespaceRolePermissionsView(RolePermissionsView):
-    """The grant of a role in a namespace."""
-
-    doors = _role_doors(Level.NAMESPACE)
+    endpoints = _role_endpoints(Level.NAMESPACE)
 
 
 class TopicPermissionsView(PermissionsView):
-    """All grants that hold for a topic."""
-
-    doors = _list_door(Level.TOPIC)
+    endpoints = _list_endpoints(Level.TOPIC)
 
 
 class TopicRolePermissionsView(RolePermissionsView):
-    """The grant of a role on a topic."""
-
-    doors = _role_doors(Level.TOPIC)
+    endpoints = _role_endpoints(Level.TOPIC)
 
 
-def _scope_of(path: Mapping[str, str]) -> Scope:
+def _parse_scope(path: Mapping[str, str]) -> Scope:
     for part in ("tenant", "namespace", "topic", "role"):
         if part in path:
             validate_part(path[part], part)
-    return Scope.of_path(path)
-
-
-NEVER_STORED = {"Cache-Control": "no-store"}
+    return Scope.from_path(path)
 
 
 class TokensView(EndpointView):
-    """All tokens."""
-
     tag = "Access"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Mint a token for a role; it is shown this once",
-            right=Permission.SUPERUSER,
-            body=MintBody,
-            keeps_answer=False,
-            answers={200: IssuedBody},
+            operation_id="mintToken",
+            summary="Create a token for a role",
+            permission=Permission.SUPERUSER,
+            body=CreateTokenBody,
+            replayable=False,
+            responses={200: IssuedTokenBody},
             errors=(AccessQuotaExceeded,),
         ),
         "GET": Endpoint(
-            summary="List the tokens that were minted, without the tokens themselves",
-            right=Permission.SUPERUSER,
+            operation_id="listTokens",
+            summary="List the metadata of issued tokens",
+            permission=Permission.SUPERUSER,
             query=PageQuery,
-            answers={200: TokensBody},
+            responses={200: TokenPage},
         ),
     }
 
     def post(self, request: Request) -> Response:
-        asked = body_of(request, MintBody)
-        issued = tokens.issue_token(role=asked.role, ttl_seconds=asked.ttl_seconds, actor=actor_of(request))
-        return Response(issued_body(issued), headers=NEVER_STORED)
+        body = parse_body(request, CreateTokenBody)
+        issued = tokens.issue_token(role=body.role, ttl_seconds=body.ttl_seconds, actor=get_actor(request))
+        return Response(serialize_issued_token(issued), headers=NO_STORE)
 
     def get(self, request: Request) -> Response:
         query = self.query(PageQuery)
-        page, total = tokens.list_tokens(limit=query.limit, offset=query.offset)
-        return Response({"tokens": [token_body(each) for each in page], "total": total})
+        page, total = tokens.list_tokens(limit=query.fetch_limit, offset=query.offset)
+        return Response(query.paginate("tokens", [serialize_token(each) for each in page]) | {"total": total})
 
 
 class RevokeQuery(Query):
-    """The role of a token that was not minted here, which its id alone does not find."""
+    """`role` is required to revoke a token that this server has no record of."""
 
     role: str = ""
 
 
 class TokenView(EndpointView):
-    """One token."""
-
     tag = "Access"
-    doors = {
+    endpoints = {
         "DELETE": Endpoint(
-            summary="Revoke a token for ever; sockets that it opened are closed",
-            right=Permission.SUPERUSER,
+            operation_id="revokeToken",
+            summary="Revoke a token and close its WebSockets",
+            permission=Permission.SUPERUSER,
             query=RevokeQuery,
-            answers={204: None},
+            responses={204: None},
             errors=(TokenNotFound,),
         ),
     }
 
     def delete(self, request: Request, **path: str) -> Response:
         role = self.query(RevokeQuery).role
-        tokens.revoke_token(token_id=path["token_id"], role=role, actor=actor_of(request))
+        tokens.revoke_token(token_id=path["token_id"], role=role, actor=get_actor(request))
         return Response(status=204)

@@ -1,23 +1,20 @@
-"""The autoscaler: a topic's policy, what was decided about it, and what would be.
-
-The auto-scale policy that a namespace sets for its topics (PIP-483, Policies).
-"""
+"""Autoscale policies of topics and namespaces, and the autoscaler's decisions (PIP-483)."""
 
 from typing import Any
 
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import actor_of
+from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.core.parsing import (
+from scalable.api.rest.schemas.autoscale import (
+    DecisionPage,
     DecisionPreviewBody,
-    DecisionsBody,
     EffectivePolicyBody,
-    EpochQuery,
     ListDecisionsQuery,
 )
-from scalable.api.rest.views.base import EndpointView, body_of, namespace_of, topic_of
+from scalable.api.rest.schemas.common import EpochQuery
+from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     EpochMismatch,
@@ -31,175 +28,174 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.policies import namespace as namespace_policies
 from scalable.services.topics import lifecycle as topics
 
-AS_IT_IS: dict[str, Any] = {}
-"""Stands for no body: the topic's own policy counts."""
+_NO_BODY: dict[str, Any] = {}
+"""Sentinel that distinguishes a missing body from an empty policy."""
 
 
 class DecisionsView(EndpointView):
-    """What the autoscaler decided."""
-
     tag = "Autoscaler"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List decisions that said something new, the newest first",
-            right=Permission.LOOKUP,
+            operation_id="listDecisions",
+            summary="List autoscale decisions, newest first",
+            permission=Permission.LOOKUP,
             query=ListDecisionsQuery,
-            answers={200: DecisionsBody},
+            responses={200: DecisionPage},
             errors=(TopicNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListDecisionsQuery)
-        found = autoscaler.list_decisions(name=topic_of(path), limit=query.limit, before=query.before)
-        following = found[-1].decision_id if len(found) == query.limit else None
-        return Response({"decisions": [each.to_json() for each in found], "next": following})
+        decisions = autoscaler.list_decisions(
+            name=parse_topic(path), limit=query.fetch_limit, offset=query.offset, before=query.before_id
+        )
+        return Response(query.paginate("decisions", [decision.to_json() for decision in decisions]))
 
 
 class DecisionPreviewView(EndpointView):
-    """What the autoscaler would do."""
-
     tag = "Autoscaler"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Tell what would be decided now, under its policy or the given one; changes nothing",
-            right=Permission.LOOKUP,
+            operation_id="previewDecision",
+            summary="Preview the next autoscale decision, optionally under a different policy",
+            permission=Permission.LOOKUP,
             body=dict[str, Any],
             body_required=False,
-            answers={200: DecisionPreviewBody},
+            responses={200: DecisionPreviewBody},
             errors=(TopicNotFound, SegmentsProtected, MalformedPolicy, PolicyInvalid),
             read_only=True,
-            keeps_answer=False,
+            replayable=False,
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        sent = body_of(request, dict[str, Any], default=AS_IT_IS)
-        override = None if sent is AS_IT_IS else sent
-        decision, effective = autoscaler.preview_decision(name=topic_of(path), override=override)
+        body = parse_body(request, dict[str, Any], default=_NO_BODY)
+        override = None if body is _NO_BODY else body
+        decision, effective = autoscaler.preview_decision(name=parse_topic(path), override=override)
         return Response({"decision": decision.explanation, "policy": effective.to_json()})
 
 
 class PolicyView(EndpointView):
-    """A topic's own policy: what it sets over namespace and defaults."""
-
     tag = "Autoscaler"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get the topic's own policy; 204 when it sets nothing",
-            right=Permission.LOOKUP,
-            answers={200: dict[str, Any], 204: None},
+            operation_id="getPolicy",
+            summary="Get a topic's autoscale policy override (204 if it has none)",
+            permission=Permission.LOOKUP,
+            responses={200: dict[str, Any], 204: None},
             errors=(TopicNotFound,),
         ),
         "POST": Endpoint(
-            summary="Replace the topic's own policy",
-            right=Permission.ADMIN,
+            operation_id="setPolicy",
+            summary="Replace a topic's autoscale policy override",
+            permission=Permission.ADMIN,
             query=EpochQuery,
             body=dict[str, Any],
-            answers={204: None},
+            responses={204: None},
             errors=(TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch),
         ),
         "DELETE": Endpoint(
-            summary="Remove the topic's own policy",
-            right=Permission.ADMIN,
+            operation_id="removePolicy",
+            summary="Remove a topic's autoscale policy override",
+            permission=Permission.ADMIN,
             query=EpochQuery,
-            answers={204: None},
+            responses={204: None},
             errors=(TopicNotFound, EpochMismatch),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        override = topics.get_auto_scale_policy(name=topic_of(path))
+        override = topics.get_auto_scale_policy(name=parse_topic(path))
         return Response(status=204) if override is None else Response(override)
 
     def post(self, request: Request, **path: str) -> Response:
-        override = body_of(request, dict[str, Any])
+        override = parse_body(request, dict[str, Any])
         topics.set_auto_scale_policy(
-            name=topic_of(path),
+            name=parse_topic(path),
             override=override,
             expected_epoch=self.query(EpochQuery).epoch,
-            actor=actor_of(request),
+            actor=get_actor(request),
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
         topics.remove_auto_scale_policy(
-            name=topic_of(path), expected_epoch=self.query(EpochQuery).epoch, actor=actor_of(request)
+            name=parse_topic(path), expected_epoch=self.query(EpochQuery).epoch, actor=get_actor(request)
         )
         return Response(status=204)
 
 
 class EffectivePolicyView(EndpointView):
-    """The policy that rules a topic."""
-
     tag = "Autoscaler"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get the resolved policy with the source of each field",
-            right=Permission.LOOKUP,
-            answers={200: EffectivePolicyBody},
+            operation_id="getEffectivePolicy",
+            summary="Get a topic's effective autoscale policy and the source of each field",
+            permission=Permission.LOOKUP,
+            responses={200: EffectivePolicyBody},
             errors=(TopicNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(topics.effective_policy(name=topic_of(path)).to_json())
+        return Response(topics.effective_policy(name=parse_topic(path)).to_json())
 
 
 class NamespacePolicyView(EndpointView):
-    """What a namespace sets of the policy."""
-
     tag = "Autoscaler"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get the policy that a namespace sets for its topics; 204 when it sets nothing",
-            right=Permission.LOOKUP,
-            answers={200: dict[str, Any], 204: None},
+            operation_id="getNamespacePolicy",
+            summary="Get a namespace's autoscale policy override (204 if it has none)",
+            permission=Permission.LOOKUP,
+            responses={200: dict[str, Any], 204: None},
             errors=(NamespaceNotFound,),
         ),
         "POST": Endpoint(
-            summary="Replace the policy that a namespace sets for its topics",
-            right=Permission.ADMIN,
+            operation_id="setNamespacePolicy",
+            summary="Replace a namespace's autoscale policy override",
+            permission=Permission.ADMIN,
             body=dict[str, Any],
-            answers={204: None},
+            responses={204: None},
             errors=(NamespaceNotFound, MalformedPolicy, PolicyInvalid),
         ),
         "DELETE": Endpoint(
-            summary="Remove the policy that a namespace sets for its topics",
-            right=Permission.ADMIN,
-            answers={204: None},
+            operation_id="removeNamespacePolicy",
+            summary="Remove a namespace's autoscale policy override",
+            permission=Permission.ADMIN,
+            responses={204: None},
             errors=(NamespaceNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        override = namespace_policies.settings_of(**namespace_of(path)).auto_scale_policy
+        override = namespace_policies.get_settings(**parse_namespace(path)).auto_scale_policy
         return Response(status=204) if override is None else Response(override)
 
     def post(self, request: Request, **path: str) -> Response:
-        override = body_of(request, dict[str, Any])
+        override = parse_body(request, dict[str, Any])
         namespace_policies.set_auto_scale_policy(
-            **namespace_of(path), override=override, actor=actor_of(request)
+            **parse_namespace(path), override=override, actor=get_actor(request)
         )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        namespace_policies.remove_auto_scale_policy(**namespace_of(path), actor=actor_of(request))
+        namespace_policies.remove_auto_scale_policy(**parse_namespace(path), actor=get_actor(request))
         return Response(status=204)
 
 
 class EffectiveNamespacePolicyView(EndpointView):
-    """The policy of topics that set nothing themselves."""
-
     tag = "Autoscaler"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get the resolved policy of a namespace with the source of each field",
-            right=Permission.LOOKUP,
-            answers={200: EffectivePolicyBody},
+            operation_id="getEffectiveNamespacePolicy",
+            summary="Get a namespace's effective autoscale policy and the source of each field",
+            permission=Permission.LOOKUP,
+            responses={200: EffectivePolicyBody},
             errors=(NamespaceNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(namespace_policies.effective_policy(**namespace_of(path)).to_json())
+        return Response(namespace_policies.effective_policy(**parse_namespace(path)).to_json())

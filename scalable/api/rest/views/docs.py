@@ -1,12 +1,15 @@
-"""The OpenAPI description of the REST doors, and its pages."""
+"""The OpenAPI schema and Swagger UI."""
 
 from functools import cache
 from typing import Any
 
+from csp.constants import UNSAFE_INLINE
+from csp.decorators import csp_update
 from django.contrib.auth.views import redirect_to_login
 from django.http import HttpResponse
 from django.templatetags.static import static
 from django.urls import reverse
+from django.utils.decorators import method_decorator
 from drf_spectacular.generators import SchemaGenerator
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -16,11 +19,6 @@ from scalable.api.rest.views.base import EndpointView
 from scalable.domain.access import Permission
 from scalable.domain.errors import Unauthenticated
 
-# What draws the pages sets style attributes and has its pictures in addresses.
-CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self' 'unsafe-inline'; "
-    "img-src 'self' data:; font-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'self'"
-)
 ASSETS = "drf_spectacular_sidecar/swagger-ui-dist"
 PAGE = """<!doctype html>
 <html lang="en" data-theme="auto">
@@ -33,49 +31,56 @@ PAGE = """<!doctype html>
 <span class="grow"></span>
 <button id="theme" type="button" title="Colour theme">Theme: <span id="theme-name">auto</span></button>
 </header>
-<div id="doors" data-description="{description}"></div>
+<div id="swagger-ui" data-description="{description}"></div>
 <script src="{script}"></script><script type="module" src="{start}"></script></body>
 </html>
 """
 
 
 @cache
-def description() -> dict[str, Any]:
-    """The OpenAPI description; it never changes while a process lives."""
+def openapi_schema() -> dict[str, Any]:
+    """Generate the OpenAPI schema once per process."""
     generator = SchemaGenerator()  # type: ignore[no-untyped-call]
     schema: dict[str, Any] = generator.get_schema(request=None, public=True)  # type: ignore[no-untyped-call]
     return schema
 
 
-class DescriptionView(EndpointView):
-    """The description for programs."""
-
+class SchemaView(EndpointView):
     schema = None  # type: ignore[assignment]
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Describe the REST doors", right=Permission.KNOWN, answers={200: dict[str, Any]}
+            operation_id="getSchema",
+            summary="Get the OpenAPI schema",
+            permission=Permission.KNOWN,
+            responses={200: dict[str, Any]},
         )
     }
 
     def get(self, request: Request) -> Response:
-        return Response(description())
+        return Response(openapi_schema())
 
 
-class PagesView(EndpointView):
-    """The description for people, drawn by what the product brings along."""
-
+class SwaggerView(EndpointView):
     schema = None  # type: ignore[assignment]
-    doors = {"GET": Endpoint(summary="Show the REST doors", right=Permission.KNOWN, answers={200: bytes})}
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="getSwaggerUi",
+            summary="Browse the API",
+            permission=Permission.KNOWN,
+            responses={200: bytes},
+        )
+    }
 
-    # Django REST framework hands on any HttpResponse; its types only know its own.
+    # DRF accepts any HttpResponse here, but its type stubs allow only Response.
     def handle_exception(self, exc: Exception) -> HttpResponse:  # type: ignore[override]
-        """Lead a person who is not logged in to the login; a program is answered as everywhere."""
+        """Redirect unauthenticated browsers to the login page."""
         if isinstance(exc, Unauthenticated) and "text/html" in self.request.headers.get("Accept", ""):
             return redirect_to_login(self.request.get_full_path())
         return super().handle_exception(exc)
 
+    @method_decorator(csp_update({"style-src": [UNSAFE_INLINE]}))  # Swagger UI uses inline styles.
     def get(self, request: Request) -> HttpResponse:
-        page = HttpResponse(
+        return HttpResponse(
             PAGE.format(
                 css=static(f"{ASSETS}/swagger-ui.css"),
                 bar=static("webui/docs.css"),
@@ -88,5 +93,3 @@ class PagesView(EndpointView):
                 description=reverse("openapi"),
             )
         )
-        page["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
-        return page

@@ -1,4 +1,4 @@
-"""The header `Idempotency-Key`: a request that is sent again gets the answer of the first time."""
+"""Support for the `Idempotency-Key` header: a retry receives the stored response."""
 
 import hashlib
 import json
@@ -10,71 +10,77 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.utils.encoders import JSONEncoder
 
-from scalable.api.core.authentication import subject_of
+from scalable.api.core.authentication import get_subject
 from scalable.domain.errors import InvalidParameter, TooManyRequests
-from scalable.metadata.audit.idempotency import KeptRequest
+from scalable.metadata.audit.idempotency import RequestRecord
 from scalable.services.audit import idempotency
 
 logger = logging.getLogger(__name__)
 
 HEADER = "Idempotency-Key"
 REPLAYED = "Idempotency-Replayed"
-_KEPT_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total")
-_NOT_DONE = TooManyRequests.code
+_STORED_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total")
+_THROTTLED_CODE = TooManyRequests.code
 
 
 class Replay(Exception):
-    """The request was answered before; this is that answer."""
+    """Raised to skip the view and return a stored response."""
 
-    def __init__(self, kept: KeptRequest) -> None:
-        super().__init__("answered before")
-        body = json.loads(kept.body) if kept.body else None
-        self.response = Response(body, status=kept.status, headers={**kept.headers, REPLAYED: "true"})
+    def __init__(self, stored: RequestRecord) -> None:
+        super().__init__("The request has a stored response.")
+        body = json.loads(stored.body) if stored.body else None
+        self.response = Response(body, status=stored.status, headers={**stored.headers, REPLAYED: "true"})
 
 
 def begin(request: Request) -> int | None:
-    """Take the key that a request came with, if any; raises Replay, and why a key is refused."""
-    key = _key_of(request)
+    """Reserve the request's idempotency key and return its row id, or None if there is no key.
+
+    Raises Replay if the key has a stored response, or an idempotency error if it cannot be used.
+    """
+    key = _read_key(request)
     if key is None:
         return None
-    begun = idempotency.begin(role=subject_of(request).role, key=key, fingerprint=_fingerprint(request))
-    if isinstance(begun, KeptRequest):
-        raise Replay(begun)
-    idempotency.work_on(begun, key=key)
-    return begun
+    reservation = idempotency.begin(
+        role=get_subject(request).role, key=key, fingerprint=_fingerprint(request)
+    )
+    if isinstance(reservation, RequestRecord):
+        raise Replay(reservation)
+    idempotency.activate(reservation, key=key)
+    return reservation
 
 
-def _key_of(request: Request) -> str | None:
-    """Read the header; Django would join several of it to one text, which is the key of no request."""
+def _read_key(request: Request) -> str | None:
+    """Return the key. Reject a repeated header, whose values Django would join into a different key."""
     key = request.headers.get(HEADER)
-    # A request of another server than ASGI's has no scope.
+    # Only ASGI requests have a scope.
     scope = getattr(request._request, "scope", {"headers": ()})
     if sum(name == HEADER.lower().encode() for name, _ in scope["headers"]) > 1:
-        raise InvalidParameter(parameter=HEADER, value=key, problem="it is given more than once")
+        raise InvalidParameter(parameter=HEADER, value=key, problem="it must not be repeated")
     return key
 
 
 def finish(row_id: int, response: Any) -> None:
-    """Keep the answer of a request; one that was turned away unread may come again.
+    """Store the response. Release the key instead if the request was throttled, so that a retry can run.
 
-    Without the database the answer goes out all the same, and the key stays busy until its time is over.
+    If the database is down, the client still gets the response and the key stays reserved until it times
+    out.
     """
     data = getattr(response, "data", None)
-    turned_away = isinstance(data, dict) and data.get("code") == _NOT_DONE
+    throttled = isinstance(data, dict) and data.get("code") == _THROTTLED_CODE
     try:
         idempotency.finish(
             row_id,
-            status=idempotency.SERVER_FAULT if turned_away else response.status_code,
+            status=idempotency.SERVER_ERROR if throttled else response.status_code,
             body="" if data is None else json.dumps(data, cls=JSONEncoder),
-            headers={name: response[name] for name in _KEPT_HEADERS if response.has_header(name)},
+            headers={name: response[name] for name in _STORED_HEADERS if response.has_header(name)},
         )
     except DatabaseError:
-        logger.warning("The answer of a request with an idempotency key was not kept", exc_info=True)
+        logger.warning("Could not store the response for an idempotency key", exc_info=True)
 
 
 def _fingerprint(request: Request) -> str:
-    plain = request._request
-    parts = (plain.method or "", plain.get_full_path(), plain.headers.get("Prefer", ""))
+    http_request = request._request
+    parts = (http_request.method or "", http_request.get_full_path(), http_request.headers.get("Prefer", ""))
     digest = hashlib.sha256("\n".join(parts).encode())
-    digest.update(b"\n" + plain.body)
+    digest.update(b"\n" + http_request.body)
     return digest.hexdigest()

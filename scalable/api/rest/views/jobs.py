@@ -1,13 +1,16 @@
-"""Batch jobs on Spark: start, look at, cancel, and fetch what they wrote."""
+"""Start, inspect and cancel Spark batch jobs, and download their results."""
 
+from csp.constants import NONE, UNSAFE_INLINE
+from csp.decorators import csp_replace
 from django.http import HttpResponse
+from django.utils.decorators import method_decorator
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import actor_of
+from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.schemas.jobs import JobBody, JobsBody, JobsQuery, StartJobBody, job_body
-from scalable.api.rest.views.base import EndpointView, body_of
+from scalable.api.rest.schemas.jobs import JobBody, JobPage, JobsQuery, StartJobBody, serialize_job
+from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     JobBusy,
@@ -17,100 +20,108 @@ from scalable.domain.errors import (
     MalformedPolicy,
     PolicyInvalid,
 )
-from scalable.domain.jobs import JobKind
+from scalable.domain.jobs import JobKind, JobState
 from scalable.services import jobs
 
 PAGE_TYPE, OTHER_TYPE = "text/html; charset=utf-8", "application/octet-stream"
-# A report is a page of its own, which must not act as one of the dashboard.
-CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'; base-uri 'none'; "
-    "form-action 'none'; sandbox"
-)
+# The sandbox stops a report from using the dashboard's origin and session.
+REPORT_CSP = {
+    "script-src": None,
+    "connect-src": None,
+    "font-src": None,
+    "style-src": [UNSAFE_INLINE],
+    "img-src": ["data:"],
+    "form-action": [NONE],
+    "sandbox": True,
+}
 
 
 class JobsView(EndpointView):
-    """The batch jobs that were asked for."""
-
     tag = "Jobs"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List batch jobs, the newest first",
-            right=Permission.SUPERUSER,
+            operation_id="listJobs",
+            summary="List batch jobs, newest first",
+            permission=Permission.SUPERUSER,
             query=JobsQuery,
-            answers={200: JobsBody},
+            responses={200: JobPage},
         ),
         "POST": Endpoint(
-            summary="Start a batch job, one of a kind at a time",
-            right=Permission.SUPERUSER,
+            operation_id="startJob",
+            summary="Start a batch job (only one of each kind can run at a time)",
+            permission=Permission.SUPERUSER,
             body=StartJobBody,
-            answers={202: JobBody},
+            responses={202: JobBody},
             errors=(JobBusy, MalformedPolicy, PolicyInvalid),
-            headers={"Location": "the address of the job"},
+            headers={"Location": "The URL of the job."},
         ),
     }
 
     def get(self, request: Request) -> Response:
-        found = jobs.list_jobs(**self.query(JobsQuery).wanted)
-        return Response({"jobs": [job_body(job) for job in found]})
+        query = self.query(JobsQuery)
+        page = jobs.list_jobs(
+            kind=None if query.kind is None else JobKind(query.kind),
+            state=None if query.state is None else JobState(query.state),
+            limit=query.fetch_limit,
+            offset=query.offset,
+        )
+        return Response(query.paginate("jobs", [serialize_job(job) for job in page]))
 
     def post(self, request: Request) -> Response:
-        wanted = body_of(request, StartJobBody)
-        job = jobs.start_job(kind=JobKind(wanted.kind), options=wanted.options(), actor=actor_of(request))
-        return Response(job_body(job), status=202, headers={"Location": f"/admin/v2/jobs/{job.job_id}"})
+        body = parse_body(request, StartJobBody)
+        job = jobs.start_job(kind=JobKind(body.kind), options=body.options(), actor=get_actor(request))
+        return Response(serialize_job(job), status=202, headers={"Location": f"/admin/v2/jobs/{job.job_id}"})
 
 
 class JobView(EndpointView):
-    """One batch job."""
-
     tag = "Jobs"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get a batch job: state, progress, result",
-            right=Permission.SUPERUSER,
-            answers={200: JobBody},
+            operation_id="getJob",
+            summary="Get a batch job's state, progress and result",
+            permission=Permission.SUPERUSER,
+            responses={200: JobBody},
             errors=(JobNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(job_body(jobs.get_job(job_id=path["job_id"])))
+        return Response(serialize_job(jobs.get_job(job_id=path["job_id"])))
 
 
 class CancelJobView(EndpointView):
-    """The end of a batch job."""
-
     tag = "Jobs"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Cancel a batch job: one that waits at once, one that runs in a moment",
-            right=Permission.SUPERUSER,
-            answers={200: JobBody},
+            operation_id="cancelJob",
+            summary="Cancel a queued or running batch job",
+            permission=Permission.SUPERUSER,
+            responses={200: JobBody},
             errors=(JobNotFound, JobEnded),
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        return Response(job_body(jobs.cancel_job(job_id=path["job_id"], actor=actor_of(request))))
+        return Response(serialize_job(jobs.cancel_job(job_id=path["job_id"], actor=get_actor(request))))
 
 
 class JobFileView(EndpointView):
-    """A file that a batch job wrote: its report, or one of its tables."""
-
     tag = "Jobs"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get a file of a job's result: a report as HTML, a table as CSV or Parquet",
-            right=Permission.SUPERUSER,
-            answers={200: bytes},
+            operation_id="getJobFile",
+            summary="Download a result file (HTML, CSV or Parquet)",
+            permission=Permission.SUPERUSER,
+            responses={200: bytes},
             errors=(JobNotFound, JobFileNotFound),
         ),
     }
 
+    @method_decorator(csp_replace(REPORT_CSP))
     def get(self, request: Request, **path: str) -> HttpResponse:
         file = path["file"]
         content = jobs.read_file(job_id=path["job_id"], file=file)
-        is_page = file.endswith(".html")
-        answer = HttpResponse(content, content_type=PAGE_TYPE if is_page else OTHER_TYPE)
-        answer["Content-Disposition"] = f'{"inline" if is_page else "attachment"}; filename="{file}"'
-        answer["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
-        return answer
+        is_html = file.endswith(".html")
+        response = HttpResponse(content, content_type=PAGE_TYPE if is_html else OTHER_TYPE)
+        response["Content-Disposition"] = f'{"inline" if is_html else "attachment"}; filename="{file}"'
+        return response

@@ -1,4 +1,4 @@
-"""Loads of segments, the tiles of the map, and the reports of the load pipeline."""
+"""Read segment load and its history, and receive reports from the load pipeline."""
 
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -12,67 +12,66 @@ from scalable.api.rest.schemas.load import (
     ReportOutcomeBody,
     RollupReportBody,
 )
-from scalable.api.rest.views.base import EndpointView, body_of, topic_of
+from scalable.api.rest.views.base import EndpointView, parse_body, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import MalformedLoadReport, TopicNotFound
-from scalable.metadata.load.reports import Tile
+from scalable.metadata.load.reports import RollupRecord
 from scalable.services.load import reports as load_reports
 
 
 class LoadsView(EndpointView):
-    """The rates of a topic's segments."""
-
     tag = "Load"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get the rates per segment",
-            right=Permission.LOOKUP,
-            answers={200: LoadsBody},
+            operation_id="getLoads",
+            summary="Get the current rates of each segment",
+            permission=Permission.LOOKUP,
+            responses={200: LoadsBody},
             errors=(TopicNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(load_reports.topic_loads(name=topic_of(path)).to_json())
+        return Response(load_reports.topic_loads(name=parse_topic(path)).to_json())
 
 
 class LoadHistoryView(EndpointView):
-    """The tiles of a topic's map."""
-
     tag = "Load"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get tiles of messages in, per 1/32 of each segment's range; the past in coarser ones",
-            right=Permission.LOOKUP,
+            operation_id="getLoadHistory",
+            summary="Get a topic's load history (older rollups cover longer intervals)",
+            permission=Permission.LOOKUP,
             query=LoadHistoryQuery,
-            answers={200: LoadHistoryBody},
+            responses={200: LoadHistoryBody},
             errors=(TopicNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        span = self.query(LoadHistoryQuery)
-        tiles = load_reports.tiles(name=topic_of(path), from_ms=span.from_ms, to_ms=span.to_ms)
-        return Response({"tiles": [tile_body(tile) for tile in tiles]})
+        query = self.query(LoadHistoryQuery)
+        tiles = load_reports.get_load_history(
+            name=parse_topic(path), from_ms=query.from_ms, to_ms=query.to_ms
+        )
+        return Response({"rollups": [_serialize_rollup(rollup) for rollup in tiles]})
 
 
 class LoadReportView(EndpointView):
-    """What the load pipeline computed."""
-
     tag = "Load"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Report rates; those that changed materially are kept",
-            right=Permission.SYSTEM,
-            of_machinery=True,
+            operation_id="reportLoads",
+            summary="Report segment rates (only material changes are stored)",
+            permission=Permission.SYSTEM,
+            from_pipeline=True,
             body=LoadReportBody,
-            answers={200: ReportOutcomeBody},
+            responses={200: ReportOutcomeBody},
             errors=(MalformedLoadReport,),
         ),
     }
 
     def post(self, request: Request) -> Response:
-        report = body_of(request, LoadReportBody)
+        report = parse_body(request, LoadReportBody)
         outcome = load_reports.report_loads(
             reporter=report.reporter, watermark_ms=report.watermark_ms, loads=report.loads
         )
@@ -80,32 +79,30 @@ class LoadReportView(EndpointView):
 
 
 class RollupReportView(EndpointView):
-    """The tiles that the load pipeline computed."""
-
     tag = "Load"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Report one-minute tiles; one that is there is replaced",
-            right=Permission.SYSTEM,
-            of_machinery=True,
+            operation_id="reportLoadHistory",
+            summary="Report one-minute load rollups",
+            permission=Permission.SYSTEM,
+            from_pipeline=True,
             body=RollupReportBody,
-            answers={200: ReportOutcomeBody},
+            responses={200: ReportOutcomeBody},
             errors=(MalformedLoadReport,),
         ),
     }
 
     def post(self, request: Request) -> Response:
-        outcome = load_reports.report_load_history(tiles=body_of(request, RollupReportBody).tiles)
+        outcome = load_reports.report_load_history(entries=parse_body(request, RollupReportBody).rollups)
         return Response(outcome.to_json())
 
 
-def tile_body(tile: Tile) -> dict[str, object]:
-    """A tile by the names of the report."""
+def _serialize_rollup(rollup: RollupRecord) -> dict[str, object]:
     return {
-        "segmentId": tile.segment_id,
-        "minuteMs": tile.minute_ms,
-        "spanMs": tile.span_minutes * 60_000,
-        "observedMs": tile.observed_ms,
-        "mean": tile.mean,
-        "max": tile.peak,
+        "segmentId": rollup.segment_id,
+        "minuteMs": rollup.minute_ms,
+        "spanMs": rollup.span_minutes * 60_000,
+        "observedMs": rollup.observed_ms,
+        "mean": rollup.mean,
+        "max": rollup.peak,
     }

@@ -1,7 +1,4 @@
-"""Web nodes, and which topics they lead.
-
-What Prometheus asks a node for.
-"""
+"""Web nodes, the topics that they lead, and Prometheus metrics."""
 
 from django.http import HttpResponse
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
@@ -9,7 +6,8 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.schemas.nodes import LedTopicsBody, NodesBody, PageQuery, led_topic_body, nodes_body
+from scalable.api.rest.schemas.common import PageQuery
+from scalable.api.rest.schemas.nodes import LedTopicPage, NodeListPage, serialize_led_topic, serialize_nodes
 from scalable.api.rest.views.base import EndpointView
 from scalable.domain.access import Permission
 from scalable.domain.errors import NodeNotFound
@@ -18,52 +16,50 @@ from scalable.services.controller import nodes
 
 
 class NodesView(EndpointView):
-    """The web nodes of this instance."""
-
     tag = "Nodes"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List web nodes: who is alive, and how many topics each leads",
-            right=Permission.SUPERUSER,
+            operation_id="listNodes",
+            summary="List web nodes",
+            permission=Permission.SUPERUSER,
             query=PageQuery,
-            answers={200: NodesBody},
+            responses={200: NodeListPage},
         ),
     }
 
     def get(self, request: Request) -> Response:
         query = self.query(PageQuery)
-        return Response(nodes_body(nodes.list_nodes(limit=query.limit, offset=query.offset)))
+        page = nodes.list_nodes(limit=query.fetch_limit, offset=query.offset)
+        return Response(serialize_nodes(page, query))
 
 
 class LedTopicsView(EndpointView):
-    """The topics that a node leads."""
-
     tag = "Nodes"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List the topics that a node leads, with term and since when",
-            right=Permission.SUPERUSER,
+            operation_id="listLedTopics",
+            summary="List the topics that a node leads",
+            permission=Permission.SUPERUSER,
             query=PageQuery,
-            answers={200: LedTopicsBody},
+            responses={200: LedTopicPage},
             errors=(NodeNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(PageQuery)
-        led = nodes.list_led_topics(node_id=path["node_id"], limit=query.limit, offset=query.offset)
-        return Response({"topics": [led_topic_body(one) for one in led]})
+        led = nodes.list_led_topics(node_id=path["node_id"], limit=query.fetch_limit, offset=query.offset)
+        return Response(query.paginate("topics", [serialize_led_topic(topic) for topic in led]))
 
 
 class MetricsView(EndpointView):
-    """The figures of this node."""
-
     tag = "Nodes"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get the figures of this node in Prometheus' text format",
-            right=Permission.OBSERVE,
-            answers={200: str},
+            operation_id="getMetrics",
+            summary="Get this node's metrics in the Prometheus text format",
+            permission=Permission.OBSERVE,
+            responses={200: str},
         ),
     }
 

@@ -1,26 +1,25 @@
-"""Splits, merges and rebuckets, and their operations."""
+"""Request splits, merges and rebuckets, and manage the resulting operations."""
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import actor_of
+from scalable.api.core.authentication import get_actor
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.core.parsing import (
+from scalable.api.rest.schemas.operations import (
     LayoutChangeQuery,
     ListOperationsQuery,
     MergeBody,
     OperationBody,
-    OperationsBody,
+    OperationPage,
     RebucketQuery,
     SplitBody,
 )
-from scalable.api.rest.schemas.topics import PreviewBody, preview_body
-from scalable.api.rest.views.base import EndpointView, body_of, segment_id_of, topic_of
-from scalable.api.rest.views.waiting import answer_operation
+from scalable.api.rest.schemas.topics import LayoutChangePreviewBody, serialize_preview
+from scalable.api.rest.views.base import EndpointView, parse_body, parse_segment_id, parse_topic
+from scalable.api.rest.views.waiting import run_operation
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BucketCountUnchanged,
@@ -43,15 +42,14 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
 )
+from scalable.domain.names import TopicName
 from scalable.services.operations import preview
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.preview import Preview
-from scalable.services.operations.requests import OperationRecord as StoredOperation
 
-RESHAPE_ANSWERS: dict[int, Any] = {204: None, 202: OperationBody, 200: PreviewBody}
-RESHAPE_HEADERS = {"Location": "with 202, the address of the operation"}
-RETRY_ANSWERS: dict[int, Any] = {204: None, 202: OperationBody}
-RESHAPE_ERRORS = (
+CHANGE_RESPONSES: dict[int, Any] = {204: None, 202: OperationBody, 200: LayoutChangePreviewBody}
+CHANGE_HEADERS = {"Location": "The URL of the operation (202 only)."}
+RETRY_RESPONSES: dict[int, Any] = {204: None, 202: OperationBody}
+CHANGE_ERRORS = (
     TopicNotFound,
     TopicDeleted,
     SegmentNotFound,
@@ -64,127 +62,151 @@ RESHAPE_ERRORS = (
 )
 
 
-class ReshapeView(EndpointView):
-    """What the changes of a layout share."""
-
+class SplitView(EndpointView):
     tag = "Split and merge"
-
-    def reshape(
-        self, request: Request, ask: Callable[..., StoredOperation], tell: Callable[..., Preview], **what: Any
-    ) -> Response:
-        """Do it and answer, or tell what it would do."""
-        query = self.query(LayoutChangeQuery)
-        if query.preview:
-            return Response(preview_body(tell(**what, expected_epoch=query.epoch)))
-        start = partial(ask, **what, expected_epoch=query.epoch, actor=actor_of(request))
-        return answer_operation(request, start)
-
-    def merge(self, request: Request, path: dict[str, str], segment_ids: list[int]) -> Response:
-        """Merge and answer."""
-        what = {"name": topic_of(path), "segment_ids": segment_ids}
-        return self.reshape(request, operation_requests.request_merge, preview.preview_merge, **what)
-
-
-class SplitView(ReshapeView):
-    """A segment's split."""
-
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Split a segment in two, or at the given boundaries",
-            right=Permission.ADMIN,
+            operation_id="split",
+            summary="Split a segment in half or at specific boundaries",
+            permission=Permission.ADMIN,
             query=LayoutChangeQuery,
             body=SplitBody,
             body_required=False,
-            answers=RESHAPE_ANSWERS,
-            errors=(*RESHAPE_ERRORS, SegmentTooNarrow, TooManyParts, InvalidBoundaries),
-            headers=RESHAPE_HEADERS,
+            responses=CHANGE_RESPONSES,
+            errors=(*CHANGE_ERRORS, SegmentTooNarrow, TooManyParts, InvalidBoundaries),
+            headers=CHANGE_HEADERS,
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        return self.reshape(
-            request,
+        name, segment_id, query = parse_topic(path), parse_segment_id(path), self.query(LayoutChangeQuery)
+        boundaries = parse_body(request, SplitBody, default=SplitBody()).boundaries
+        if query.preview:
+            return Response(
+                serialize_preview(
+                    preview.preview_split(
+                        name=name, segment_id=segment_id, boundaries=boundaries, expected_epoch=query.epoch
+                    )
+                )
+            )
+        start = partial(
             operation_requests.request_split,
-            preview.preview_split,
-            name=topic_of(path),
-            segment_id=segment_id_of(path),
-            boundaries=body_of(request, SplitBody, default=SplitBody()).boundaries,
+            name=name,
+            segment_id=segment_id,
+            boundaries=boundaries,
+            expected_epoch=query.epoch,
+            actor=get_actor(request),
         )
+        return run_operation(request, start)
 
 
-class MergeView(ReshapeView):
-    """A merge of two or more neighbours."""
-
-    doors = {
+class MergeView(EndpointView):
+    tag = "Split and merge"
+    endpoints = {
         "POST": Endpoint(
-            summary="Merge two or more neighbours",
-            right=Permission.ADMIN,
+            operation_id="merge",
+            summary="Merge two or more adjacent segments",
+            permission=Permission.ADMIN,
             query=LayoutChangeQuery,
             body=MergeBody,
-            answers=RESHAPE_ANSWERS,
-            errors=(*RESHAPE_ERRORS, TooManyParts, SegmentsNotAdjacent),
-            headers=RESHAPE_HEADERS,
+            responses=CHANGE_RESPONSES,
+            errors=(*CHANGE_ERRORS, TooManyParts, SegmentsNotAdjacent),
+            headers=CHANGE_HEADERS,
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        return self.merge(request, path, body_of(request, MergeBody).segment_ids)
-
-
-class MergePairView(ReshapeView):
-    """A merge of two neighbours named in the path."""
-
-    doors = {
-        "POST": Endpoint(
-            summary="Merge two neighbours",
-            right=Permission.ADMIN,
-            query=LayoutChangeQuery,
-            answers=RESHAPE_ANSWERS,
-            errors=(*RESHAPE_ERRORS, SegmentsNotAdjacent),
-            headers=RESHAPE_HEADERS,
-        ),
-    }
-
-    def post(self, request: Request, **path: str) -> Response:
-        pair = [segment_id_of(path), segment_id_of(path, "other_segment_id")]
-        return self.merge(request, path, pair)
-
-
-class RebucketView(ReshapeView):
-    """Another number of entry buckets for a segment."""
-
-    doors = {
-        "POST": Endpoint(
-            summary="Replace a segment by one of the same range with another number of entry buckets",
-            right=Permission.ADMIN,
-            query=RebucketQuery,
-            answers=RESHAPE_ANSWERS,
-            errors=(*RESHAPE_ERRORS, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets),
-            headers=RESHAPE_HEADERS,
-        ),
-    }
-
-    def post(self, request: Request, **path: str) -> Response:
-        return self.reshape(
+        return _merge(
             request,
-            operation_requests.request_rebucket,
-            preview.preview_rebucket,
-            name=topic_of(path),
-            segment_id=segment_id_of(path),
-            bucket_count=self.query(RebucketQuery).bucket_count,
+            parse_topic(path),
+            parse_body(request, MergeBody).segment_ids,
+            self.query(LayoutChangeQuery),
         )
+
+
+class MergePairView(EndpointView):
+    tag = "Split and merge"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="mergePair",
+            summary="Merge two adjacent segments",
+            permission=Permission.ADMIN,
+            query=LayoutChangeQuery,
+            responses=CHANGE_RESPONSES,
+            errors=(*CHANGE_ERRORS, SegmentsNotAdjacent),
+            headers=CHANGE_HEADERS,
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        pair = [parse_segment_id(path), parse_segment_id(path, "other_segment_id")]
+        return _merge(request, parse_topic(path), pair, self.query(LayoutChangeQuery))
+
+
+def _merge(request: Request, name: TopicName, segment_ids: list[int], query: LayoutChangeQuery) -> Response:
+    if query.preview:
+        return Response(
+            serialize_preview(
+                preview.preview_merge(name=name, segment_ids=segment_ids, expected_epoch=query.epoch)
+            )
+        )
+    start = partial(
+        operation_requests.request_merge,
+        name=name,
+        segment_ids=segment_ids,
+        expected_epoch=query.epoch,
+        actor=get_actor(request),
+    )
+    return run_operation(request, start)
+
+
+class RebucketView(EndpointView):
+    tag = "Split and merge"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="rebucket",
+            summary="Replace a segment with one that has a different number of entry buckets",
+            permission=Permission.ADMIN,
+            query=RebucketQuery,
+            responses=CHANGE_RESPONSES,
+            errors=(*CHANGE_ERRORS, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets),
+            headers=CHANGE_HEADERS,
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        name, segment_id, query = parse_topic(path), parse_segment_id(path), self.query(RebucketQuery)
+        if query.preview:
+            return Response(
+                serialize_preview(
+                    preview.preview_rebucket(
+                        name=name,
+                        segment_id=segment_id,
+                        bucket_count=query.bucket_count,
+                        expected_epoch=query.epoch,
+                    )
+                )
+            )
+        start = partial(
+            operation_requests.request_rebucket,
+            name=name,
+            segment_id=segment_id,
+            bucket_count=query.bucket_count,
+            expected_epoch=query.epoch,
+            actor=get_actor(request),
+        )
+        return run_operation(request, start)
 
 
 class OperationsView(EndpointView):
-    """The splits, merges and rebuckets of a topic."""
-
     tag = "Split and merge"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List operations, the newest first",
-            right=Permission.LOOKUP,
+            operation_id="listOperations",
+            summary="List operations, newest first",
+            permission=Permission.LOOKUP,
             query=ListOperationsQuery,
-            answers={200: OperationsBody},
+            responses={200: OperationPage},
             errors=(TopicNotFound,),
         ),
     }
@@ -192,60 +214,62 @@ class OperationsView(EndpointView):
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListOperationsQuery)
         operations = operation_requests.list_operations(
-            name=topic_of(path), limit=query.limit, unfinished_only=query.unfinished
+            name=parse_topic(path),
+            limit=query.fetch_limit,
+            offset=query.offset,
+            unfinished_only=query.unfinished,
         )
-        return Response({"operations": [operation.to_json() for operation in operations]})
+        return Response(query.paginate("operations", [operation.to_json() for operation in operations]))
 
 
 class OperationView(EndpointView):
-    """One split, merge or rebucket."""
-
     tag = "Split and merge"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Get an operation with its step and timings",
-            right=Permission.LOOKUP,
-            answers={200: OperationBody},
+            operation_id="getOperation",
+            summary="Get an operation's phase and timings",
+            permission=Permission.LOOKUP,
+            responses={200: OperationBody},
             errors=(TopicNotFound, OperationNotFound),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        operation = operation_requests.get_operation(name=topic_of(path), operation_id=path["operation_id"])
+        operation = operation_requests.get_operation(
+            name=parse_topic(path), operation_id=path["operation_id"]
+        )
         return Response(operation.to_json())
 
 
 class AbortView(EndpointView):
-    """The end of an operation before its point of no return."""
-
     tag = "Split and merge"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Abort an operation that has not begun to terminate segments",
-            right=Permission.ADMIN,
-            answers={200: OperationBody},
+            operation_id="abortOperation",
+            summary="Abort an operation that has not sealed its segments yet",
+            permission=Permission.ADMIN,
+            responses={200: OperationBody},
             errors=(TopicNotFound, OperationNotFound, OperationNotAbortable),
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
         operation = operation_requests.abort_operation(
-            name=topic_of(path), operation_id=path["operation_id"], actor=actor_of(request)
+            name=parse_topic(path), operation_id=path["operation_id"], actor=get_actor(request)
         )
         return Response(operation.to_json())
 
 
 class RetryView(EndpointView):
-    """An operation that failed or was aborted, asked for anew."""
-
     tag = "Split and merge"
-    doors = {
+    endpoints = {
         "POST": Endpoint(
-            summary="Ask anew for what failed or was aborted; hurry on what is under way",
-            right=Permission.ADMIN,
-            answers=RETRY_ANSWERS,
+            operation_id="retryOperation",
+            summary="Retry a failed or aborted operation, or enqueue an unfinished one again",
+            permission=Permission.ADMIN,
+            responses=RETRY_RESPONSES,
             errors=(
-                *RESHAPE_ERRORS,
+                *CHANGE_ERRORS,
                 OperationNotFound,
                 OperationNotRetriable,
                 SegmentTooNarrow,
@@ -256,15 +280,15 @@ class RetryView(EndpointView):
                 InvalidBucketCount,
                 BucketCountUnchanged,
             ),
-            headers=RESHAPE_HEADERS,
+            headers=CHANGE_HEADERS,
         ),
     }
 
     def post(self, request: Request, **path: str) -> Response:
         start = partial(
             operation_requests.retry_operation,
-            name=topic_of(path),
+            name=parse_topic(path),
             operation_id=path["operation_id"],
-            actor=actor_of(request),
+            actor=get_actor(request),
         )
-        return answer_operation(request, start)
+        return run_operation(request, start)

@@ -1,9 +1,4 @@
-"""Single segments, as brokers ask one another for them: for the system role alone (PIP-468, Segments API).
-
-One segment in numbers.
-
-Positions and stored batches of segments, for readers by REST.
-"""
+"""Segment statistics, offsets and batches, and the system-only Segments API of PIP-468."""
 
 import struct
 from collections.abc import Iterable
@@ -15,20 +10,23 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.core.parsing import (
+from scalable.api.core.parsing import Query
+from scalable.api.rest.openapi import BINARY_TYPE
+from scalable.api.rest.schemas.segments import (
     BatchesQuery,
+    DeleteSegmentQuery,
     PositionsBody,
-    Query,
-    TimeMs,
+    RoutedQuery,
+    SeekSegmentQuery,
 )
-from scalable.api.rest.openapi import OCTETS_TYPE
-from scalable.api.rest.schemas.stats import SegmentStatsBody, segment_stats_body
-from scalable.api.rest.views.base import EndpointView, body_of, segment_id_of, topic_of
+from scalable.api.rest.schemas.stats import SegmentStatsBody, serialize_segment_stats
+from scalable.api.rest.views.base import EndpointView, parse_body, parse_segment_id, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     CursorInUse,
     InvalidParameter,
     InvalidRange,
+    ScalableError,
     SegmentClaimed,
     SegmentNotFound,
     SegmentNotLoaded,
@@ -48,58 +46,52 @@ from scalable.storage.base import StoredBatch
 
 MAX_SUBSCRIPTIONS = 10_000
 SubscriptionNames = Annotated[list[str], Meta(max_length=MAX_SUBSCRIPTIONS)]
-FOUND = (InvalidRange, TopicNotFound, SegmentNotFound)
-
-
-class RoutedQuery(Query):
-    """`authoritative` is taken and means nothing: every node answers."""
-
-    authoritative: bool = False
-
-
-class DeleteSegmentQuery(RoutedQuery):
-    """`force` prunes what subscriptions have not drained."""
-
-    force: bool = False
-
-
-class SeekSegmentQuery(RoutedQuery):
-    """A time in milliseconds since the epoch."""
-
-    timestamp: TimeMs | None = None
+LOOKUP_ERRORS = (InvalidRange, TopicNotFound, SegmentNotFound)
+MAX_BATCHES = 1_000
+NEXT_OFFSET_HEADER = "X-Scalable-Next-Offset"
+END_OFFSET_HEADER = "X-Scalable-End-Offset"
+TERMINATED_HEADER = "X-Scalable-Terminated"
+_BATCH_HEADER = struct.Struct(">QI")
 
 
 class SystemView(EndpointView):
-    """What the views of segments share."""
+    """Base view of the Segments API."""
 
     tag = "Segments (system)"
 
 
-def _door(summary: str, *errors: Any, query: type[Query] = RoutedQuery, **more: Any) -> Endpoint:
-    answers = more.pop("answers", {204: None})
+def _system_endpoint(
+    operation_id: str,
+    summary: str,
+    *errors: type[ScalableError],
+    query: type[Query] = RoutedQuery,
+    body: Any = None,
+    responses: dict[int, Any] | None = None,
+) -> Endpoint:
     return Endpoint(
+        operation_id=operation_id,
         summary=summary,
-        right=Permission.SYSTEM,
+        permission=Permission.SYSTEM,
         query=query,
-        answers=answers,
-        errors=(*FOUND, *errors),
-        **more,
+        body=body,
+        body_required=False,
+        responses=responses or {204: None},
+        errors=(*LOOKUP_ERRORS, *errors),
     )
 
 
 class SegmentView(SystemView):
-    """One segment's store."""
-
-    doors = {
-        "PUT": _door(
-            "Make an active segment's store and cursors, as far as they are missing",
+    endpoints = {
+        "PUT": _system_endpoint(
+            "ensureSegment",
+            "Create an active segment's log and cursors if they are missing",
             SegmentStoreMissing,
             SubscriptionNotFound,
             body=SubscriptionNames,
-            body_required=False,
         ),
-        "DELETE": _door(
-            "Prune a sealed segment; one that is gone is fine",
+        "DELETE": _system_endpoint(
+            "deleteSegment",
+            "Prune a sealed segment (idempotent)",
             SegmentNotPrunable,
             SegmentClaimed,
             query=DeleteSegmentQuery,
@@ -107,73 +99,75 @@ class SegmentView(SystemView):
     }
 
     def put(self, request: Request, **path: str) -> Response:
-        subscribed = body_of(request, SubscriptionNames, default=[])
-        segments.ensure_segment(name=segment_of(path), subscribed=subscribed)
+        subscribed = parse_body(request, SubscriptionNames, default=[])
+        segments.ensure_segment(name=_parse_segment(path), subscribed=subscribed)
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
         force = self.query(DeleteSegmentQuery).force
-        segments.delete_segment(name=segment_of(path), force=force)
+        segments.delete_segment(name=_parse_segment(path), force=force)
         return Response(status=204)
 
 
 class TerminateSegmentView(SystemView):
-    """The end of a segment's writes."""
-
-    doors = {
-        "POST": _door(
-            "Let a segment take no more messages; again is fine", SegmentsProtected, SegmentNotLoaded
+    endpoints = {
+        "POST": _system_endpoint(
+            "terminateSegment",
+            "Stop a segment from accepting messages (idempotent)",
+            SegmentsProtected,
+            SegmentNotLoaded,
         )
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        segments.terminate_segment(name=segment_of(path))
+        segments.terminate_segment(name=_parse_segment(path))
         return Response(status=204)
 
 
 class SegmentSubscriptionView(SystemView):
-    """A subscription's cursors in one segment."""
-
-    doors = {
-        "PUT": _door(
-            "Make the cursors that a subscription lacks in a segment, at earliest",
+    endpoints = {
+        "PUT": _system_endpoint(
+            "ensureSegmentCursor",
+            "Create a subscription's missing cursors at the start of a segment",
             SubscriptionNotFound,
             SegmentNotLoaded,
         ),
-        "DELETE": _door("Remove what a deleted subscription left in a segment", CursorInUse),
+        "DELETE": _system_endpoint(
+            "deleteSegmentCursor", "Delete the leftover cursors of a deleted subscription", CursorInUse
+        ),
     }
 
     def put(self, request: Request, **path: str) -> Response:
-        segments.ensure_cursor(name=segment_of(path), subscription=_subscription(path))
+        segments.ensure_cursor(name=_parse_segment(path), subscription=_parse_subscription(path))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        segments.delete_cursor(name=segment_of(path), subscription=_subscription(path))
+        segments.delete_cursor(name=_parse_segment(path), subscription=_parse_subscription(path))
         return Response(status=204)
 
 
 class SegmentBacklogView(SystemView):
-    """What a subscription has still to receive of a segment."""
-
-    doors = {
-        "GET": _door(
-            "Count the messages of a segment that a subscription has not acknowledged",
+    endpoints = {
+        "GET": _system_endpoint(
+            "getSegmentBacklog",
+            "Get a subscription's backlog in one segment",
             SubscriptionNotFound,
             SegmentStoreMissing,
-            answers={200: int},
+            responses={200: int},
         )
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(segments.segment_backlog(name=segment_of(path), subscription=_subscription(path)))
+        return Response(
+            segments.segment_backlog(name=_parse_segment(path), subscription=_parse_subscription(path))
+        )
 
 
 class SegmentSeekView(SystemView):
-    """Where a subscription goes on in one segment."""
-
-    doors = {
-        "POST": _door(
-            "Go on from a time, in one segment",
+    endpoints = {
+        "POST": _system_endpoint(
+            "seekSegment",
+            "Seek a subscription to a timestamp in one segment",
             SubscriptionNotFound,
             SubscriptionTypeMismatch,
             SegmentNotLoaded,
@@ -185,17 +179,18 @@ class SegmentSeekView(SystemView):
     def post(self, request: Request, **path: str) -> Response:
         time_ms = self.query(SeekSegmentQuery).timestamp
         if time_ms is None:
-            raise InvalidParameter(parameter="timestamp", value=None, problem="it is missing")
-        segments.seek_segment(name=segment_of(path), subscription=_subscription(path), time_ms=time_ms)
+            raise InvalidParameter(parameter="timestamp", value=None, problem="it is required")
+        segments.seek_segment(
+            name=_parse_segment(path), subscription=_parse_subscription(path), time_ms=time_ms
+        )
         return Response(status=204)
 
 
 class SegmentSkipAllView(SystemView):
-    """The whole backlog of a subscription in one segment."""
-
-    doors = {
-        "POST": _door(
-            "Skip all messages of one segment",
+    endpoints = {
+        "POST": _system_endpoint(
+            "clearSegmentBacklog",
+            "Clear a subscription's backlog in one segment",
             SubscriptionNotFound,
             SubscriptionTypeMismatch,
             SegmentNotLoaded,
@@ -203,76 +198,68 @@ class SegmentSkipAllView(SystemView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        segments.skip_segment(name=segment_of(path), subscription=_subscription(path))
+        segments.skip_segment(name=_parse_segment(path), subscription=_parse_subscription(path))
         return Response(status=204)
 
 
-def segment_of(path: dict[str, str]) -> SegmentName:
-    """The segment that a path names, its descriptor as in `0000-7fff-1`; raises InvalidName, InvalidRange."""
-    return SegmentName.parse(f"segment://{topic_of(path).path}/{path['descriptor']}")
+def _parse_segment(path: dict[str, str]) -> SegmentName:
+    """Parse a path with a descriptor such as `0000-7fff-1`. Raises InvalidName or InvalidRange."""
+    return SegmentName.parse(f"segment://{parse_topic(path).path}/{path['descriptor']}")
 
 
-def _subscription(path: dict[str, str]) -> str:
+def _parse_subscription(path: dict[str, str]) -> str:
     return validate_part(path["subscription"], "subscription")
 
 
 class SegmentStatsView(EndpointView):
-    """A segment's offsets, size, load and subscriptions."""
-
     tag = "Load"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
+            operation_id="getSegmentStats",
             summary="Get a segment's offsets, size, rates and subscriptions",
-            right=Permission.LOOKUP,
-            answers={200: SegmentStatsBody},
+            permission=Permission.LOOKUP,
+            responses={200: SegmentStatsBody},
             errors=(TopicNotFound, SegmentNotFound, SegmentStoreMissing),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        name, segment_id = topic_of(path), segment_id_of(path)
-        return Response(segment_stats_body(segment_stats.segment_figures(name=name, segment_id=segment_id)))
-
-
-MAX_BATCHES = 1_000
-NEXT_OFFSET_HEADER = "X-Scalable-Next-Offset"
-END_OFFSET_HEADER = "X-Scalable-End-Offset"
-TERMINATED_HEADER = "X-Scalable-Terminated"
-_BATCH_HEAD = struct.Struct(">QI")
+        name, segment_id = parse_topic(path), parse_segment_id(path)
+        return Response(
+            serialize_segment_stats(segment_stats.get_segment_details(name=name, segment_id=segment_id))
+        )
 
 
 class PositionsView(EndpointView):
-    """Where the segments of a topic begin and end."""
-
     tag = "Messages"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
+            operation_id="getPositions",
             summary="Get the offsets of all segments",
-            right=Permission.LOOKUP,
-            answers={200: PositionsBody},
+            permission=Permission.LOOKUP,
+            responses={200: PositionsBody},
             errors=(TopicNotFound,),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(streams.positions(name=topic_of(path)).to_json())
+        return Response(streams.positions(name=parse_topic(path)).to_json())
 
 
 class BatchesView(EndpointView):
-    """The stored batches of a segment."""
-
     tag = "Messages"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="Read batches: base offset (u64), length (u32) and octets of each, big-endian",
-            right=Permission.CONSUME,
+            operation_id="readBatches",
+            summary="Read batches, each framed as base offset (u64), length (u32) and payload, big-endian",
+            permission=Permission.CONSUME,
             query=BatchesQuery,
-            answers={200: bytes},
+            responses={200: bytes},
             errors=(TopicNotFound, TopicDeleted, SegmentNotFound, SegmentStoreMissing),
             headers={
-                NEXT_OFFSET_HEADER: "the offset to read on from",
-                END_OFFSET_HEADER: "the offset behind the last message",
-                TERMINATED_HEADER: "`true` when the segment takes no more messages",
+                NEXT_OFFSET_HEADER: "The offset for the next request.",
+                END_OFFSET_HEADER: "The offset after the segment's last message.",
+                TERMINATED_HEADER: "`true` if the segment no longer accepts messages.",
             },
         ),
     }
@@ -280,9 +267,9 @@ class BatchesView(EndpointView):
     def get(self, request: Request, **path: str) -> HttpResponse:
         query = self.query(BatchesQuery)
         page = streams.read_by_name(
-            name=topic_of(path),
+            name=parse_topic(path),
             incarnation=query.incarnation,
-            segment_id=segment_id_of(path),
+            segment_id=parse_segment_id(path),
             offset=query.offset,
             max_bytes=query.max_bytes,
             max_batches=MAX_BATCHES,
@@ -292,11 +279,11 @@ class BatchesView(EndpointView):
             END_OFFSET_HEADER: str(page.end_offset),
             TERMINATED_HEADER: str(page.terminated).lower(),
         }
-        return HttpResponse(pack_batches(page.batches), content_type=OCTETS_TYPE, headers=headers)
+        return HttpResponse(pack_batches(page.batches), content_type=BINARY_TYPE, headers=headers)
 
 
 def pack_batches(batches: Iterable[StoredBatch]) -> bytes:
-    """The octets of a page: base offset (u64), length (u32) and payload of each batch, big-endian."""
+    """Frame each batch as base offset (u64), length (u32) and payload, big-endian."""
     return b"".join(
-        _BATCH_HEAD.pack(batch.base_offset, len(batch.payload)) + batch.payload for batch in batches
+        _BATCH_HEADER.pack(batch.base_offset, len(batch.payload)) + batch.payload for batch in batches
     )

@@ -1,12 +1,12 @@
-"""Tenants, and which namespaces they have, by the paths and names of Pulsar."""
+"""Tenants and their namespaces, with Pulsar's paths and field names."""
 
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import actor_of, subject_of
+from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.schemas.access import NamesQuery, TenantInfoBody, admin_roles_of, tenant_info
-from scalable.api.rest.views.base import EndpointView, body_of
+from scalable.api.rest.schemas.access import NamesQuery, TenantInfoBody, parse_admin_roles, serialize_tenant
+from scalable.api.rest.views.base import EndpointView, parse_body
 from scalable.api.rest.views.topics import TOTAL_HEADER
 from scalable.domain.access import Level, Permission
 from scalable.domain.errors import (
@@ -19,19 +19,18 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.services.access import tenants
 
-TOTAL = {TOTAL_HEADER: "how many there are, of which a page is answered"}
+TOTAL = {TOTAL_HEADER: "The number of items on all pages."}
 
 
 class TenantsView(EndpointView):
-    """All tenants."""
-
     tag = "Tenants and namespaces"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List the tenants in which the caller may do anything",
-            right=Permission.KNOWN,
+            operation_id="listTenants",
+            summary="List the tenants that the caller can access",
+            permission=Permission.KNOWN,
             query=NamesQuery,
-            answers={200: list[str]},
+            responses={200: list[str]},
             headers=TOTAL,
         ),
     }
@@ -39,86 +38,87 @@ class TenantsView(EndpointView):
     def get(self, request: Request) -> Response:
         query = self.query(NamesQuery)
         found, total = tenants.list_tenants(
-            subject=subject_of(request), limit=query.limit, offset=query.offset
+            subject=get_subject(request), limit=query.limit, offset=query.offset
         )
         return Response([each.name for each in found], headers={TOTAL_HEADER: str(total)})
 
 
 class TenantView(EndpointView):
-    """One tenant."""
-
     tag = "Tenants and namespaces"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
+            operation_id="getTenant",
             summary="Get a tenant's admin roles",
-            right=Permission.ADMIN,
+            permission=Permission.ADMIN,
             level=Level.TENANT,
-            answers={200: TenantInfoBody},
+            responses={200: TenantInfoBody},
             errors=(TenantNotFound,),
         ),
         "PUT": Endpoint(
+            operation_id="createTenant",
             summary="Create a tenant",
-            right=Permission.SUPERUSER,
+            permission=Permission.SUPERUSER,
             body=TenantInfoBody,
             body_required=False,
-            answers={204: None},
+            responses={204: None},
             errors=(TenantExists, ClusterNotFound),
         ),
         "POST": Endpoint(
+            operation_id="updateTenant",
             summary="Replace a tenant's admin roles",
-            right=Permission.SUPERUSER,
+            permission=Permission.SUPERUSER,
             body=TenantInfoBody,
-            answers={204: None},
+            responses={204: None},
             errors=(TenantNotFound, TenantProtected, ClusterNotFound),
         ),
         "DELETE": Endpoint(
-            summary="Delete a tenant without namespaces",
-            right=Permission.SUPERUSER,
-            answers={204: None},
+            operation_id="deleteTenant",
+            summary="Delete an empty tenant",
+            permission=Permission.SUPERUSER,
+            responses={204: None},
             errors=(TenantNotFound, TenantProtected, TenantNotEmpty),
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        return Response(tenant_info(tenants.get_tenant(tenant=_tenant(path))))
+        return Response(serialize_tenant(tenants.get_tenant(tenant=_parse_tenant(path))))
 
     def put(self, request: Request, **path: str) -> Response:
-        roles = admin_roles_of(body_of(request, TenantInfoBody, default=TenantInfoBody()))
-        tenants.create_tenant(tenant=_tenant(path), admin_roles=roles, actor=actor_of(request))
+        roles = parse_admin_roles(parse_body(request, TenantInfoBody, default=TenantInfoBody()))
+        tenants.create_tenant(tenant=_parse_tenant(path), admin_roles=roles, actor=get_actor(request))
         return Response(status=204)
 
     def post(self, request: Request, **path: str) -> Response:
-        roles = admin_roles_of(body_of(request, TenantInfoBody))
-        tenants.update_tenant(tenant=_tenant(path), admin_roles=roles, actor=actor_of(request))
+        roles = parse_admin_roles(parse_body(request, TenantInfoBody))
+        tenants.update_tenant(tenant=_parse_tenant(path), admin_roles=roles, actor=get_actor(request))
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        tenants.delete_tenant(tenant=_tenant(path), actor=actor_of(request))
+        tenants.delete_tenant(tenant=_parse_tenant(path), actor=get_actor(request))
         return Response(status=204)
 
 
 class TenantNamespacesView(EndpointView):
-    """The namespaces of a tenant."""
-
     tag = "Tenants and namespaces"
-    doors = {
+    endpoints = {
         "GET": Endpoint(
-            summary="List a tenant's namespaces in which the caller may do anything",
-            right=Permission.KNOWN,
+            operation_id="listNamespaces",
+            summary="List the namespaces that the caller can access",
+            permission=Permission.KNOWN,
             query=NamesQuery,
-            answers={200: list[str]},
+            responses={200: list[str]},
             errors=(TenantNotFound,),
             headers=TOTAL,
         ),
     }
 
     def get(self, request: Request, **path: str) -> Response:
-        query, tenant = self.query(NamesQuery), _tenant(path)
+        query, tenant = self.query(NamesQuery), _parse_tenant(path)
         found, total = tenants.list_namespaces(
-            tenant=tenant, subject=subject_of(request), limit=query.limit, offset=query.offset
+            tenant=tenant, subject=get_subject(request), limit=query.limit, offset=query.offset
         )
         return Response([f"{tenant}/{name}" for name in found], headers={TOTAL_HEADER: str(total)})
 
 
-def _tenant(path: dict[str, str]) -> str:
+def _parse_tenant(path: dict[str, str]) -> str:
     return validate_part(path["tenant"], "tenant")

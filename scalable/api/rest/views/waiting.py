@@ -1,4 +1,4 @@
-"""How requests wait for the end of a split or merge: bounded, and without a database connection."""
+"""Let a request wait for an operation, with a timeout and without holding a database connection."""
 
 import threading
 import time
@@ -31,21 +31,21 @@ RETRY_AFTER_SECONDS = 1.0
 PREFERENCE_HEADER = "Preference-Applied"
 RESPOND_ASYNC = "respond-async"
 
-_places = threading.BoundedSemaphore(WAITING_REQUESTS_MAX)
+_wait_slots = threading.BoundedSemaphore(WAITING_REQUESTS_MAX)
 
 
-def answer_operation(request: Request, start: Callable[[], OperationRecord]) -> Response:
-    """Start an operation and answer its end (204), or its address at once or when the wait is over (202).
+def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Response:
+    """Start an operation and wait for it. Return 204 on success, or 202 with its URL if it is unfinished.
 
-    Raises what `start` raises, the error of an operation that failed, OperationAborted, TooManyRequests, and
-    TopicDeleted when the topic went meanwhile, and its operations with it.
+    Raises the operation's error if it failed, OperationAborted if it was aborted, TopicDeleted if the
+    topic was deleted meanwhile, and TooManyRequests if too many requests are already waiting.
     """
     if prefers_async(request):
         return _accepted(request, start(), preference_applied=True)
-    with _place():
+    with _wait_slot():
         operation = start()
         try:
-            latest = _await_end(operation)
+            latest = _wait_until_finished(operation)
         except OperationNotFound:
             raise TopicDeleted(topic=str(operation.topic)) from None
     if latest.outcome is None:
@@ -55,38 +55,38 @@ def answer_operation(request: Request, start: Callable[[], OperationRecord]) -> 
 
 
 def prefers_async(request: Request) -> bool:
-    """Tell whether the request carries `Prefer: respond-async` (RFC 7240)."""
+    """Return whether the request has `Prefer: respond-async` (RFC 7240)."""
     preferences = str(request.headers.get("Prefer", "")).split(",")
     return any(each.partition(";")[0].strip().lower() == RESPOND_ASYNC for each in preferences)
 
 
-def when_unclaimed(request: Request, name: TopicName, act: Callable[[], object]) -> None:
-    """Do what a topic's unfinished operations refuse, once they have ended.
+def retry_while_claimed(request: Request, name: TopicName, action: Callable[[], object]) -> None:
+    """Call `action`, and retry it whenever the operation that blocked it finishes.
 
-    Waits as a split does, without a connection; raises SegmentClaimed when that is over or was not wanted,
-    TooManyRequests, and what `act` raises.
+    Raises SegmentClaimed on timeout or if the client prefers not to wait, and TooManyRequests if too many
+    requests are already waiting.
     """
     deadline = time.monotonic() + settings.SCALABLE_OPERATION_WAIT_SECONDS
     while True:
         try:
-            act()
+            action()
             return
         except SegmentClaimed as claimed:
-            left_seconds = deadline - time.monotonic()
-            if left_seconds <= 0 or prefers_async(request):
+            remaining_seconds = deadline - time.monotonic()
+            if remaining_seconds <= 0 or prefers_async(request):
                 raise
-            with _place():
+            with _wait_slot():
                 notifier.wait_blocking(
                     operation_key(claimed.operation_id),
-                    timeout_seconds=left_seconds,
-                    predicate=partial(_ended, name, claimed.operation_id),
+                    timeout_seconds=remaining_seconds,
+                    predicate=partial(_is_finished_or_deleted, name, claimed.operation_id),
                 )
 
 
-def _ended(name: TopicName, operation_id: str) -> bool | None:
+def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:
     try:
         operation = operation_requests.get_operation(name=name, operation_id=operation_id)
-    except OperationNotFound:  # gone with its topic
+    except OperationNotFound:  # The topic was deleted.
         return True
     finally:
         connections.close_all()
@@ -94,27 +94,27 @@ def _ended(name: TopicName, operation_id: str) -> bool | None:
 
 
 @contextmanager
-def _place() -> Iterator[None]:
-    # Taken before the operation is written down: a request that is refused has changed nothing.
-    if not _places.acquire(blocking=False):
+def _wait_slot() -> Iterator[None]:
+    # Callers take a slot before they create the operation, so a rejected request changes nothing.
+    if not _wait_slots.acquire(blocking=False):
         raise TooManyRequests(limit=WAITING_REQUESTS_MAX, retry_after_seconds=RETRY_AFTER_SECONDS)
     try:
         yield
     finally:
-        _places.release()
+        _wait_slots.release()
 
 
-def _await_end(started: OperationRecord) -> OperationRecord:
-    """The operation once it ended, or as it is when the wait is over; raises OperationNotFound."""
+def _wait_until_finished(started: OperationRecord) -> OperationRecord:
+    """Return the operation when it finishes or the wait times out. Raises OperationNotFound."""
     finished = notifier.wait_blocking(
         operation_key(started.operation_id),
         timeout_seconds=settings.SCALABLE_OPERATION_WAIT_SECONDS,
-        predicate=partial(_finished, started),
+        predicate=partial(_get_if_finished, started),
     )
     return finished or operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
 
 
-def _finished(started: OperationRecord) -> OperationRecord | None:
+def _get_if_finished(started: OperationRecord) -> OperationRecord | None:
     operation = operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
     connections.close_all()
     return operation if operation.outcome is not None else None

@@ -1,4 +1,4 @@
-"""Bearer tokens and the rights of roles."""
+"""Bearer tokens and the permissions of built-in roles."""
 
 import base64
 import hmac
@@ -17,7 +17,7 @@ from scalable.services.access import tokens
 from scalable.services.access.authorization import authenticate, mint_token, require
 
 
-def test_a_minted_token_speaks_for_its_role() -> None:
+def test_token_authenticates_as_its_role() -> None:
     admin, system = (
         authenticate(token=mint_token(role="admin")),
         authenticate(token=mint_token(role="system")),
@@ -30,7 +30,7 @@ TOPIC, SAMPLES = Scope("public", "default", "orders"), Scope("system", "load", "
 
 
 @pytest.mark.parametrize(
-    ("role", "scope", "rights"),
+    ("role", "scope", "permissions"),
     [
         ("admin", TOPIC, {*GRANTABLE, Permission.SUPERUSER, Permission.OBSERVE, Permission.KNOWN}),
         ("admin", SAMPLES, {Permission.LOOKUP, Permission.SUPERUSER, Permission.OBSERVE, Permission.KNOWN}),
@@ -40,19 +40,19 @@ TOPIC, SAMPLES = Scope("public", "default", "orders"), Scope("system", "load", "
         ("somebody", SAMPLES, {Permission.KNOWN}),
     ],
 )
-def test_rights_of_roles(db: None, role: str, scope: Scope, rights: set[Permission]) -> None:
+def test_builtin_role_permissions(db: None, role: str, scope: Scope, permissions: set[Permission]) -> None:
     subject = authenticate(token=mint_token(role=role))
-    for right in Permission:
-        if right in rights:
-            assert require(subject=subject, right=right, scope=scope) is subject
+    for permission in Permission:
+        if permission in permissions:
+            assert require(subject=subject, permission=permission, scope=scope) is subject
         else:
             with pytest.raises(Forbidden):
-                require(subject=subject, right=right, scope=scope)
+                require(subject=subject, permission=permission, scope=scope)
 
 
-def test_nobody_has_no_right() -> None:
+def test_anonymous_caller_has_no_permissions() -> None:
     with pytest.raises(Unauthenticated):
-        require(subject=None, right=Permission.KNOWN)
+        require(subject=None, permission=Permission.KNOWN)
 
 
 def _unsigned() -> str:
@@ -64,7 +64,7 @@ def _unsigned() -> str:
 
 
 def _signed(claims: dict[str, object]) -> str:
-    """A token with claims that a library would not write; `jwt.encode` checks some of them."""
+    """Sign arbitrary claims, bypassing the validation in `jwt.encode`."""
     payload = json.dumps(claims).encode()
     return jwt.api_jws.encode(payload, settings.SCALABLE_TOKEN_SECRET, "HS256")
 
@@ -98,16 +98,16 @@ def _signed(claims: dict[str, object]) -> str:
         ),
     ],
 )
-def test_other_tokens_are_refused(token: object) -> None:
+def test_invalid_tokens_are_rejected(token: object) -> None:
     with pytest.raises(Unauthenticated):
         authenticate(token=token() if callable(token) else str(token))
 
 
-def test_a_token_with_time_left_is_taken() -> None:
+def test_unexpired_token_is_accepted() -> None:
     assert authenticate(token=mint_token(role="admin", ttl_seconds=60)).superuser
 
 
-# Tokens that somebody else signs.
+# Externally signed tokens.
 
 
 @pytest.fixture(scope="module")
@@ -119,9 +119,7 @@ def key_pair() -> tuple[str, str]:
     return private.decode(), public.decode()
 
 
-def test_a_foreign_signature_holds_where_its_key_is_known(
-    db: None, settings: Settings, key_pair: tuple[str, str]
-) -> None:
+def test_external_token_requires_public_key(db: None, settings: Settings, key_pair: tuple[str, str]) -> None:
     private, public = key_pair
     token = jwt.encode({"sub": "admin", "jti": "theirs"}, private, "RS256")
     with pytest.raises(Unauthenticated):
@@ -133,7 +131,7 @@ def test_a_foreign_signature_holds_where_its_key_is_known(
         authenticate(token=jwt.encode({"sub": "admin", "exp": 1}, private, "RS256"))
 
 
-def test_a_foreign_token_is_revoked_by_its_id_and_role(
+def test_external_token_is_revoked_by_id_and_role(
     db: None, settings: Settings, key_pair: tuple[str, str]
 ) -> None:
     private, settings.SCALABLE_TOKEN_PUBLIC_KEY = key_pair
@@ -153,7 +151,7 @@ def test_a_foreign_token_is_revoked_by_its_id_and_role(
     assert total == 1
 
 
-def test_a_public_key_is_no_secret_to_sign_with(settings: Settings, key_pair: tuple[str, str]) -> None:
+def test_public_key_cannot_be_used_as_hmac_secret(settings: Settings, key_pair: tuple[str, str]) -> None:
     _, public = key_pair
     settings.SCALABLE_TOKEN_PUBLIC_KEY = public
     head = base64.urlsafe_b64encode(json.dumps({"alg": "HS256", "typ": "JWT"}).encode()).rstrip(b"=")
@@ -164,12 +162,12 @@ def test_a_public_key_is_no_secret_to_sign_with(settings: Settings, key_pair: tu
         authenticate(token=forged)
 
 
-def test_which_roles_are_superusers_is_a_setting(settings: Settings) -> None:
+def test_superuser_roles_are_configurable(settings: Settings) -> None:
     settings.SCALABLE_SUPERUSER_ROLES = ["boss"]
     assert authenticate(token=mint_token(role="boss")).superuser
     assert not authenticate(token=mint_token(role="admin")).superuser
 
 
-def test_a_role_is_a_name() -> None:
+def test_invalid_role_name_is_rejected() -> None:
     with pytest.raises(InvalidName):
         mint_token(role="a/b")

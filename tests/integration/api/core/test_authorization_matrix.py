@@ -1,4 +1,4 @@
-"""Every door of the URL table and every socket against every kind of caller; a door without a rule fails."""
+"""Check every REST endpoint and WebSocket against every kind of caller."""
 
 import re
 from collections.abc import AsyncIterator, Iterator
@@ -13,19 +13,19 @@ from django.urls import URLPattern, URLResolver, get_resolver
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.views.base import EndpointView
 from scalable.api.ws.core.consumer import Socket
-from scalable.api.ws.routing import doors as socket_doors
+from scalable.api.ws.routing import endpoints as socket_routes
 from scalable.asgi import socket_application
 from scalable.domain.access import GRANTABLE, Permission
 from scalable.node.runtime import node
 from scalable.services.access.acl_cache import rules
 from scalable.services.access.authorization import mint_token
-from tests.support.rest.callers import INVALID, MAY_ENTER, VALID, make_callers, may_enter
+from tests.support.rest.callers import AUTHORIZED, INVALID, VALID, authorized_callers, make_callers
 from tests.support.rest.client import NAMESPACE, Orders, Rest
 from tests.support.ws.communicator import Session, socket_scope
 
-OPEN = {"livez", "readyz"}
+PUBLIC = {"livez", "readyz"}
 PAGES = {"webui", "admin"}
-ENTERED = {200, 202, 204, 400, 404, 409, 412, 501}
+AUTHORIZED_STATUSES = {200, 202, 204, 400, 404, 409, 412, 501}
 PARTS = {
     "tenant": "public",
     "namespace": "default",
@@ -36,7 +36,7 @@ PARTS = {
     "node_id": "00000000-0000-4000-8000-000000000001",
     "subscription": "s",
     "descriptor": "0000-ffff-0",
-    "role": "whoever",
+    "role": "anyone",
     "job_id": "00000000-0000-4000-8000-000000000003",
     "file": "report.html",
     "token_id": "00000000-0000-4000-8000-000000000002",
@@ -46,9 +46,9 @@ PARTS = {
 def _patterns(resolver: URLResolver) -> Iterator[URLPattern]:
     for entry in resolver.url_patterns:
         if isinstance(entry, URLResolver):
-            if entry.namespace not in PAGES:  # which have a login of their own, and tests of their own
+            if entry.namespace not in PAGES:  # Pages have their own tests.
                 yield from _patterns(entry)
-        elif entry.name not in OPEN:
+        elif entry.name not in PUBLIC:
             yield entry
 
 
@@ -62,90 +62,89 @@ def _path(pattern: Any) -> str:
 
 def _view(pattern: URLPattern) -> type[EndpointView]:
     view = getattr(pattern.callback, "view_class", None)
-    assert view is not None, f"{pattern} is a door without a rule"
-    assert issubclass(view, EndpointView), f"{pattern} is a door without a rule"
-    door_view: type[EndpointView] = view
-    return door_view
+    assert view is not None, f"{pattern} is not a class-based view"
+    assert issubclass(view, EndpointView), f"{pattern} declares no permissions"
+    endpoint_view: type[EndpointView] = view
+    return endpoint_view
 
 
-KNOCKS = {
-    f"{method}-{pattern.name}": (method, _path(pattern), door)
+ENDPOINTS = {
+    f"{method}-{pattern.name}": (method, _path(pattern), endpoint)
     for pattern in _patterns(get_resolver())
-    for method, door in _view(pattern).doors.items()
+    for method, endpoint in _view(pattern).endpoints.items()
 }
 
 
-def each_door(*rights: Permission) -> pytest.MarkDecorator:
-    """Run a test for each door that wants one of these rights."""
-    chosen = {name: knock for name, knock in KNOCKS.items() if knock[2].right in rights}
-    return pytest.mark.parametrize(("method", "path", "door"), chosen.values(), ids=chosen)
+def each_endpoint(*permissions: Permission) -> pytest.MarkDecorator:
+    """Parametrize a test with every endpoint that requires one of these permissions."""
+    chosen = {name: case for name, case in ENDPOINTS.items() if case[2].permission in permissions}
+    return pytest.mark.parametrize(("method", "path", "endpoint"), chosen.values(), ids=chosen)
 
 
 @pytest.fixture
 def callers(db: None) -> dict[str, str]:
-    """The token of every kind of caller."""
     return make_callers()
 
 
-def _knock(token: str, method: str, path: str) -> tuple[int, str]:
-    """Status and code of a request, whose effects are undone."""
+def _request(token: str, method: str, path: str) -> tuple[int, str]:
+    """Send a request, roll it back, and return its status and error code."""
     with transaction.atomic():
-        answer = Rest(None, token=token or None).call(method, path)
+        response = Rest(None, token=token or None).call(method, path)
         transaction.set_rollback(True)
-    rules.outdate()
-    body = answer.json() if answer.status_code >= 400 else {}
-    return answer.status_code, body.get("code", "")
+    rules.invalidate()
+    body = response.json() if response.status_code >= 400 else {}
+    return response.status_code, body.get("code", "")
 
 
-@each_door(*Permission)
-def test_who_may_enter(callers: dict[str, str], method: str, path: str, door: Endpoint) -> None:
+@each_endpoint(*Permission)
+def test_endpoint_authorization(callers: dict[str, str], method: str, path: str, endpoint: Endpoint) -> None:
     for caller in INVALID:
-        assert _knock(callers[caller], method, path) == (401, "unauthenticated"), caller
-    for caller in VALID - may_enter(door.right, door.level):
-        assert _knock(callers[caller], method, path) == (403, "forbidden"), caller
-    for caller in may_enter(door.right, door.level):
-        assert _knock(callers[caller], method, path)[0] in ENTERED, caller
+        assert _request(callers[caller], method, path) == (401, "unauthenticated"), caller
+    for caller in VALID - authorized_callers(endpoint.permission, endpoint.level):
+        assert _request(callers[caller], method, path) == (403, "forbidden"), caller
+    for caller in authorized_callers(endpoint.permission, endpoint.level):
+        assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 
-@each_door(*GRANTABLE)
-def test_the_tenant_of_the_system_is_its_own(
-    callers: dict[str, str], method: str, path: str, door: Endpoint
+@each_endpoint(*GRANTABLE)
+def test_only_system_role_can_modify_system_tenant(
+    callers: dict[str, str], method: str, path: str, endpoint: Endpoint
 ) -> None:
     path = path.replace("/public", "/system")
-    may_look = {"superuser"} if door.right is Permission.LOOKUP else set()
-    for caller in {"superuser", "tenant admin", "namespace admin"} - may_look:
-        assert _knock(callers[caller], method, path) == (403, "forbidden"), caller
-    for caller in {"system"} | may_look:
-        assert _knock(callers[caller], method, path)[0] in ENTERED, caller
+    readers = {"superuser"} if endpoint.permission is Permission.LOOKUP else set()
+    for caller in {"superuser", "tenant admin", "namespace admin"} - readers:
+        assert _request(callers[caller], method, path) == (403, "forbidden"), caller
+    for caller in {"system"} | readers:
+        assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 
-@each_door(*GRANTABLE)
-def test_a_scoped_right_has_a_scope(method: str, path: str, door: Endpoint) -> None:
+@each_endpoint(*GRANTABLE)
+def test_grantable_permissions_have_a_scope(method: str, path: str, endpoint: Endpoint) -> None:
     assert "/public" in path
 
 
-@each_door(*set(Permission) - {Permission.KNOWN})
-def test_a_stranger_learns_nothing(db: None, method: str, path: str, door: Endpoint) -> None:
-    """The answer is the same for what is there, what is not, and what cannot be read."""
+@each_endpoint(*set(Permission) - {Permission.KNOWN})
+def test_unauthorized_response_leaks_nothing(db: None, method: str, path: str, endpoint: Endpoint) -> None:
+    """The response is the same for valid and malformed requests."""
     for address in (path, path.replace("nothing", "%00"), f"{path}?odd=1"):
         for body in (None, b"{"):
-            assert Rest("somebody").refused(method, address, body) == (403, "forbidden")
-            assert Rest(None).refused(method, address, body) == (401, "unauthenticated")
+            assert Rest("somebody").error(method, address, body) == (403, "forbidden")
+            assert Rest(None).error(method, address, body) == (401, "unauthenticated")
 
 
-def test_a_grant_on_a_topic_opens_that_topic_alone(rest: Rest, orders: Orders) -> None:
+def test_topic_grant_applies_only_to_that_topic(rest: Rest, orders: Orders) -> None:
     role = f"{orders.path}/permissions/worker"
     assert rest.call("POST", role, ["consume"]).status_code == 204
     worker = Rest("worker")
     assert worker.call("GET", orders.path).status_code == 200
     for path in (f"{NAMESPACE}/orders2", NAMESPACE, f"{NAMESPACE}/orders/permissions"):
-        assert worker.refused("GET", path) == (403, "forbidden")
-    assert worker.refused("DELETE", orders.path) == (403, "forbidden")
+        assert worker.error("GET", path) == (403, "forbidden")
+    assert worker.error("DELETE", orders.path) == (403, "forbidden")
     assert rest.call("DELETE", role).status_code == 204
-    assert worker.refused("GET", orders.path) == (403, "forbidden")
+    assert worker.error("GET", orders.path) == (403, "forbidden")
 
 
-RIGHTS = {
+EXPECTED_PERMISSIONS = {
     "POST-split": Permission.ADMIN,
     "POST-merge": Permission.ADMIN,
     "POST-merge-pair": Permission.ADMIN,
@@ -154,7 +153,7 @@ RIGHTS = {
     "PUT-topic": Permission.ADMIN,
     "DELETE-topic": Permission.ADMIN,
     "GET-topic": Permission.LOOKUP,
-    "GET-namespace": Permission.LOOKUP,
+    "GET-topics": Permission.LOOKUP,
     "GET-batches": Permission.CONSUME,
     "GET-peek": Permission.CONSUME,
     "PUT-subscription": Permission.CONSUME,
@@ -164,29 +163,29 @@ RIGHTS = {
     "POST-namespace-role-permissions": Permission.ADMIN,
     "POST-tokens": Permission.SUPERUSER,
     "POST-load-reports": Permission.SYSTEM,
-    "POST-tile-reports": Permission.SYSTEM,
+    "POST-load-history-reports": Permission.SYSTEM,
 }
 
 
-def test_the_doors_that_matter_want_what_they_should() -> None:
-    assert {name: KNOCKS[name][2].right for name in RIGHTS} == RIGHTS
+def test_sensitive_endpoints_require_expected_permissions() -> None:
+    assert {name: ENDPOINTS[name][2].permission for name in EXPECTED_PERMISSIONS} == EXPECTED_PERMISSIONS
 
 
-def test_a_challenge_names_the_scheme(db: None) -> None:
-    answer = Rest(None).call("GET", NAMESPACE)
-    assert answer["WWW-Authenticate"].startswith("Bearer ")
+def test_401_has_bearer_challenge(db: None) -> None:
+    response = Rest(None).call("GET", NAMESPACE)
+    assert response["WWW-Authenticate"].startswith("Bearer ")
 
 
-def test_livez_is_open(client: Client) -> None:
+def test_livez_is_public(client: Client) -> None:
     assert client.get("/livez").status_code == 200
 
 
-@pytest.mark.parametrize("path", sorted(OPEN))
+@pytest.mark.parametrize("path", sorted(PUBLIC))
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"])
-def test_probes_are_read_alone(path: str, method: str) -> None:
-    answer = Client(enforce_csrf_checks=True).generic(method, f"/{path}")
-    assert (answer.status_code, answer["Allow"]) == (405, "GET, HEAD")
-    assert answer.json()["code"] == "method_not_allowed"
+def test_probes_allow_only_get_and_head(path: str, method: str) -> None:
+    response = Client(enforce_csrf_checks=True).generic(method, f"/{path}")
+    assert (response.status_code, response["Allow"]) == (405, "GET, HEAD")
+    assert response.json()["code"] == "method_not_allowed"
 
 
 # The dashboard's session.
@@ -199,7 +198,7 @@ def session(db: None) -> Client:
     return client
 
 
-def test_a_superusers_session_may_read(session: Client) -> None:
+def test_superuser_session_can_read(session: Client) -> None:
     assert session.get(NAMESPACE).status_code == 200
 
 
@@ -207,33 +206,41 @@ FORGED: dict[str, dict[str, str]] = {
     "no token": {},
     "another token": {"X-CSRFToken": "x" * 32},
     "another site": {"Origin": "https://evil.example"},
-    "a hidden site": {"Origin": "null"},
+    "opaque origin": {"Origin": "null"},
 }
-"""What is shown in place of the token of a page of this site, or beside it."""
+"""Headers of forged requests. The Origin cases also send a valid CSRF token."""
 
 
-@pytest.mark.parametrize("shown", FORGED)
+@pytest.mark.parametrize("forgery", FORGED)
 @pytest.mark.parametrize("method", ["PUT", "POST", "DELETE", "PATCH"])
-def test_a_session_without_the_pages_token_changes_nothing(session: Client, shown: str, method: str) -> None:
+def test_forged_session_request_is_rejected(session: Client, forgery: str, method: str) -> None:
     session.get("/topics")
-    of_the_page = {"X-CSRFToken": session.cookies["csrftoken"].value} if "Origin" in FORGED[shown] else {}
-    headers = {**of_the_page, **FORGED[shown]}
-    answer = session.generic(method, f"{NAMESPACE}/forged", content_type="application/json", headers=headers)
-    body = answer.json()
-    assert (answer.status_code, body["code"], set(body["fields"])) == (403, "cross_site_request", {"problem"})
-    assert "another site" in body["reason"]
+    csrf_header = {"X-CSRFToken": session.cookies["csrftoken"].value} if "Origin" in FORGED[forgery] else {}
+    headers = {**csrf_header, **FORGED[forgery]}
+    response = session.generic(
+        method, f"{NAMESPACE}/forged", content_type="application/json", headers=headers
+    )
+    body = response.json()
+    assert (response.status_code, body["code"], set(body["fields"])) == (
+        403,
+        "cross_site_request",
+        {"problem"},
+    )
+    assert "cross-site" in body["reason"]
     assert not re.search(r"role|Anonymous|CSRF Failed|\.\.|\.:", body["reason"])
     assert session.get(f"{NAMESPACE}/forged").status_code == 404
 
 
-def test_a_session_with_the_pages_token_may_operate(session: Client) -> None:
+def test_session_with_csrf_token_can_write(session: Client) -> None:
     session.get("/topics")
     token = session.cookies["csrftoken"].value
-    answer = session.put(f"{NAMESPACE}/made", content_type="application/json", headers={"X-CSRFToken": token})
-    assert answer.status_code == 204
+    response = session.put(
+        f"{NAMESPACE}/created", content_type="application/json", headers={"X-CSRFToken": token}
+    )
+    assert response.status_code == 204
 
 
-def test_another_users_session_has_no_right(db: None) -> None:
+def test_session_without_grants_is_forbidden(db: None) -> None:
     client = Client()
     client.force_login(User.objects.create_user("bob", password="x"))
     assert client.get(NAMESPACE).status_code == 403
@@ -244,10 +251,10 @@ def test_another_users_session_has_no_right(db: None) -> None:
 
 SOCKETS: dict[str, tuple[str, type[Socket]]] = {
     str(pattern.pattern).split("/")[3]: (_path(pattern), pattern.callback.consumer_class)
-    for pattern in socket_doors
+    for pattern in socket_routes
 }
 each_socket = pytest.mark.parametrize(("path", "socket"), SOCKETS.values(), ids=SOCKETS)
-SOCKET_RIGHTS = {
+SOCKET_PERMISSIONS = {
     "lookup": Permission.LOOKUP,
     "produce": Permission.PRODUCE,
     "consume": Permission.CONSUME,
@@ -258,7 +265,7 @@ SOCKET_RIGHTS = {
 
 @pytest.fixture
 async def threads(transactional_db: None) -> AsyncIterator[None]:
-    """The node of this process, whose threads read the rules; none of them is left behind."""
+    """Stop the in-process node's executor threads after the test."""
     yield
     await node.stop()
 
@@ -268,41 +275,41 @@ async def _handshake(path: str, *subprotocols: str, **headers: str) -> tuple[boo
     application: Any = socket_application
     session = Session(application, scope)
     await session.send(type="websocket.connect")
-    answer = await session.receive()
+    response = await session.receive()
     await session.send(type="websocket.disconnect", code=1000)
     await session.ended()
-    return answer["type"] == "websocket.accept", answer.get("code")
+    return response["type"] == "websocket.accept", response.get("code")
 
 
 @each_socket
-async def test_who_may_open_a_socket(threads: None, path: str, socket: type[Socket]) -> None:
+async def test_websocket_authorization(threads: None, path: str, socket: type[Socket]) -> None:
     callers = await node.call(make_callers)
-    of_the_system = {"system", "superuser"} if socket.right is Permission.LOOKUP else {"system"}
+    system_callers = {"system", "superuser"} if socket.permission is Permission.LOOKUP else {"system"}
     for caller in INVALID:
         offered = [f"bearer.{callers[caller]}"] if callers[caller] else []
         assert await _handshake(path, "scalable.v1", *offered) == (False, 4401), caller
     for caller in VALID:
-        expected = (True, None) if caller in MAY_ENTER[socket.right] else (False, 4403)
+        expected = (True, None) if caller in AUTHORIZED[socket.permission] else (False, 4403)
         assert await _handshake(path, "scalable.v1", f"bearer.{callers[caller]}") == expected, caller
         assert await _handshake(path, authorization=f"Bearer {callers[caller]}") == expected, caller
         within = path.replace("/public", "/system")
-        expected = (True, None) if caller in of_the_system else (False, 4403)
+        expected = (True, None) if caller in system_callers else (False, 4403)
         assert await _handshake(within, authorization=f"Bearer {callers[caller]}") == expected, caller
     assert await _handshake(path, authorization="Basic forged") == (False, 4401)
 
 
-def test_the_sockets_want_what_they_should() -> None:
-    assert {name: SOCKETS[name][1].right for name in SOCKET_RIGHTS} == SOCKET_RIGHTS
+def test_websockets_require_expected_permissions() -> None:
+    assert {name: SOCKETS[name][1].permission for name in SOCKET_PERMISSIONS} == SOCKET_PERMISSIONS
 
 
 @each_socket
-async def test_a_token_in_the_address_counts_for_nothing(path: str, socket: type[Socket]) -> None:
+async def test_token_in_query_string_is_ignored(path: str, socket: type[Socket]) -> None:
     token = mint_token(role="admin")
     assert await _handshake(f"{path}?token={token}&access_token={token}") == (False, 4401)
 
 
 @each_socket
-async def test_a_socket_is_opened_for_this_host_and_this_site_alone(path: str, socket: type[Socket]) -> None:
+async def test_websocket_checks_host_and_origin(path: str, socket: type[Socket]) -> None:
     bearer = f"Bearer {mint_token(role='admin')}"
     for host in ("evil.example", "", "localhost.evil.example", "evil.example:80"):
         assert await _handshake(path, authorization=bearer, host=host) == (False, 4400), host
@@ -312,8 +319,8 @@ async def test_a_socket_is_opened_for_this_host_and_this_site_alone(path: str, s
     assert await _handshake(path, authorization=bearer, origin="http://localhost") == (True, None)
 
 
-async def test_a_handshake_that_fails_inside_is_answered() -> None:
-    """Without a database, which this test may not use, nobody knows what the role was granted."""
+async def test_internal_handshake_error_closes_with_4500() -> None:
+    """This test has no database access, so loading the grants fails."""
     path, _ = SOCKETS["lookup"]
     try:
         assert await _handshake(path, authorization=f"Bearer {mint_token(role='somebody')}") == (False, 4500)
@@ -321,6 +328,6 @@ async def test_a_handshake_that_fails_inside_is_answered() -> None:
         await node.stop()
 
 
-async def test_a_socket_path_that_is_no_door() -> None:
+async def test_unknown_websocket_path_closes_with_4404() -> None:
     token = mint_token(role="admin")
     assert await _handshake("/ws/v2/elsewhere", authorization=f"Bearer {token}") == (False, 4404)

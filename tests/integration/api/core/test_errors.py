@@ -1,4 +1,4 @@
-"""The one table of how errors leave."""
+"""The mapping from errors to HTTP statuses and close codes."""
 
 import logging
 
@@ -6,39 +6,39 @@ import pytest
 from django.db import InternalError
 from psycopg.errors import IdleInTransactionSessionTimeout
 
-from scalable.api.core.errors import ERROR_RESPONSES, failure, internal_error, response_for
+from scalable.api.core.errors import ERROR_RESPONSES, describe_failure, internal_error, response_for
 from scalable.domain.errors import BY_CODE, Forbidden, Internal, Unavailable
 
 
-def test_every_error_has_a_row_and_every_row_an_error() -> None:
+def test_every_error_code_is_mapped() -> None:
     assert set(ERROR_RESPONSES) == set(BY_CODE)
 
 
 @pytest.mark.parametrize("code", sorted(ERROR_RESPONSES))
-def test_statuses_and_close_codes_are_of_their_families(code: str) -> None:
-    answer = ERROR_RESPONSES[code]
-    assert 400 <= answer.status < 600 or answer.status == 202
-    assert 4000 <= answer.close_code < 5000  # what an application may choose (RFC 6455, 7.4.2)
+def test_statuses_and_close_codes_are_in_range(code: str) -> None:
+    response = ERROR_RESPONSES[code]
+    assert 400 <= response.status < 600 or response.status == 202
+    assert 4000 <= response.close_code < 5000  # The range for applications (RFC 6455, 7.4.2).
 
 
-def test_an_error_finds_its_row() -> None:
-    assert response_for(Forbidden(role="nobody", right="read")) == (403, 4403)
+def test_response_for_looks_up_error_code() -> None:
+    assert response_for(Forbidden(role="nobody", permission="read")) == (403, 4403)
 
 
-def ended_idle() -> InternalError:
-    """Give what Django raises when the database ended a transaction in which nothing was asked."""
+def idle_timeout_error() -> InternalError:
+    """Build the error that Django raises after an idle-in-transaction timeout."""
     error = InternalError("terminating connection due to idle-in-transaction timeout")
     error.__cause__ = IdleInTransactionSessionTimeout("idle")
     return error
 
 
-def test_a_transaction_that_was_ended_for_idling_is_said_to_be_temporary(
+def test_idle_transaction_timeout_is_transient(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert isinstance(internal_error(ended_idle()), Unavailable)
-    assert failure(ended_idle())[0] == 503
+    assert isinstance(internal_error(idle_timeout_error()), Unavailable)
+    assert describe_failure(idle_timeout_error())[0] == 503
     assert [(each.levelno, each.exc_info) for each in caplog.records] == [(logging.WARNING, None)] * 2
 
 
-def test_other_internal_errors_of_the_database_are_our_own_fault() -> None:
+def test_other_database_errors_are_internal() -> None:
     assert isinstance(internal_error(InternalError("out of order")), Internal)

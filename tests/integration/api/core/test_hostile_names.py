@@ -1,4 +1,4 @@
-"""Names that want to be something else: from their making to their end all works, or they are refused."""
+"""Names with special characters either work everywhere or are rejected."""
 
 import json
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from websockets.exceptions import InvalidStatus
 
 from tests.support.processes import LiveNode
 
-TAKEN = {
+ACCEPTED = {
     "dots": "a.b..c...",
     "only dots": "...",
     "a percent sign": "100%",
@@ -24,8 +24,8 @@ TAKEN = {
     "255 characters": "x" * 255,
     "255 wide characters": "🚀" * 255,
     "like a segment": "0000-ffff-0",
-    "like a door": "subscriptions",
-    "another door": "autoScalePolicy",
+    "a route name": "subscriptions",
+    "another route name": "autoScalePolicy",
     "markup": "<b onmouseover=alert(1)>&amp;\"'",
     "a query": "a?b=c&d#e",
     "a template": "{{7*7}}${x}",
@@ -35,10 +35,10 @@ TAKEN = {
     "a pattern": "%_\\",
     "a number": "0",
 }
-REFUSED = {
+REJECTED = {
     "a slash": "a/b",
     "a closing tag": "</script>",
-    "a path to another door": "x/subscriptions/s",
+    "a path to another endpoint": "x/subscriptions/s",
     "nothing but a slash": "/",
     "the parent": "..",
     "itself": ".",
@@ -60,22 +60,22 @@ def admin(live_node: LiveNode) -> Iterator[httpx.Client]:
         yield client
 
 
-def ask(admin: httpx.Client, method: str, path: str, body: object = None) -> httpx.Response:
-    """Send a path just as it is written: a client that resolves `..` would ask for something else."""
+def request(admin: httpx.Client, method: str, path: str, body: object = None) -> httpx.Response:
+    """Send the path verbatim, without resolving `..`."""
     base = httpx.URL(admin.base_url)
     url = httpx.URL(scheme=base.scheme, host=base.host, port=base.port, raw_path=path.encode())
     return admin.request(method, url, json=body)
 
 
 def escaped(name: str) -> str:
-    """A name as a part of a path; dots too, which clients and proxies resolve otherwise."""
+    """Percent-encode a name, including the dots that clients and proxies would resolve."""
     return quote(name, safe="").replace(".", "%2E")
 
 
 @pytest.mark.slow
-def test_hostile_names_from_their_making_to_their_end(admin: httpx.Client) -> None:
-    for kind, name in TAKEN.items():
-        part, role = escaped(name), name.strip()  # with spaces around it, it would look like another
+def test_unusual_names_work_from_creation_to_deletion(admin: httpx.Client) -> None:
+    for kind, name in ACCEPTED.items():
+        part, role = escaped(name), name.strip()  # Roles cannot have surrounding spaces.
         tenant, namespace = f"{TENANTS}/{part}", f"{NAMESPACES}/{part}/{part}"
         topic = f"{TOPICS}/{part}/{part}/{part}"
         subscription = f"{topic}/subscriptions/{part}"
@@ -92,27 +92,27 @@ def test_hostile_names_from_their_making_to_their_end(admin: httpx.Client) -> No
             ("GET", f"{topic}/locate?key={quote(name, safe='')}", None),
             ("POST", f"{topic}/split/0?preview=true", None),
         ):
-            answer = ask(admin, method, path, body)
-            assert answer.status_code in {200, 204}, (kind, method, path, answer.text)
-        assert ask(admin, "GET", tenant).json()["adminRoles"] == [role], kind
-        assert ask(admin, "GET", topic).json()["name"] == f"topic://{name}/{name}/{name}", kind
-        assert ask(admin, "GET", topic).json()["properties"] == {name: name}, kind
-        listed = ask(admin, "GET", f"{TOPICS}/{part}/{part}?property={quote(f'{name}={name}', safe='')}")
-        if "=" not in name:  # the first one divides key and value
+            response = request(admin, method, path, body)
+            assert response.status_code in {200, 204}, (kind, method, path, response.text)
+        assert request(admin, "GET", tenant).json()["adminRoles"] == [role], kind
+        assert request(admin, "GET", topic).json()["name"] == f"topic://{name}/{name}/{name}", kind
+        assert request(admin, "GET", topic).json()["properties"] == {name: name}, kind
+        listed = request(admin, "GET", f"{TOPICS}/{part}/{part}?property={quote(f'{name}={name}', safe='')}")
+        if "=" not in name:  # The first "=" separates key and value.
             assert listed.json() == [f"topic://{name}/{name}/{name}"], kind
-        assert ask(admin, "GET", f"{NAMESPACES}/{part}").json() == [f"{name}/{name}"], kind
-        subscriptions = ask(admin, "GET", f"{topic}/subscriptions").json()["subscriptions"]
+        assert request(admin, "GET", f"{NAMESPACES}/{part}").json() == [f"{name}/{name}"], kind
+        subscriptions = request(admin, "GET", f"{topic}/subscriptions").json()["subscriptions"]
         assert [each["name"] for each in subscriptions] == [name], kind
-        figures = ask(admin, "GET", f"{TOPICS}-topics/{part}/{part}?search={quote(name, safe='')}")
-        assert [each["name"] for each in figures.json()["topics"]] == [name], kind
+        summaries = request(admin, "GET", f"{TOPICS}-topics/{part}/{part}?search={quote(name, safe='')}")
+        assert [each["name"] for each in summaries.json()["topics"]] == [name], kind
         for path in (subscription, topic, namespace, tenant):
-            assert ask(admin, "DELETE", path).status_code == 204, (kind, path)
-        assert name not in ask(admin, "GET", TENANTS).json(), kind
+            assert request(admin, "DELETE", path).status_code == 204, (kind, path)
+        assert name not in request(admin, "GET", TENANTS).json(), kind
 
 
 @pytest.mark.slow
-def test_names_that_cannot_be_are_refused_at_every_place(admin: httpx.Client) -> None:
-    for kind, name in REFUSED.items():
+def test_invalid_names_are_rejected_everywhere(admin: httpx.Client) -> None:
+    for kind, name in REJECTED.items():
         part = escaped(name)
         for path in (
             f"{TENANTS}/{part}",
@@ -121,45 +121,45 @@ def test_names_that_cannot_be_are_refused_at_every_place(admin: httpx.Client) ->
             f"{TOPICS}/public/default/orders/subscriptions/{part}",
         ):
             for method in ("PUT", "DELETE"):
-                answer = ask(admin, method, path)
-                assert (answer.status_code, answer.json()["code"]) == (400, "invalid_name"), (kind, path)
-                assert answer.headers["Content-Type"].startswith("application/json")
-    assert ask(admin, "GET", f"{TOPICS}/public/default").json() == []
+                response = request(admin, method, path)
+                assert (response.status_code, response.json()["code"]) == (400, "invalid_name"), (kind, path)
+                assert response.headers["Content-Type"].startswith("application/json")
+    assert request(admin, "GET", f"{TOPICS}/public/default").json() == []
 
 
 @pytest.mark.parametrize("part", ["%ff", "%C3%28", "%ED%A0%80", "a%2Fb", "a%2fb"])
-def test_what_would_become_another_name_is_refused(admin: httpx.Client, part: str) -> None:
-    answer = ask(admin, "PUT", f"{TOPICS}/public/default/{part}")
-    assert (answer.status_code, answer.json()["code"]) == (400, "invalid_name")
-    assert ask(admin, "GET", f"{TOPICS}/public/default").json() == []
+def test_ambiguous_path_encoding_is_rejected(admin: httpx.Client, part: str) -> None:
+    response = request(admin, "PUT", f"{TOPICS}/public/default/{part}")
+    assert (response.status_code, response.json()["code"]) == (400, "invalid_name")
+    assert request(admin, "GET", f"{TOPICS}/public/default").json() == []
 
 
 @pytest.mark.parametrize("query", ["key=%FF", "key=a&at=%C3%28", "%ff=1", "key=%ED%A0%80"])
-def test_a_query_that_would_become_another_text_is_refused(admin: httpx.Client, query: str) -> None:
+def test_invalid_utf8_query_is_rejected(admin: httpx.Client, query: str) -> None:
     orders = f"{TOPICS}/public/default/orders"
-    ask(admin, "PUT", orders)
-    answer = ask(admin, "GET", f"{orders}/locate?{query}")
-    assert (answer.status_code, answer.json()["code"]) == (400, "invalid_parameter")
-    assert answer.json()["fields"]["parameter"] in {"key", "at", "\ufffd"}
-    assert ask(admin, "GET", f"{orders}/locate?key=%EF%BF%BD").status_code == 200  # that very character
+    request(admin, "PUT", orders)
+    response = request(admin, "GET", f"{orders}/locate?{query}")
+    assert (response.status_code, response.json()["code"]) == (400, "invalid_parameter")
+    assert response.json()["fields"]["parameter"] in {"key", "at", "\ufffd"}
+    assert request(admin, "GET", f"{orders}/locate?key=%EF%BF%BD").status_code == 200  # A real U+FFFD.
 
 
-def test_a_quoted_slash_opens_no_other_door(admin: httpx.Client) -> None:
-    """Resolved, the path would delete the subscription of another topic than the one that is meant."""
+def test_encoded_slash_cannot_reach_another_endpoint(admin: httpx.Client) -> None:
+    """If the slashes were decoded, this topic deletion would delete a subscription."""
     orders = f"{TOPICS}/public/default/orders"
-    ask(admin, "PUT", orders)
-    ask(admin, "PUT", f"{orders}/subscriptions/s")
-    assert ask(admin, "DELETE", f"{orders}%2Fsubscriptions%2Fs").status_code == 400
-    assert len(ask(admin, "GET", f"{orders}/subscriptions").json()["subscriptions"]) == 1
+    request(admin, "PUT", orders)
+    request(admin, "PUT", f"{orders}/subscriptions/s")
+    assert request(admin, "DELETE", f"{orders}%2Fsubscriptions%2Fs").status_code == 400
+    assert len(request(admin, "GET", f"{orders}/subscriptions").json()["subscriptions"]) == 1
 
 
 @pytest.mark.parametrize(
     "path",
     ["topics/public/%ff", "topics/public%2fdefault", "lookup/public/default/%C3%28", "queue/a/b/c%2Fd"],
 )
-async def test_sockets_refuse_what_would_become_another_name(live_node: LiveNode, path: str) -> None:
+async def test_websockets_reject_ambiguous_path_encoding(live_node: LiveNode, path: str) -> None:
     address = f"{live_node.socket_url}/ws/v2/scalable/{path}"
-    with pytest.raises(InvalidStatus) as refusal:
+    with pytest.raises(InvalidStatus) as rejection:
         await connect(address, additional_headers=live_node.headers, proxy=None)
-    answer = refusal.value.response
-    assert (answer.status_code, json.loads(answer.body)["code"]) == (400, "invalid_name")
+    response = rejection.value.response
+    assert (response.status_code, json.loads(response.body)["code"]) == (400, "invalid_name")

@@ -1,13 +1,13 @@
-"""Whatever a stranger writes into a head or a form is refused or passed over; nothing fails or is traced."""
+"""Malformed headers and forms never cause a server error or a logged traceback."""
 
 import asyncio
 
 import pytest
 
 from tests.support.processes import LiveNode
-from tests.support.rest.slow_requests import Begun, all_told, end_of, ends_of, head
+from tests.support.rest.slow_requests import RawRequest, head, send_all_raw, send_raw, stop_and_read_log
 
-DOOR = "/admin/v2/scalable/public/default"
+ENDPOINT = "/admin/v2/scalable/public/default"
 SOCKET = "/ws/v2/scalable/lookup/public/default/none"
 UPGRADE = {
     "Connection": "Upgrade",
@@ -15,9 +15,9 @@ UPGRADE = {
     "Sec_WebSocket_Version": "13",
     "Sec_WebSocket_Key": "dGhlIHNhbXBsZSBub25jZQ==",
 }
-PLACES = [
-    ("GET", DOOR),
-    ("PUT", f"{DOOR}/none"),
+TARGETS = [
+    ("GET", ENDPOINT),
+    ("PUT", f"{ENDPOINT}/none"),
     ("GET", "/admin/v2/elsewhere"),
     ("GET", "/openapi.json"),
     ("GET", "/"),
@@ -31,15 +31,15 @@ PLACES = [
 ]
 TEXTS = {
     "a quoted NUL": r'"\000abcdefghij"',
-    "another in the midst": r'"abcdef\000ghij"',
-    "quoted bytes that are no UTF-8": r'"\377\376abcdefgh"',
+    "an embedded NUL": r'"abcdef\000ghij"',
+    "invalid UTF-8": r'"\377\376abcdefgh"',
     "an escaped NUL": "abcd%00efghij",
     "a surrogate": r'"\ud800abcdefgh"',
     "half of a surrogate in UTF-8": r'"\355\240\200abcdefgh"',
-    "other letters": "äöüßéèabcd",
+    "non-ASCII letters": "äöüßéèabcd",
     "many letters": "a" * 5_000,
     "a key of 41 letters": "a" * 41,
-    "a key that nobody has": "a" * 32,
+    "an unknown key": "a" * 32,
     "nothing": "",
 }
 HEADERS = [
@@ -58,12 +58,12 @@ HEADERS = [
 ]
 
 
-def knock(node: LiveNode, method: str, path: str, header: str) -> Begun:
-    """A request with a header more, written as it is."""
+def build_request(node: LiveNode, method: str, path: str, header: str) -> RawRequest:
+    """Build a request with one extra, verbatim header."""
     own = node.url.removeprefix("http://")
-    ends = {**UPGRADE, "Origin": node.url} if path == SOCKET else {"Connection": "close"}
-    lines = head(f"{method} {path}", Host=own, **ends, Content_Length="0")
-    return Begun(lines + f"{header}\r\n\r\n".encode())
+    results = {**UPGRADE, "Origin": node.url} if path == SOCKET else {"Connection": "close"}
+    lines = head(f"{method} {path}", Host=own, **results, Content_Length="0")
+    return RawRequest(lines + f"{header}\r\n\r\n".encode())
 
 
 CONTENT_TYPES = [
@@ -75,19 +75,23 @@ CONTENT_TYPES = [
     "{type}; a*" + "9" * 5_000 + "=x",
     "{type}; boundary*=undefined''b",
 ]
-READS = ["/login?next=%5Cud800", f"{DOOR}?property=a=%5Cud800", "/admin/v2/scalable-topics/a/b?search=%5Cx00"]
+READS = [
+    "/login?next=%5Cud800",
+    f"{ENDPOINT}?property=a=%5Cud800",
+    "/admin/v2/scalable-topics/a/b?search=%5Cx00",
+]
 
 
 @pytest.mark.parametrize("shape", ["text/plain", "multipart/form-data; boundary=b"])
-def test_no_content_type_makes_other_texts_of_a_query(live_node: LiveNode, shape: str) -> None:
-    wanted = dict.fromkeys(READS, (200,)) | {READS[2]: (404,)}
+def test_content_type_charset_does_not_affect_query(live_node: LiveNode, shape: str) -> None:
+    expected = dict.fromkeys(READS, (200,)) | {READS[2]: (404,)}
     bearer = f"Authorization: {live_node.headers['Authorization']}"
     for content_type in CONTENT_TYPES:
         header = f"{bearer}\r\nContent-Type: {content_type.format(type=shape)}"
-        begun = {path: knock(live_node, "GET", path, header) for path in READS}
-        ends = asyncio.run(ends_of(live_node, begun))
-        assert {path: end.statuses for path, end in ends.items()} == wanted, content_type
-    assert_calm(live_node)
+        raw = {path: build_request(live_node, "GET", path, header) for path in READS}
+        results = asyncio.run(send_all_raw(live_node, raw))
+        assert {path: end.statuses for path, end in results.items()} == expected, content_type
+    assert_no_errors_logged(live_node)
 
 
 FIELD = 'Content-Disposition: form-data; name="username"'
@@ -101,53 +105,55 @@ PARTS = {
 }
 
 
-def form(node: LiveNode, path: str, content_type: str, part: str) -> Begun:
-    """A form of one part."""
+def form(node: LiveNode, path: str, content_type: str, part: str) -> RawRequest:
+    """Build a multipart form request with one part."""
     body = f"--b\r\n{part}\r\n--b--\r\n".encode()
     own, length = node.url.removeprefix("http://"), str(len(body))
     fields = {"Host": own, "Connection": "close", "Content_Type": content_type, "Content_Length": length}
-    return Begun(head(f"POST {path}", **fields) + b"\r\n" + body)
+    return RawRequest(head(f"POST {path}", **fields) + b"\r\n" + body)
 
 
-def test_no_form_fails(live_node: LiveNode) -> None:
+def test_malformed_forms_cause_no_server_error(live_node: LiveNode) -> None:
     shape = "multipart/form-data; boundary=b"
     for kind, part in PARTS.items():
         for content_type in [shape, *(text.format(type=shape) for text in CONTENT_TYPES)]:
-            begun = {path: form(live_node, path, content_type, part) for path in ("/login", "/logout")}
-            ends = asyncio.run(ends_of(live_node, begun))
-            assert all(_is_sound(end.statuses) for end in ends.values()), (kind, content_type)
-    assert_calm(live_node)
+            raw = {path: form(live_node, path, content_type, part) for path in ("/login", "/logout")}
+            results = asyncio.run(send_all_raw(live_node, raw))
+            assert all(_is_handled(end.statuses) for end in results.values()), (kind, content_type)
+    assert_no_errors_logged(live_node)
 
 
-async def knock_everywhere(node: LiveNode, header: str) -> list[str]:
-    """Knock with a header at every place, and tell which of them failed."""
-    begun = {f"{method} {path}": knock(node, method, path, header) for method, path in PLACES}
-    ends = await ends_of(node, begun)
-    return [f"{place}: {end.statuses}" for place, end in ends.items() if not _is_sound(end.statuses)]
+async def send_to_all_targets(node: LiveNode, header: str) -> list[str]:
+    """Send a header to every target and return the failures."""
+    raw = {f"{method} {path}": build_request(node, method, path, header) for method, path in TARGETS}
+    results = await send_all_raw(node, raw)
+    return [f"{target}: {end.statuses}" for target, end in results.items() if not _is_handled(end.statuses)]
 
 
-def assert_calm(node: LiveNode) -> None:
-    """The log of a node, which ends by this, tells of no error."""
-    assert not [line for line in all_told(node).splitlines() if "ERROR" in line or "Traceback" in line]
+def assert_no_errors_logged(node: LiveNode) -> None:
+    """Stop the node and check its log."""
+    assert not [
+        line for line in stop_and_read_log(node).splitlines() if "ERROR" in line or "Traceback" in line
+    ]
 
 
-def _is_sound(statuses: tuple[int, ...]) -> bool:
+def _is_handled(statuses: tuple[int, ...]) -> bool:
     return len(statuses) == 1 and 200 <= statuses[0] < 500
 
 
 @pytest.mark.slow
-def test_no_text_of_a_head_fails_anywhere(live_node: LiveNode) -> None:
+def test_malformed_headers_cause_no_server_error(live_node: LiveNode) -> None:
     port = live_node.url.rpartition(":")[2]
     for header in HEADERS:
         for kind, text in TEXTS.items():
-            failed = asyncio.run(knock_everywhere(live_node, header.format(port=port, text=text)))
+            failed = asyncio.run(send_to_all_targets(live_node, header.format(port=port, text=text)))
             assert not failed, (header, kind)
-    assert_calm(live_node)
+    assert_no_errors_logged(live_node)
 
 
-def test_a_session_with_a_key_that_none_has_is_none(live_node: LiveNode) -> None:
+def test_malformed_session_key_is_anonymous(live_node: LiveNode) -> None:
     port = live_node.url.rpartition(":")[2]
     cookie = rf'Cookie: scalable_session_{port}="\000abcdefghij"'
-    for place, status in (("/admin/v2/tenants", 401), ("/topics", 302), ("/login", 200), (SOCKET, 401)):
-        end = asyncio.run(end_of(live_node, knock(live_node, "GET", place, cookie)))
-        assert end.statuses == (status,), place
+    for target, status in (("/admin/v2/tenants", 401), ("/topics", 302), ("/login", 200), (SOCKET, 401)):
+        end = asyncio.run(send_raw(live_node, build_request(live_node, "GET", target, cookie)))
+        assert end.statuses == (status,), target

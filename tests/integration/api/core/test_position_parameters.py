@@ -1,7 +1,7 @@
-"""Every place where a client names a position: below the start, at both ends, and behind the end.
+"""Boundary tests for every request and frame that carries an offset.
 
-What lies behind the end is refused by name and moves nothing; what was trimmed is passed over, or refused
-where the client says with it which messages it means.
+Offsets past the end are rejected. Trimmed offsets are skipped, or rejected if they identify specific
+messages.
 """
 
 import asyncio
@@ -49,218 +49,216 @@ from tests.support.ws.peers import Peer, rest, run_sync, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL
 
 START, END = 4, 10
-BELOW, BEHIND, FAR = START - 2, END + 1, 2**63 - 1
+BELOW, PAST_END, FAR = START - 2, END + 1, 2**63 - 1
 GROUP, GROUP_MESSAGES = f"{CONTROL[:-1]}g", f"{CONSUME[:-1]}g"
 QUEUE = f"{CONSUME[:-1]}q".replace("consume", "queue")
 CHECKPOINT = Register(kind="CHECKPOINT")
-Door = Callable[[LiveNode, int], Awaitable[str]]
+Action = Callable[[LiveNode, int], Awaitable[str]]
 
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:
-    """The topic `orders`: segment 0 is sealed and holds [START, END); `g` is the only one that is behind."""
-    made = make_topic("orders", segments=1)
-    subscribe(made)
-    subscribe(made, "g", kind=SubscriptionType.CHECKPOINT, holds_pruning=False)
-    subscribe(made, "q", kind=SubscriptionType.QUEUE)
+    """Segment 0 is sealed and holds [START, END). Only subscription `g` is positioned before START."""
+    created = make_topic("orders", segments=1)
+    subscribe(created)
+    subscribe(created, "g", kind=SubscriptionType.CHECKPOINT, holds_pruning=False)
+    subscribe(created, "q", kind=SubscriptionType.QUEUE)
     for number in range(END):
-        append(made, 0, str(number))
+        append(created, 0, str(number))
     for cursor in ("s", "q"):
-        acknowledge(made, START, cursor=cursor)
-    retention.trim_topic(incarnation=made.incarnation)
-    drive(request(OperationKind.SPLIT, made))
-    assert get_storage().stats(SegmentKey(made.incarnation, 0)).start_offset == START
-    return made
+        acknowledge(created, START, cursor=cursor)
+    retention.trim_topic(incarnation=created.incarnation)
+    drive(request(OperationKind.SPLIT, created))
+    assert get_storage().stats(SegmentKey(created.incarnation, 0)).start_offset == START
+    return created
 
 
 def incarnation() -> int:
-    """The incarnation of the topic."""
     return topics.get_topic(name=topic_name("orders")).incarnation
 
 
-def life_of_queue() -> int:
+def queue_incarnation() -> int:
     """The incarnation of the queue's cursor on segment 0."""
     return get_cursor_incarnation(get_storage(), SegmentKey(incarnation(), 0), "q")
 
 
 async def checkpoint_at(position: int) -> CheckpointBody:
-    """A checkpoint that stands there."""
     return CheckpointBody(incarnation=await run_sync(incarnation), positions={"0": position})
 
 
 async def register(peer: Peer, frame: Register) -> Assignment:
-    """Join, and give what is owned."""
+    """Register a consumer and return its assignment."""
     await peer.expect(Welcome)
     await peer.send(frame)
     return await peer.wait_for(Assignment)
 
 
-async def generation_of(peer: Peer, frame: Register) -> int:
-    """Join, and give the generation under which segment 0 is owned."""
+async def register_for_generation(peer: Peer, frame: Register) -> int:
+    """Register a consumer and return its generation for segment 0."""
     (owned,) = (await register(peer, frame)).segments
     assert owned.segment_id == 0
     return owned.generation
 
 
-async def answer(peer: Peer, *frames: Frame) -> Frame | Delivery:
-    """Send these, and give the first frame that answers them."""
+async def exchange(peer: Peer, *frames: Frame) -> Frame | Delivery:
+    """Send frames and return the first reply."""
     for frame in frames:
         await peer.send(frame)
-    found = await peer.receive()
-    assert isinstance(found, Frame | Delivery)
-    return found
+    reply = await peer.receive()
+    assert isinstance(reply, Frame | Delivery)
+    return reply
 
 
-def told(found: Frame | Delivery) -> str:
-    """Name an answer."""
-    match found:
+def describe(reply: Frame | Delivery) -> str:
+    """Summarize a reply for comparison with `TABLE`."""
+    match reply:
         case ErrorFrame():
-            return found.code
+            return reply.code
         case Committed():
-            return f"held at {found.checkpoint.positions['0']}, skipped {found.skipped}"
+            return f"held at {reply.checkpoint.positions['0']}, skipped {reply.skipped}"
         case Acked():
-            return f"acknowledged to {found.position}"
+            return f"acknowledged to {reply.position}"
         case Delivery():
-            return f"delivered from {found.first_offset}"
+            return f"delivered from {reply.first_offset}"
         case EndOfSegment():
-            return f"ends at {found.end_offset}"
+            return f"results at {reply.end_offset}"
         case Renewed():
-            return f"renewed, complete: {found.complete}"
+            return f"renewed, complete: {reply.complete}"
         case Assignment():
-            return f"owns {[(each.segment_id, each.position) for each in found.segments]}"
-    return type(found).__name__
+            return f"owns {[(each.segment_id, each.position) for each in reply.segments]}"
+    return type(reply).__name__
 
 
 async def attach(node: LiveNode, position: int) -> str:
-    """A member of a group begins there."""
+    """Attach a checkpoint consumer at the position."""
     async with (
         socket(node, GROUP, consumer="a") as session,
         socket(node, GROUP_MESSAGES, consumer="a") as peer,
     ):
-        generation = await generation_of(session, CHECKPOINT)
+        generation = await register_for_generation(session, CHECKPOINT)
         await peer.expect(Welcome)
-        found = await answer(
+        reply = await exchange(
             peer, Attach(segment_id=0, generation=generation, permits=100, position=position)
         )
-        if isinstance(found, ErrorFrame):
-            assert (found.segment_id, found.generation) == (0, generation)
+        if isinstance(reply, ErrorFrame):
+            assert (reply.segment_id, reply.generation) == (0, generation)
             assert await peer.expect(Detached) == Detached(segment_id=0, generation=generation)
-        return told(found)
+        return describe(reply)
 
 
 async def ack(node: LiveNode, position: int) -> str:
-    """A stream consumer acknowledges up to there."""
+    """Acknowledge cumulatively up to the position."""
     async with socket(node, CONTROL, consumer="a") as session, socket(node, CONSUME, consumer="a") as peer:
-        generation = await generation_of(session, Register())
+        generation = await register_for_generation(session, Register())
         await peer.expect(Welcome)
-        return told(await answer(peer, Ack(segment_id=0, generation=generation, position=position)))
+        return describe(await exchange(peer, Ack(segment_id=0, generation=generation, position=position)))
 
 
 async def released(node: LiveNode, position: int) -> str:
-    """A member stops there, and the next one goes on."""
+    """Release a segment at the position, and report where the next owner starts."""
     async with socket(node, GROUP, consumer="a") as peer:
-        generation = await generation_of(peer, CHECKPOINT)
-        look = Commit(request_id=1, checkpoint=await checkpoint_at(START), preview=True)
-        found = await answer(
-            peer, Released(segment_id=0, generation=generation, position=position), look, Leave()
+        generation = await register_for_generation(peer, CHECKPOINT)
+        preview = Commit(request_id=1, checkpoint=await checkpoint_at(START), preview=True)
+        reply = await exchange(
+            peer, Released(segment_id=0, generation=generation, position=position), preview, Leave()
         )
-        if isinstance(found, ErrorFrame):
-            assert (found.segment_id, found.request_id) == (0, None)
+        if isinstance(reply, ErrorFrame):
+            assert (reply.segment_id, reply.request_id) == (0, None)
         await peer.close_code()
     async with socket(node, GROUP, consumer="b") as peer:
-        next_owner = told(await register(peer, CHECKPOINT))
+        next_owner = describe(await register(peer, CHECKPOINT))
         await peer.send(Leave())
         await peer.close_code()
-    return f"{found.code}, {next_owner}" if isinstance(found, ErrorFrame) else next_owner
+    return f"{reply.code}, {next_owner}" if isinstance(reply, ErrorFrame) else next_owner
 
 
 async def segment_ended(node: LiveNode, position: int) -> str:
-    """A member has read a segment up to there."""
+    """Report that the segment results at the position."""
     async with socket(node, GROUP, consumer="a") as peer:
-        generation = await generation_of(peer, CHECKPOINT)
-        return told(await answer(peer, SegmentEnded(segment_id=0, generation=generation, position=position)))
+        generation = await register_for_generation(peer, CHECKPOINT)
+        return describe(
+            await exchange(peer, SegmentEnded(segment_id=0, generation=generation, position=position))
+        )
 
 
 async def commit(node: LiveNode, position: int) -> str:
-    """The application keeps a checkpoint that stands there."""
+    """Commit a checkpoint at the position."""
     async with socket(node, GROUP, consumer="a") as peer:
         await register(peer, CHECKPOINT)
-        return told(await answer(peer, Commit(request_id=1, checkpoint=await checkpoint_at(position))))
+        return describe(await exchange(peer, Commit(request_id=1, checkpoint=await checkpoint_at(position))))
 
 
 async def restore(node: LiveNode, position: int) -> str:
-    """A group goes on from there."""
+    """Restore a checkpoint at the position."""
     async with socket(node, GROUP, consumer="a") as peer:
         await register(peer, CHECKPOINT)
         await peer.send(Restore(request_id=1, checkpoint=await checkpoint_at(position)))
-        while isinstance(found := await peer.receive(), Assignment):  # it may be told before the answer
+        while isinstance(reply := await peer.receive(), Assignment):  # An assignment may precede the reply.
             pass
-        assert isinstance(found, Frame)
-        return told(found)
+        assert isinstance(reply, Frame)
+        return describe(reply)
 
 
 async def register_group(node: LiveNode, position: int) -> str:
-    """The first member of a group comes with a checkpoint that stands there."""
+    """Register the first member of a group with a checkpoint at the position."""
     async with socket(node, GROUP, consumer="a") as peer:
         await peer.expect(Welcome)
         frame = Register(kind="CHECKPOINT", checkpoint=await checkpoint_at(position))
-        return told(await answer(peer, frame))
+        return describe(await exchange(peer, frame))
 
 
 async def register_stream(node: LiveNode, position: int) -> str:
-    """A consumer makes a subscription there."""
+    """Create a stream subscription at the position by registering."""
     async with socket(node, f"{CONTROL}-{position}", consumer="a") as peer:
         await peer.expect(Welcome)
-        return told(await answer(peer, Register(checkpoint=await checkpoint_at(position))))
+        return describe(await exchange(peer, Register(checkpoint=await checkpoint_at(position))))
 
 
 async def queue_ack(node: LiveNode, position: int) -> str:
-    """A queue consumer acknowledges the message below."""
+    """Acknowledge the queue message just before the position."""
     async with socket(node, QUEUE, consumer="a") as peer:
         await peer.expect(Welcome)
-        life = await run_sync(life_of_queue)
-        frame = QueueAck(segment_id=0, incarnation=life, ranges=[(position - 1, position)])
-        return told(await answer(peer, frame))
+        cursor_incarnation = await run_sync(queue_incarnation)
+        frame = QueueAck(segment_id=0, incarnation=cursor_incarnation, ranges=[(position - 1, position)])
+        return describe(await exchange(peer, frame))
 
 
 async def renew(node: LiveNode, position: int) -> str:
-    """A queue consumer gives back, and holds on to, what it does not hold: neither is a fault."""
+    """Negatively acknowledge and renew an unclaimed message. Neither is an error."""
     ranges = [(position - 1, position)]
     async with socket(node, QUEUE, consumer="a") as peer:
         await peer.expect(Welcome)
-        give_back = NegativeAck(segment_id=0, ranges=ranges)
-        return told(await answer(peer, give_back, Renew(segment_id=0, ranges=ranges, request_id=1)))
+        nack = NegativeAck(segment_id=0, ranges=ranges)
+        return describe(await exchange(peer, nack, Renew(segment_id=0, ranges=ranges, request_id=1)))
 
 
 async def seek(node: LiveNode, position: int) -> str:
-    """A subscription is moved there."""
     path = "public/default/orders/subscriptions/s/seek"
-    return await answer_of_rest(node, "POST", path, position)
+    return await call_rest(node, "POST", path, position)
 
 
 async def create(node: LiveNode, position: int) -> str:
-    """A subscription is made there."""
     path = f"public/default/orders/subscriptions/new-{position}"
-    return await answer_of_rest(node, "PUT", path, position)
+    return await call_rest(node, "PUT", path, position)
 
 
-async def answer_of_rest(node: LiveNode, method: str, path: str, position: int) -> str:
-    """Name what REST says of a position."""
+async def call_rest(node: LiveNode, method: str, path: str, position: int) -> str:
+    """Send the position over REST and return the error code, or "done"."""
     try:
         await asyncio.to_thread(rest, node, method, path, json={"positions": {"0": position}})
-    except httpx.HTTPStatusError as refused:
-        return str(refused.response.json()["code"])
+    except httpx.HTTPStatusError as rejected:
+        return str(rejected.response.json()["code"])
     return "done"
 
 
 SKIPPED = f"held at {START}, skipped [(0, [0])]"
 HELD_AT_START, HELD_AT_END = f"held at {START}, skipped []", f"held at {END}, skipped []"
-TABLE: dict[Door, tuple[str, str, str, str]] = {
+TABLE: dict[Action, tuple[str, str, str, str]] = {
     attach: (
         "position_invalid",
         f"delivered from {START}",
         f"delivered from {START}",
-        f"ends at {END}",
+        f"results at {END}",
     ),
     ack: (
         "position_invalid",
@@ -289,13 +287,13 @@ TABLE: dict[Door, tuple[str, str, str, str]] = {
     seek: ("position_invalid", "position_invalid", "done", "done"),
     create: ("position_invalid", "position_invalid", "done", "done"),
 }
-"""By door what it says to a position behind the end, below the start, at the start, at the end."""
+"""Expected results for a position past the end, before the start, at the start and at the end."""
 
 
 @pytest.mark.usefixtures("topic")
 @pytest.mark.parametrize("endpoint", TABLE, ids=lambda endpoint: endpoint.__name__)
-async def test_a_position_is_refused_or_taken_as_documented(live_node: LiveNode, endpoint: Door) -> None:
-    behind, *others = TABLE[endpoint]
-    expected = [behind, behind, *others]
-    found = [await endpoint(live_node, position) for position in (BEHIND, FAR, BELOW, START, END)]
-    assert found == expected
+async def test_position_boundaries(live_node: LiveNode, endpoint: Action) -> None:
+    past_end, *others = TABLE[endpoint]
+    expected = [past_end, past_end, *others]
+    reply = [await endpoint(live_node, position) for position in (PAST_END, FAR, BELOW, START, END)]
+    assert reply == expected

@@ -1,4 +1,4 @@
-"""Every number of time that a client may send, at its limits and beyond: taken, or refused by name."""
+"""Boundary tests for the timestamps and durations that clients send."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -10,8 +10,8 @@ import pytest
 from launch.sandbox import LiveNode
 from scalable.client.consumer.base import registration
 from scalable.domain.errors import FrameInvalid, InvalidParameter
-from scalable.wire.frames import control as frames
-from scalable.wire.frames.control import (
+from scalable.wire import frames
+from scalable.wire.frames import (
     Assignment,
     ErrorFrame,
     Frame,
@@ -25,7 +25,7 @@ from scalable.wire.frames.queue import MAX_ACK_TIMEOUT_MS, MAX_DELAY_MS, MIN_ACK
 from scalable.wire.loads import MAX_TIME_MS
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.topology import make_topic
-from tests.support.ws.peers import ask, raw_socket, rest, socket
+from tests.support.ws.peers import raw_socket, rest, run_sync, socket
 from tests.support.ws.queue_members import make_queue, queue_peer
 from tests.support.ws.stream_members import CONTROL, PRODUCE
 
@@ -45,7 +45,7 @@ UNIONS = [getattr(frames, name) for name in frames.__all__ if name.endswith("Cli
 
 
 def times() -> dict[str, Any]:
-    """Name the fields of a client's frames that are a time or a duration, each with its socket's frames."""
+    """Map each time field of a client frame to the frame union that contains it."""
     return {
         f"{kind.__struct_config__.tag} {field.name}": union
         for union in UNIONS
@@ -56,18 +56,18 @@ def times() -> dict[str, Any]:
 
 
 def read(name: str, value: int) -> Frame:
-    """Read a frame in which the field has this value."""
+    """Decode a frame with this field value."""
     kind, field = name.split()
     text = msgspec.json.encode({"type": kind, **OTHERS[kind], field: value})
     return decode(decoder(times()[name]), text)
 
 
-def test_the_limits_of_every_time_are_known() -> None:
+def test_every_time_field_is_covered() -> None:
     assert times().keys() == LIMITS.keys()
 
 
 @pytest.mark.parametrize("name", LIMITS)
-def test_a_time_beyond_its_limits_is_no_frame(name: str) -> None:
+def test_out_of_range_time_is_invalid(name: str) -> None:
     low, high = LIMITS[name]
     for value in (low, high):
         read(name, value)
@@ -76,8 +76,8 @@ def test_a_time_beyond_its_limits_is_no_frame(name: str) -> None:
             read(name, value)
 
 
-async def test_a_subscription_begins_at_any_time_or_the_frame_is_refused(live_node: LiveNode) -> None:
-    await ask(make_topic, "orders", segments=1)
+async def test_server_validates_subscription_start_time(live_node: LiveNode) -> None:
+    await run_sync(make_topic, "orders", segments=1)
     for kind in ("STREAM", "CHECKPOINT"):
         for number, value in enumerate((0, 1, MAX_TIME_MS, *BEYOND)):
             async with raw_socket(live_node, f"{CONTROL}-{kind}-{number}") as peer:
@@ -92,7 +92,7 @@ async def test_a_subscription_begins_at_any_time_or_the_frame_is_refused(live_no
                     assert await peer.close_code() == 4400
 
 
-def test_a_client_refuses_such_a_start_before_it_connects() -> None:
+def test_client_validates_start_time_before_connecting() -> None:
     for value in (0, MAX_TIME_MS, datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)):
         assert registration(value).start_time_ms in range(MAX_TIME_MS + 1)
     for value in (*BEYOND, datetime(1969, 12, 31, tzinfo=UTC), datetime.max.replace(tzinfo=UTC)):
@@ -100,9 +100,9 @@ def test_a_client_refuses_such_a_start_before_it_connects() -> None:
             registration(value)
 
 
-async def test_a_batch_with_any_times_is_stored_or_refused_and_read_again(live_node: LiveNode) -> None:
-    """The queue holds back what is due later; the batch beside it is delivered as ever."""
-    await ask(make_queue)
+async def test_batches_with_extreme_timestamps_round_trip(live_node: LiveNode) -> None:
+    """Delayed batches must not block the batches that are due."""
+    await run_sync(make_queue)
     extremes = (-(2**63), -1, 0, MAX_TIME_MS + 1, 2**53, 2**63 - 1)
     async with socket(live_node, PRODUCE, producer="p") as producer:
         await producer.expect(Welcome)
@@ -118,7 +118,7 @@ async def test_a_batch_with_any_times_is_stored_or_refused_and_read_again(live_n
     async with queue_peer(live_node, "a") as consumer:
         await consumer.attach()
         assert len(await consumer.take(len(extremes))) == len(extremes)
-        await consumer.nothing_comes()
+        await consumer.assert_no_delivery()
         assert not consumer.frames
     peeked = await asyncio.to_thread(rest, live_node, "GET", f"{QUEUE_PATH}/peek?count=100")
     assert len(peeked.json()["messages"]) == 24

@@ -1,9 +1,9 @@
-"""Doors and sockets are for the hosts of a node, are told of exactly one, and share no connection."""
+"""Host header validation for HTTP requests and WebSocket handshakes."""
 
 import asyncio
 
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.rest.slow_requests import Begun, ends_of
+from tests.support.rest.slow_requests import RawRequest, send_all_raw
 
 OTHER = "elsewhere.example"
 UPGRADE = {
@@ -14,46 +14,48 @@ UPGRADE = {
 }
 
 
-def request(path: str, hosts: tuple[str, ...], headers: dict[str, str], *, version: str = "1.1") -> Begun:
-    """A whole request with a `Host` for each of the hosts."""
+def request(
+    path: str, hosts: tuple[str, ...], headers: dict[str, str], *, version: str = "1.1"
+) -> RawRequest:
+    """Build a request with one Host header per entry of `hosts`."""
     fields = [*(("Host", host) for host in hosts), *headers.items()]
     lines = [f"GET {path} HTTP/{version}", *(f"{name}: {value}" for name, value in fields), "", ""]
-    return Begun("\r\n".join(lines).encode())
+    return RawRequest("\r\n".join(lines).encode())
 
 
-def test_a_request_names_one_host_of_the_node(live_node: LiveNode) -> None:
+def test_request_needs_exactly_one_allowed_host(live_node: LiveNode) -> None:
     own = live_node.url.removeprefix("http://")
     wrong = [(), ("",), (OTHER,), (own, own), (own, OTHER), (OTHER, own), (f"{own},{OTHER}",)]
-    doors = {
+    endpoints = {
         "/livez": {"Connection": "close"},
         "/admin/v2/tenants": {**live_node.headers, "Connection": "close"},
         "/ws/v2/scalable/topics/public/default": {**live_node.headers, **UPGRADE},
         "/ws/v2/scalable/lookup/public/default/none": {**live_node.headers, **UPGRADE},
     }
-    begun = {
+    raw = {
         f"{path} for {hosts}": request(path, hosts, headers)
-        for path, headers in doors.items()
+        for path, headers in endpoints.items()
         for hosts in wrong
     }
-    ends = asyncio.run(ends_of(live_node, begun))
-    assert {name: end.statuses for name, end in ends.items()} == dict.fromkeys(begun, (400,))
+    results = asyncio.run(send_all_raw(live_node, raw))
+    assert {name: end.statuses for name, end in results.items()} == dict.fromkeys(raw, (400,))
 
 
-def test_a_request_of_the_old_protocol_need_name_no_host(live_node: LiveNode) -> None:
-    begun = {"probe": request("/livez", (), {}, version="1.0")}
-    assert asyncio.run(ends_of(live_node, begun))["probe"].statuses == (200,)
+def test_http_1_0_needs_no_host(live_node: LiveNode) -> None:
+    raw = {"probe": request("/livez", (), {}, version="1.0")}
+    assert asyncio.run(send_all_raw(live_node, raw))["probe"].statuses == (200,)
 
 
-def test_a_socket_does_not_begin_before_what_was_asked_first_is_answered(processes: ProcessFactory) -> None:
+def test_pipelined_websocket_upgrade_is_rejected(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5")
     own = (node.url.removeprefix("http://"),)
     first = request("/admin/v2/tenants", own, node.headers)
     socket = request("/ws/v2/scalable/topics/public/default", own, {**node.headers, **UPGRADE})
-    ends = asyncio.run(ends_of(node, {"both": Begun(first.sent + socket.sent)}))
-    assert ends["both"].statuses == (200, 404)
+    results = asyncio.run(send_all_raw(node, {"both": RawRequest(first.sent + socket.sent)}))
+    assert results["both"].statuses == (200, 404)
 
 
-def test_who_names_no_host_of_the_node_leaves_a_line_in_its_log(live_node: LiveNode) -> None:
-    asyncio.run(ends_of(live_node, {"stranger": request("/livez", (), {"Connection": "close"})}))
-    told = live_node.process.log.tail(20)
-    assert not [line for line in told.splitlines() if "ERROR" in line or "Traceback" in line]
+def test_missing_host_logs_no_error(live_node: LiveNode) -> None:
+    asyncio.run(send_all_raw(live_node, {"outsider": request("/livez", (), {"Connection": "close"})}))
+    log = live_node.process.log.tail(20)
+    assert not [line for line in log.splitlines() if "ERROR" in line or "Traceback" in line]

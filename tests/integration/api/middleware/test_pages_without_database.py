@@ -1,4 +1,4 @@
-"""What a browser and a program are told at the dashboard's pages while the database does not answer."""
+"""Dashboard pages during a database outage."""
 
 from collections.abc import Iterator
 
@@ -14,14 +14,14 @@ PAGES = ["/login", "/topics", "/nodes", "/topics/public/default/orders", "/manag
 
 @pytest.fixture
 def locked_sessions(transactional_db: None) -> Iterator[None]:
-    """Nobody can read who is logged in: another one holds the table, and nobody waits for long."""
-    given = connection.settings_dict
+    """Make session lookups fail with a lock timeout."""
+    config = connection.settings_dict
     with psycopg.connect(
-        dbname=given["NAME"],
-        user=given["USER"],
-        password=given["PASSWORD"],
-        host=given["HOST"],
-        port=given["PORT"],
+        dbname=config["NAME"],
+        user=config["USER"],
+        password=config["PASSWORD"],
+        host=config["HOST"],
+        port=config["PORT"],
     ) as holder:
         holder.execute("LOCK TABLE django_session IN ACCESS EXCLUSIVE MODE")
         with connection.cursor() as cursor:
@@ -35,20 +35,20 @@ def locked_sessions(transactional_db: None) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_pages_say_when_the_database_is_out_of_reach(locked_sessions: None, path: str) -> None:
+def test_pages_return_503_without_database(locked_sessions: None, path: str) -> None:
     client = Client(raise_request_exception=False)
     client.cookies[settings.SESSION_COOKIE_NAME] = 32 * "a"
-    answer = client.get(path, headers={"Accept": "text/html"})
-    assert (answer.status_code, answer["Retry-After"]) == (503, "1")
-    page = answer.content.decode()
+    response = client.get(path, headers={"Accept": "text/html"})
+    assert (response.status_code, response["Retry-After"]) == (503, "1")
+    page = response.content.decode()
     assert "The database is out of reach" in page
     assert "Traceback" not in page
-    assert "script-src 'self'" in answer["Content-Security-Policy"]
-    told = client.get(path)
-    assert (told.status_code, told.json()["code"], told["Retry-After"]) == (503, "unavailable", "1")
+    assert "script-src 'self'" in response["Content-Security-Policy"]
+    as_json = client.get(path)
+    assert (as_json.status_code, as_json.json()["code"], as_json["Retry-After"]) == (503, "unavailable", "1")
 
 
-def test_the_way_out_needs_no_page(locked_sessions: None) -> None:
+def test_livez_and_favicon_need_no_database(locked_sessions: None) -> None:
     client = Client(raise_request_exception=False)
     assert client.get("/livez").status_code == 200
     assert client.get(reverse("webui:favicon")).status_code == 302

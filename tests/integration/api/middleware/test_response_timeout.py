@@ -1,4 +1,4 @@
-"""Answers that nobody takes: they are given up, and hold nothing that others need."""
+"""Clients that do not read their responses hold no database connections and time out."""
 
 import socket
 import struct
@@ -9,32 +9,32 @@ import httpx
 import pytest
 
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.rest.slow_requests import callers, head
+from tests.support.rest.slow_requests import client_addresses, head
 from tests.system.faults.waiting import until
 
 TOPIC = "/admin/v2/scalable/public/default/large"
 SEGMENTS = 6_000
-"""An answer of more than a megabyte, several of which no kernel takes in."""
+"""Makes each response larger than 1 MB, so that a few of them fill the kernel's buffers."""
 WAIT_SECONDS = 60
 SHORT, LONG = "1", "600"
 
 
 def connect(node: LiveNode) -> socket.socket:
-    """Connect as somebody who can keep little of what comes."""
-    place = urlsplit(node.url)
-    link = socket.socket()
-    link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
-    link.settimeout(WAIT_SECONDS)
-    link.connect((place.hostname, place.port))
-    return link
+    """Connect with a small receive buffer."""
+    address = urlsplit(node.url)
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+    sock.settimeout(WAIT_SECONDS)
+    sock.connect((address.hostname, address.port))
+    return sock
 
 
 def get(path: str, **headers: str) -> bytes:
     return head(f"GET {path}", Host="127.0.0.1", **headers) + b"\r\n"
 
 
-def answers(node: LiveNode) -> Sequence[int]:
-    """Ask the database for more than it has connections, one after the other."""
+def probe_pool(node: LiveNode) -> Sequence[int]:
+    """Send more requests than the pool has connections, and return their statuses."""
     with httpx.Client(
         base_url=node.url, headers=node.headers, timeout=WAIT_SECONDS, trust_env=False
     ) as client:
@@ -49,45 +49,45 @@ def make_large(node: LiveNode) -> None:
 
 
 @pytest.mark.parametrize("requests", [1, 2, 5])
-def test_strangers_who_are_gone_take_no_connection_along(processes: ProcessFactory, requests: int) -> None:
-    """By a session that is none: it is looked for in the database. Each is gone while it is answered."""
+def test_disconnecting_clients_leak_no_database_connections(processes: ProcessFactory, requests: int) -> None:
+    """Each request looks up an unknown session in the database and disconnects mid-response."""
     node = processes.node(SCALABLE_REQUEST_CONNECTIONS="2", SCALABLE_EXECUTOR_THREADS="1")
     name = f"scalable_session_{urlsplit(node.url).port}"
-    asked = get("/admin/v2/tenants", Cookie=f"{name}=abcdefghijklmnopqrstuvwxyz012345") * requests
+    payload = get("/admin/v2/tenants", Cookie=f"{name}=abcdefghijklmnopqrstuvwxyz012345") * requests
     for number in range(40):
-        link = connect(node)
-        link.sendall(asked)
+        sock = connect(node)
+        sock.sendall(payload)
         if number % 2:
-            link.recv(1)
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        link.close()
-    assert answers(node) == [200] * 4
+            sock.recv(1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.close()
+    assert probe_pool(node) == [200] * 4
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("requests", [2, 6])
-def test_who_takes_no_answer_keeps_no_connection(processes: ProcessFactory, requests: int) -> None:
+def test_slow_reader_holds_no_database_connection(processes: ProcessFactory, requests: int) -> None:
     node = processes.node(
         SCALABLE_REQUEST_CONNECTIONS="2",
         SCALABLE_EXECUTOR_THREADS="1",
         SCALABLE_RESPONSE_TIMEOUT_SECONDS=LONG,
     )
     make_large(node)
-    links = [connect(node) for _ in range(4)]
-    for link in links:
-        link.sendall(get(TOPIC, **node.headers) * requests)
-        assert link.recv(1) == b"H"
-    assert answers(node) == [200] * 4
-    for link in links:
-        link.close()
+    socks = [connect(node) for _ in range(4)]
+    for sock in socks:
+        sock.sendall(get(TOPIC, **node.headers) * requests)
+        assert sock.recv(1) == b"H"
+    assert probe_pool(node) == [200] * 4
+    for sock in socks:
+        sock.close()
 
 
 @pytest.mark.slow
-def test_who_takes_no_answer_for_long_is_cut(processes: ProcessFactory) -> None:
+def test_slow_reader_is_disconnected(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_RESPONSE_TIMEOUT_SECONDS=SHORT)
     make_large(node)
-    with connect(node) as link:
-        link.sendall(get(TOPIC, **node.headers) * 6)
-        assert link.recv(1) == b"H"
-        assert link.getsockname() in callers(node)
-        until(lambda: link.getsockname() not in callers(node), what="the end of the connection")
+    with connect(node) as sock:
+        sock.sendall(get(TOPIC, **node.headers) * 6)
+        assert sock.recv(1) == b"H"
+        assert sock.getsockname() in client_addresses(node)
+        until(lambda: sock.getsockname() not in client_addresses(node), what="the connection to close")

@@ -1,4 +1,4 @@
-"""Permissions and tokens by REST, in Pulsar's shape."""
+"""The permission and token endpoints."""
 
 from typing import Any
 from urllib.parse import quote
@@ -17,27 +17,27 @@ TOKENS = "/admin/v2/tokens"
 
 
 @pytest.mark.parametrize("scope", SCOPES)
-def test_permissions_are_given_listed_and_taken_away(rest: Rest, scope: str) -> None:
+def test_grant_list_and_revoke_permissions(rest: Rest, scope: str) -> None:
     path = f"{SCOPES[scope]}/permissions"
     assert rest.json(path) == {}
     assert rest.call("POST", f"{path}/worker", ["produce", "consume"]).status_code == 204
-    assert rest.call("POST", f"{path}/looker", ["lookup"]).status_code == 204
-    assert rest.json(path) == {"looker": ["lookup"], "worker": ["consume", "produce"]}
+    assert rest.call("POST", f"{path}/reader", ["lookup"]).status_code == 204
+    assert rest.json(path) == {"reader": ["lookup"], "worker": ["consume", "produce"]}
     assert rest.call("POST", f"{path}/worker", ["consume", "consume"]).status_code == 204
-    assert rest.json(path) == {"looker": ["lookup"], "worker": ["consume"]}
+    assert rest.json(path) == {"reader": ["lookup"], "worker": ["consume"]}
     for _ in range(2):
         assert rest.call("DELETE", f"{path}/worker").status_code == 204
-    assert rest.json(path) == {"looker": ["lookup"]}
+    assert rest.json(path) == {"reader": ["lookup"]}
 
 
-def test_a_topics_permissions_are_those_that_hold(rest: Rest) -> None:
+def test_topic_permissions_include_inherited_grants(rest: Rest) -> None:
     for scope, action in (("tenant", "lookup"), ("namespace", "produce"), ("topic", "consume")):
         rest.call("POST", f"{SCOPES[scope]}/permissions/worker", [action])
     assert rest.json(f"{SCOPES['topic']}/permissions") == {"worker": ["consume", "lookup", "produce"]}
     assert rest.json(f"{SCOPES['namespace']}/permissions") == {"worker": ["produce"]}
 
 
-REFUSED: list[tuple[str, str, object, int, str]] = [
+REJECTED: list[tuple[str, str, object, int, str]] = [
     ("POST", f"{SCOPES['namespace']}/permissions/worker", [], 400, "malformed_body"),
     ("POST", f"{SCOPES['namespace']}/permissions/worker", ["functions"], 400, "malformed_body"),
     ("POST", f"{SCOPES['namespace']}/permissions/worker", {"actions": ["produce"]}, 400, "malformed_body"),
@@ -61,17 +61,19 @@ REFUSED: list[tuple[str, str, object, int, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("method", "path", "body", "status", "code"), REFUSED)
-def test_refusals(rest: Rest, method: str, path: str, body: object, status: int, code: str) -> None:
-    assert rest.refused(method, path, body) == (status, code)
+@pytest.mark.parametrize(("method", "path", "body", "status", "code"), REJECTED)
+def test_invalid_requests_change_nothing(
+    rest: Rest, method: str, path: str, body: object, status: int, code: str
+) -> None:
+    assert rest.error(method, path, body) == (status, code)
     assert rest.json(f"{SCOPES['namespace']}/permissions") == {}
-    assert rest.json(TOKENS) == {"tokens": [], "total": 0}
+    assert rest.json(TOKENS) == {"tokens": [], "nextOffset": None, "total": 0}
 
 
 @pytest.mark.parametrize(
     "role", ["user:ada", "a.b", "50%", "é ü", "日本", "0000-7fff-1", "<b>", "a?b=c", "permissions", "x" * 255]
 )
-def test_a_role_may_have_any_name(rest: Rest, role: str) -> None:
+def test_roles_allow_special_characters(rest: Rest, role: str) -> None:
     path = f"{SCOPES['topic']}/permissions"
     assert rest.call("POST", f"{path}/{quote(role, safe='')}", ["consume"]).status_code == 204
     assert rest.json(path) == {role: ["consume"]}
@@ -79,42 +81,42 @@ def test_a_role_may_have_any_name(rest: Rest, role: str) -> None:
     worker = Rest(token=issued["token"])
     assert worker.call("GET", f"{SCOPES['topic']}/subscriptions").status_code == 404
     assert rest.call("DELETE", f"{path}/{quote(role, safe='')}").status_code == 204
-    assert worker.refused("GET", f"{SCOPES['topic']}/subscriptions") == (403, "forbidden")
+    assert worker.error("GET", f"{SCOPES['topic']}/subscriptions") == (403, "forbidden")
 
 
-def test_a_token_is_minted_listed_and_revoked(rest: Rest) -> None:
+def test_create_list_and_revoke_token(rest: Rest) -> None:
     minted = rest.call("POST", TOKENS, {"role": "worker", "ttlSeconds": 60})
     issued: dict[str, Any] = minted.json()
     assert minted["Cache-Control"] == "no-store"
     assert set(issued) == {"id", "role", "token", "expiresAtMs"}
-    for_ever = rest.call("POST", TOKENS, {"role": "admin", "ttlSeconds": None}).json()
-    assert for_ever["expiresAtMs"] is None
+    permanent = rest.call("POST", TOKENS, {"role": "admin", "ttlSeconds": None}).json()
+    assert permanent["expiresAtMs"] is None
     listed = rest.json(TOKENS)
     assert [(each["id"], each["role"], each["createdBy"]) for each in listed["tokens"]] == [
-        (for_ever["id"], "admin", "admin"),
+        (permanent["id"], "admin", "admin"),
         (issued["id"], "worker", "admin"),
     ]
     assert issued["token"] not in str(listed)
     assert rest.json(f"{TOKENS}?limit=1&offset=1")["tokens"][0]["id"] == issued["id"]
-    boss = Rest(token=for_ever["token"])
+    boss = Rest(token=permanent["token"])
     assert boss.call("GET", NAMESPACE).status_code == 200
     for _ in range(2):
-        assert rest.call("DELETE", f"{TOKENS}/{for_ever['id']}").status_code == 204
-    assert boss.refused("GET", NAMESPACE) == (401, "unauthenticated")
+        assert rest.call("DELETE", f"{TOKENS}/{permanent['id']}").status_code == 204
+    assert boss.error("GET", NAMESPACE) == (401, "unauthenticated")
     assert rest.json(TOKENS)["tokens"][0]["revokedAtMs"] is not None
 
 
-def test_a_namespaces_administrator_grants_there_and_nowhere_else(rest: Rest) -> None:
+def test_namespace_admin_can_grant_only_within_namespace(rest: Rest) -> None:
     rest.call("POST", f"{SCOPES['namespace']}/permissions/owner", ["admin"])
     owner = Rest("owner")
     assert owner.call("POST", f"{SCOPES['namespace']}/permissions/w", ["lookup"]).status_code == 204
     assert owner.call("POST", f"{SCOPES['topic']}/permissions/w", ["consume"]).status_code == 204
-    assert owner.refused("POST", f"{SCOPES['tenant']}/permissions/w", ["lookup"]) == (403, "forbidden")
-    assert owner.refused("POST", TOKENS, {"role": "admin"}) == (403, "forbidden")
-    assert owner.refused("DELETE", SCOPES["namespace"]) == (403, "forbidden")
+    assert owner.error("POST", f"{SCOPES['tenant']}/permissions/w", ["lookup"]) == (403, "forbidden")
+    assert owner.error("POST", TOKENS, {"role": "admin"}) == (403, "forbidden")
+    assert owner.error("DELETE", SCOPES["namespace"]) == (403, "forbidden")
 
 
-def test_a_token_of_mint_token_without_an_id_holds_until_the_secret_changes(db: None) -> None:
+def test_offline_token_has_no_id_and_is_not_listed(db: None) -> None:
     subject = authorization.authenticate(token=authorization.mint_token(role="worker"))
     assert subject.token_id == ""
     assert tokens.list_tokens(limit=1) == ([], 0)

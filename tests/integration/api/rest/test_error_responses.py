@@ -1,19 +1,19 @@
-"""What REST refuses, with which status and code; and that a refusal changes nothing."""
+"""Invalid requests return the expected status and code, and change nothing."""
 
 import pytest
 from django.db import OperationalError, connection
 
-from tests.support.rest.client import NAMESPACE, ROOT, Orders, Rest, rows
+from tests.support.rest.client import NAMESPACE, ROOT, Orders, Rest, snapshot_rows
 
 UNKNOWN_OPERATION = "00000000-0000-4000-8000-000000000000"
 NAMESPACES = "/admin/v2/namespaces"
 LONG = "x" * 256
 BIGINT = 2**63
 
-Refusal = tuple[str, str, object, int, str]
-"""Method, path, body, and the status and code of the refusal."""
+ErrorCase = tuple[str, str, object, int, str]
+"""Method, path, body, expected status and expected error code."""
 
-PATHS: list[Refusal] = [
+PATHS: list[ErrorCase] = [
     ("GET", f"{ROOT}/public/nowhere", None, 404, "namespace_not_found"),
     ("PUT", f"{ROOT}/public/nowhere/x", None, 404, "namespace_not_found"),
     ("GET", f"{NAMESPACE}/nothing", None, 404, "topic_not_found"),
@@ -29,17 +29,23 @@ PATHS: list[Refusal] = [
     ("DELETE", f"{NAMESPACE}/nothing/autoScalePolicy", None, 404, "topic_not_found"),
     ("GET", f"{NAMESPACE}/nothing/autoScalePolicy/effective", None, 404, "topic_not_found"),
     ("GET", f"{NAMESPACE}/nothing/loads", None, 404, "topic_not_found"),
-    ("GET", f"{NAMESPACE}/nothing/tiles", None, 404, "topic_not_found"),
+    ("GET", f"{NAMESPACE}/nothing/loadHistory", None, 404, "topic_not_found"),
     ("GET", f"{NAMESPACE}/nothing/positions", None, 404, "topic_not_found"),
     ("GET", f"{NAMESPACE}/nothing/segments/0/batches", None, 404, "topic_not_found"),
     ("GET", f"{NAMESPACE}/nothing/subscriptions", None, 404, "topic_not_found"),
     ("PUT", f"{NAMESPACE}/nothing/subscriptions/s", None, 404, "topic_not_found"),
     ("DELETE", f"{NAMESPACE}/nothing/subscriptions/s", None, 404, "topic_not_found"),
-    ("GET", f"{NAMESPACE}/nothing/lifetimes", None, 404, "topic_not_found"),
-    ("POST", f"{NAMESPACE}/nothing/lifetimes", {}, 404, "topic_not_found"),
-    ("DELETE", f"{NAMESPACE}/nothing/lifetimes", None, 404, "topic_not_found"),
-    ("GET", f"{NAMESPACES}/public/nowhere/lifetimes", None, 404, "namespace_not_found"),
-    ("POST", f"{NAMESPACES}/public/nowhere/lifetimes", {}, 404, "namespace_not_found"),
+    ("GET", f"{NAMESPACE}/nothing/retentionPolicy", None, 404, "topic_not_found"),
+    ("POST", f"{NAMESPACE}/nothing/retentionPolicy", {"retentionSeconds": 1}, 404, "topic_not_found"),
+    ("DELETE", f"{NAMESPACE}/nothing/retentionPolicy", None, 404, "topic_not_found"),
+    ("GET", f"{NAMESPACES}/public/nowhere/retentionPolicy", None, 404, "namespace_not_found"),
+    (
+        "POST",
+        f"{NAMESPACES}/public/nowhere/retentionPolicy",
+        {"retentionSeconds": 1},
+        404,
+        "namespace_not_found",
+    ),
     ("DELETE", f"{NAMESPACES}/public/nowhere", None, 404, "namespace_not_found"),
     ("PUT", f"{NAMESPACES}/public/{LONG}", None, 400, "invalid_name"),
     # Names and numbers.
@@ -61,7 +67,7 @@ PATHS: list[Refusal] = [
     ("GET", f"{NAMESPACE}?{'property=a=1&' * 1_001}", None, 400, "invalid_parameter"),
     ("GET", f"{NAMESPACE}?limit=100000000", None, 400, "invalid_parameter"),
     ("GET", f"{NAMESPACE}?offset=-1", None, 400, "invalid_parameter"),
-    ("GET", f"{NAMESPACE}/x/decisions?before=null", None, 400, "invalid_parameter"),
+    ("GET", f"{NAMESPACE}/x/decisions?beforeId=null", None, 400, "invalid_parameter"),
     ("GET", f"{ROOT}-topics/public/default?state=NULL", None, 400, "invalid_parameter"),
     ("GET", f"{NAMESPACE}?property=owner", None, 412, "invalid_filter"),
     ("GET", f"{NAMESPACE}?property==value", None, 412, "invalid_filter"),
@@ -87,10 +93,10 @@ PATHS: list[Refusal] = [
     ("PUT", f"{NAMESPACE}/x", b"{", 400, "malformed_body"),
     ("PUT", f"{NAMESPACE}/x", b"\xff\xfe", 400, "malformed_body"),
     ("PUT", f"{NAMESPACE}/x", b"[" * 100_000, 400, "malformed_body"),
-    # Load reports are the system's.
+    # Only the system role may report load.
     ("POST", "/admin/v2/scalable-load/reports", {}, 403, "forbidden"),
-    ("POST", "/admin/v2/scalable-load/tiles", {"tiles": []}, 403, "forbidden"),
-    # Nothing there.
+    ("POST", "/admin/v2/scalable-load/loadHistory", {"rollups": []}, 403, "forbidden"),
+    # Unknown paths.
     ("GET", "/admin/v2/elsewhere", None, 404, "unknown_path"),
     ("GET", "/admin/v2/scalable", None, 404, "unknown_path"),
     ("GET", f"{NAMESPACE}/x/y/z", None, 404, "unknown_path"),
@@ -98,52 +104,52 @@ PATHS: list[Refusal] = [
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status", "code"), PATHS)
-def test_refusals_without_a_topic(
+def test_errors_without_a_topic(
     rest: Rest, method: str, path: str, body: object, status: int, code: str
 ) -> None:
-    before = rows()
-    assert rest.refused(method, path, body) == (status, code)
-    assert rows() == before
+    before = snapshot_rows()
+    assert rest.error(method, path, body) == (status, code)
+    assert snapshot_rows() == before
 
 
 @pytest.mark.parametrize("query", ["", "?force=true"])
-def test_a_namespace_of_the_system_stays(db: None, query: str) -> None:
-    refusal = Rest("system").refused("DELETE", f"{NAMESPACES}/system/load{query}")
-    assert refusal == (412, "namespace_protected")
+def test_system_namespace_is_protected(db: None, query: str) -> None:
+    rejection = Rest("system").error("DELETE", f"{NAMESPACES}/system/load{query}")
+    assert rejection == (412, "namespace_protected")
 
 
-def test_a_topic_of_the_system_stays(db: None) -> None:
+def test_system_topic_is_protected(db: None) -> None:
     samples = f"{ROOT}/system/load/samples"
-    assert Rest("system").refused("DELETE", samples) == (412, "segments_protected")
-    assert Rest("system").refused("DELETE", f"{samples}?force=true") == (412, "segments_protected")
+    assert Rest("system").error("DELETE", samples) == (412, "segments_protected")
+    assert Rest("system").error("DELETE", f"{samples}?force=true") == (412, "segments_protected")
     sealing = samples.replace("/scalable/", "/segments/") + "/0000-ffff-0/terminate"
-    assert Rest("system").refused("POST", sealing) == (412, "segments_protected")
-    assert Rest("system").refused("DELETE", f"{ROOT}/system/load/nothing") == (404, "topic_not_found")
+    assert Rest("system").error("POST", sealing) == (412, "segments_protected")
+    assert Rest("system").error("DELETE", f"{ROOT}/system/load/nothing") == (404, "topic_not_found")
     (segment,) = Rest("system").json(samples)["segments"].values()
     assert segment["state"] == "ACTIVE"
 
 
-def test_nothing_is_made_that_would_stay_for_ever(db: None) -> None:
+def test_undeletable_resources_cannot_be_created(db: None) -> None:
     for method in ("PUT", "DELETE"):
         assert Rest("system").call(method, f"{ROOT}/system/load/other").status_code == 204
-    assert Rest("system").refused("PUT", f"{NAMESPACES}/system/mine") == (412, "namespace_protected")
+    assert Rest("system").error("PUT", f"{NAMESPACES}/system/mine") == (412, "namespace_protected")
 
 
-def test_a_request_for_a_foreign_host_is_refused_in_the_one_form(rest: Rest) -> None:
-    assert rest.refused("GET", NAMESPACE, Host="elsewhere.example") == (400, "bad_request")
+def test_disallowed_host_uses_standard_error_format(rest: Rest) -> None:
+    assert rest.error("GET", NAMESPACE, Host="elsewhere.example") == (400, "bad_request")
 
 
-ON_A_TOPIC: list[Refusal] = [
+ON_A_TOPIC: list[ErrorCase] = [
     ("PUT", "", None, 409, "topic_exists"),
     ("DELETE", "", None, 409, "segment_claimed"),
     ("DELETE", "?force=perhaps", None, 400, "invalid_parameter"),
     ("GET", "?verbose=true", None, 400, "unknown_field"),
     ("DELETE", "", {"force": True}, 400, "malformed_body"),
-    ("POST", "/lifetimes", {"retentionSeconds": -2}, 400, "malformed_body"),
-    ("POST", "/lifetimes", {"retentionSeconds": 1.5}, 400, "malformed_body"),
-    ("POST", "/lifetimes", {"retentionSeconds": "1h"}, 400, "malformed_body"),
-    ("POST", "/lifetimes", {"sessionGraceSeconds": -1}, 400, "malformed_body"),
-    ("POST", "/lifetimes", {"retentionMinutes": 1}, 400, "unknown_field"),
+    ("POST", "/retentionPolicy", {"retentionSeconds": -2}, 400, "malformed_body"),
+    ("POST", "/retentionPolicy", {"retentionSeconds": 1.5}, 400, "malformed_body"),
+    ("POST", "/retentionPolicy", {"retentionSeconds": "1h"}, 400, "malformed_body"),
+    ("POST", "/sessionGrace", {"sessionGraceSeconds": -1}, 400, "malformed_body"),
+    ("POST", "/retentionPolicy", {"retentionMinutes": 1}, 400, "unknown_field"),
     # Split.
     ("POST", "/split/99", None, 404, "segment_not_found"),
     ("POST", f"/split/{BIGINT - 1}", None, 404, "segment_not_found"),
@@ -240,12 +246,12 @@ ON_A_TOPIC: list[Refusal] = [
     ("GET", "/segments/1/batches?maxBytes=100000000", None, 400, "invalid_parameter"),
     ("GET", "/segments/1/batches?incarnation=-1", None, 400, "invalid_parameter"),
     ("GET", "/segments/1/batches?incarnation=999999999", None, 404, "topic_deleted"),
-    ("GET", "/tiles?fromMs=-1", None, 400, "invalid_parameter"),
-    ("GET", "/tiles?toMs=999999999999999", None, 400, "invalid_parameter"),
+    ("GET", "/loadHistory?fromMs=-1", None, 400, "invalid_parameter"),
+    ("GET", "/loadHistory?toMs=999999999999999", None, 400, "invalid_parameter"),
     ("PUT", "/subscriptions/s?type=SHARED", None, 400, "invalid_parameter"),
     ("PUT", f"/subscriptions/{LONG}", None, 400, "invalid_name"),
     ("DELETE", "/subscriptions/nobody", None, 404, "subscription_not_found"),
-    # A segment has one spelling; with two of them one body could name it twice.
+    # Segment ids must be canonical, or one body could name a segment twice.
     ("PUT", "/subscriptions/s", {"positions": {"00": 0}}, 400, "malformed_body"),
     ("PUT", "/subscriptions/s", {"positions": {"0\n": 0}}, 400, "malformed_body"),
     ("PUT", "/subscriptions/s", {"positions": {"\u0660": 0}}, 400, "malformed_body"),
@@ -254,19 +260,19 @@ ON_A_TOPIC: list[Refusal] = [
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status", "code"), ON_A_TOPIC)
-def test_refusals_on_a_topic(
+def test_errors_on_an_existing_topic(
     rest: Rest, orders: Orders, method: str, path: str, body: object, status: int, code: str
 ) -> None:
-    before = rows()
+    before = snapshot_rows()
     address = orders.path + path.format(**vars(orders))
-    assert rest.refused(method, address, body, Prefer="respond-async") == (status, code)
-    assert rows() == before
+    assert rest.error(method, address, body, Prefer="respond-async") == (status, code)
+    assert snapshot_rows() == before
 
 
-def test_another_type_of_a_subscription_is_refused(rest: Rest, orders: Orders) -> None:
+def test_subscription_type_cannot_change(rest: Rest, orders: Orders) -> None:
     assert rest.call("PUT", f"{orders.path}/subscriptions/s").status_code == 204
-    refusal = rest.refused("PUT", f"{orders.path}/subscriptions/s?type=QUEUE")
-    assert refusal == (409, "subscription_type_mismatch")
+    rejection = rest.error("PUT", f"{orders.path}/subscriptions/s?type=QUEUE")
+    assert rejection == (409, "subscription_type_mismatch")
 
 
 REPORTS = [
@@ -275,68 +281,70 @@ REPORTS = [
     ("reports", {"reporter": "", "watermarkMs": 1, "loads": []}, "malformed_load_report"),
     ("reports", {"reporter": "r", "watermarkMs": 1, "loads": [{"topic": "t"}]}, "malformed_load_report"),
     ("reports", {"reporter": "r", "watermarkMs": 1, "loads": [], "more": 1}, "unknown_field"),
-    ("tiles", {"tiles": [{}]}, "malformed_load_report"),
-    ("tiles", {}, "malformed_body"),
+    ("loadHistory", {"rollups": [{}]}, "malformed_load_report"),
+    ("loadHistory", {}, "malformed_body"),
 ]
 
 
-@pytest.mark.parametrize(("door", "body", "code"), REPORTS)
-def test_unreadable_reports(db: None, door: str, body: object, code: str) -> None:
-    before = rows()
-    refusal = Rest("system").refused("POST", f"/admin/v2/scalable-load/{door}", body)
-    assert refusal == (400, code)
-    assert rows() == before
+@pytest.mark.parametrize(("endpoint", "body", "code"), REPORTS)
+def test_malformed_load_reports(db: None, endpoint: str, body: object, code: str) -> None:
+    before = snapshot_rows()
+    rejection = Rest("system").error("POST", f"/admin/v2/scalable-load/{endpoint}", body)
+    assert rejection == (400, code)
+    assert snapshot_rows() == before
 
 
-def test_a_form_is_no_json(rest: Rest) -> None:
-    refusal = rest.refused(
+def test_form_body_returns_415(rest: Rest) -> None:
+    rejection = rest.error(
         "PUT", f"{NAMESPACE}/x", b"owner=me", Content_Type="application/x-www-form-urlencoded"
     )
-    assert refusal == (415, "malformed_body")
+    assert rejection == (415, "malformed_body")
 
 
 @pytest.mark.parametrize("charset", ["utf-16", "latin-1", "us-ascii", "none-such"])
-def test_json_is_in_utf_8(rest: Rest, charset: str) -> None:
+def test_json_must_be_utf8(rest: Rest, charset: str) -> None:
     path = f"{NAMESPACE}/x"
-    refusal = rest.refused("PUT", path, b"{}", Content_Type=f"application/json; charset={charset}")
-    assert refusal == (415, "malformed_body")
+    rejection = rest.error("PUT", path, b"{}", Content_Type=f"application/json; charset={charset}")
+    assert rejection == (415, "malformed_body")
     for number, known in enumerate(('"UTF-8"', "utf8")):
-        answer = rest.call("PUT", f"{path}{number}", b"{}", Content_Type=f"application/json; charset={known}")
-        assert answer.status_code == 204
+        response = rest.call(
+            "PUT", f"{path}{number}", b"{}", Content_Type=f"application/json; charset={known}"
+        )
+        assert response.status_code == 204
 
 
-def test_a_body_beyond_the_limit(rest: Rest) -> None:
-    refusal = rest.refused("PUT", f"{NAMESPACE}/x", b" " * (8 * 1024 * 1024 + 1))
-    assert refusal == (413, "message_too_large")
+def test_oversized_body_returns_413(rest: Rest) -> None:
+    rejection = rest.error("PUT", f"{NAMESPACE}/x", b" " * (8 * 1024 * 1024 + 1))
+    assert rejection == (413, "message_too_large")
 
 
 @pytest.mark.parametrize("method", ["PATCH", "OPTIONS", "TRACE", "POST"])
-def test_methods_without_a_door(rest: Rest, orders: Orders, method: str) -> None:
-    assert rest.refused(method, orders.path) == (405, "method_not_allowed")
-    answer = rest.call(method, orders.path)
-    assert "Allow header" in answer.json()["hint"]
-    assert "GET" in answer["Allow"]
+def test_undeclared_method_returns_405(rest: Rest, orders: Orders, method: str) -> None:
+    assert rest.error(method, orders.path) == (405, "method_not_allowed")
+    response = rest.call(method, orders.path)
+    assert "Allow header" in response.json()["hint"]
+    assert "GET" in response["Allow"]
 
 
 @pytest.mark.parametrize("text", ["\\ud800", "\\udc00", "a\\ud800b", "\\udc00\\ud800"])
-def test_half_of_a_surrogate_pair_is_named_as_such(rest: Rest, text: str) -> None:
+def test_lone_surrogate_has_specific_message(rest: Rest, text: str) -> None:
     for body in (f'{{"owner": "{text}"}}', f'{{"{text}": "x"}}'):
-        answer = rest.call("PUT", f"{NAMESPACE}/x", body.encode())
-        assert answer.status_code == 400
-        assert "half of a surrogate pair" in answer.json()["reason"]
+        response = rest.call("PUT", f"{NAMESPACE}/x", body.encode())
+        assert response.status_code == 400
+        assert "half of a surrogate pair" in response.json()["reason"]
 
 
 @pytest.mark.parametrize("body", [b"{", b'{"owner": "a', b'{"owner": "\\ud800'])
-def test_a_body_that_is_cut_is_said_to_be_truncated(rest: Rest, body: bytes) -> None:
+def test_truncated_body_has_specific_message(rest: Rest, body: bytes) -> None:
     assert "truncated" in rest.call("PUT", f"{NAMESPACE}/x", body).json()["reason"]
 
 
-def test_a_database_out_of_reach_is_said_to_be_temporary(rest: Rest) -> None:
+def test_database_outage_returns_503(rest: Rest) -> None:
     with connection.execute_wrapper(_broken):
-        answer = rest.call("GET", f"{NAMESPACE}/x")
-    assert (answer.status_code, answer.json()["code"]) == (503, "unavailable")
-    assert int(answer["Retry-After"]) >= 1
-    assert "out of reach" not in answer.content.decode()  # the log says it, the caller gets a reference
+        response = rest.call("GET", f"{NAMESPACE}/x")
+    assert (response.status_code, response.json()["code"]) == (503, "unavailable")
+    assert int(response["Retry-After"]) >= 1
+    assert "out of reach" not in response.content.decode()  # Only the log has the cause.
 
 
 def _broken(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""REST about a topic's layout: the place of a key, lineage, history, changes on paper, operations again."""
+"""Key lookup, lineage, previews of layout changes, and operation retries."""
 
 import time
 
@@ -9,15 +9,15 @@ from scalable.domain.names import TopicName
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
 from scalable.services.topics import lifecycle as topics
-from tests.support.rest.client import NAMESPACE, Orders, Rest, drive, rows, settle
+from tests.support.rest.client import NAMESPACE, Orders, Rest, complete_operation, drive, snapshot_rows
 
 ORDERS = TopicName("public", "default", "orders")
 PATH = f"{NAMESPACE}/orders"
-KEY = "k1"  # 0xfdc6, so in the high half
+KEY = "k1"  # Hashes to 0xfdc6, in the upper half.
 
 
 def report(segment_id: int, parts: list[float]) -> None:
-    """Report a load, and where in the segment's range it came from."""
+    """Report a segment's load and its distribution over the hash range."""
     topic = topics.get_topic(name=ORDERS)
     one = {"topic": str(ORDERS), "incarnation": topic.incarnation, "segmentId": segment_id}
     now_ms = int(time.time() * 1000)
@@ -25,10 +25,10 @@ def report(segment_id: int, parts: list[float]) -> None:
     outcome = load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**one, **rates}])
     assert outcome.written == 1
     minute_ms = now_ms // 60_000 * 60_000
-    load_reports.report_load_history(tiles=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
+    load_reports.report_load_history(entries=[{**one, "minuteMs": minute_ms, "mean": parts, "max": parts}])
 
 
-def test_a_key_is_in_one_segment(rest: Rest) -> None:
+def test_locate_key(rest: Rest) -> None:
     rest.call("PUT", f"{PATH}?numInitialSegments=2")
     found = rest.json(f"{PATH}/locate?key={KEY}")
     assert (found["hash"], found["segmentHash"], found["entryBucketHash"]) == (0xFDC6602A, 0xFDC6, 0x602A)
@@ -39,27 +39,31 @@ def test_a_key_is_in_one_segment(rest: Rest) -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?key=a&hash=1", "?hash=4294967296", "?hash=-1", "?key=a&atTime=x"])
-def test_a_key_or_a_hash_is_asked_for(rest: Rest, query: str) -> None:
+def test_locate_requires_exactly_one_of_key_and_hash(rest: Rest, query: str) -> None:
     rest.call("PUT", PATH)
-    assert rest.refused("GET", f"{PATH}/locate{query}") == (400, "invalid_parameter")
+    assert rest.error("GET", f"{PATH}/locate{query}") == (400, "invalid_parameter")
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_through_splits_merges_and_pruned_segments(rest: Rest) -> None:
-    """Each moment has its segment, and what was pruned is still told (by its row of history)."""
+def test_locate_at_past_time_includes_pruned_segments(rest: Rest) -> None:
     rest.call("PUT", PATH)
-    settle(rest, f"{PATH}/split/0")
-    settle(rest, f"{PATH}/split/2")
+    complete_operation(rest, f"{PATH}/split/0")
+    complete_operation(rest, f"{PATH}/split/2")
     line = rest.json(f"{PATH}/locate?key={KEY}")["lineage"]
     assert [each["segmentId"] for each in line] == [0, 2, 4]
-    born = [each["createdAtMs"] for each in line]
+    created_at = [each["createdAtMs"] for each in line]
     retention.sweep_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
     now = rest.json(f"{PATH}/locate?key={KEY}")
     assert [each["state"] for each in now["lineage"]] == ["PRUNED", "PRUNED", "ACTIVE"]
     assert now["segment"]["segmentId"] == 4
-    for at, expected in ((born[0], 0), (born[1], 2), (born[2], 4), (born[2] + 10_000_000, 4)):
+    for at, expected in (
+        (created_at[0], 0),
+        (created_at[1], 2),
+        (created_at[2], 4),
+        (created_at[2] + 10_000_000, 4),
+    ):
         found = rest.json(f"{PATH}/locate?key={KEY}&atTime={at}")["segment"]
-        assert found["segmentId"] == expected or found["createdAtMs"] == at  # two changes in one millisecond
+        assert found["segmentId"] == expected or found["createdAtMs"] == at  # Timestamps can tie.
     assert rest.json(f"{PATH}/locate?key={KEY}&atTime=1")["segment"] is None
     history = rest.json(f"{PATH}/prunedSegments?limit=1")
     assert (history["total"], [each["segmentId"] for each in history["segments"]]) == (2, [2])
@@ -71,7 +75,7 @@ def test_a_key_through_splits_merges_and_pruned_segments(rest: Rest) -> None:
     assert ([each["segmentId"] for each in without["nodes"]], without["prunedTotal"]) == ([1, 3, 4], 2)
 
 
-def test_each_subscription_says_how_far_it_is(rest: Rest, orders: Orders) -> None:
+def test_locate_reports_subscription_progress(rest: Rest, orders: Orders) -> None:
     rest.call("PUT", f"{PATH}/subscriptions/s")
     rest.call("PUT", f"{PATH}/subscriptions/shared?keyShared=true")
     found = rest.json(f"{PATH}/locate?hash=0")
@@ -85,22 +89,22 @@ def test_each_subscription_says_how_far_it_is(rest: Rest, orders: Orders) -> Non
     }
 
 
-def test_the_lineage_of_a_merge(rest: Rest, orders: Orders) -> None:
-    settle(rest, f"{PATH}/merge", {"segmentIds": [1, 2]})
+def test_lineage_after_merge(rest: Rest, orders: Orders) -> None:
+    complete_operation(rest, f"{PATH}/merge", {"segmentIds": [1, 2]})
     edges = {(edge["parentId"], edge["childId"]) for edge in rest.json(f"{PATH}/lineage")["edges"]}
     merged = max(child for _, child in edges)
     assert {(1, merged), (2, merged), (0, 4), (0, 5)} == edges
 
 
-# Changes on paper.
+# Previews.
 
 
-def test_a_split_on_paper_changes_nothing(rest: Rest, orders: Orders) -> None:
-    before = rows()
+def test_split_preview_changes_nothing(rest: Rest, orders: Orders) -> None:
+    before = snapshot_rows()
     preview = rest.call(
         "POST", f"{PATH}/split/{orders.free}?preview=true&expectedEpoch={orders.epoch}"
     ).json()
-    assert rows() == before
+    assert snapshot_rows() == before
     assert (preview["kind"], preview["parentIds"], preview["ratesBy"]) == ("SPLIT", [1], "unknown")
     assert [each["hashRange"] for each in preview["children"]] == [
         {"start": 0x4000, "end": 0x5FFF},
@@ -109,35 +113,35 @@ def test_a_split_on_paper_changes_nothing(rest: Rest, orders: Orders) -> None:
     assert all(each["estimatedRates"] is None for each in preview["children"])
 
 
-def test_rates_on_paper_follow_the_tiles(rest: Rest, orders: Orders) -> None:
+def test_preview_estimates_rates_from_load_history(rest: Rest, orders: Orders) -> None:
     report(orders.free, [3.0] * 16 + [1.0] * 16)
     preview = rest.call("POST", f"{PATH}/split/{orders.free}?preview=true").json()
-    assert preview["ratesBy"] == "tiles"
+    assert preview["ratesBy"] == "history"
     rates = [each["estimatedRates"]["msgRateIn"] for each in preview["children"]]
     assert rates == pytest.approx([75.0, 25.0])
     merged = rest.call("POST", f"{PATH}/merge?preview=true", {"segmentIds": [1, 2]}).json()
-    assert merged["ratesBy"] == "unknown"  # nothing is known of segment 2
+    assert merged["ratesBy"] == "unknown"  # Segment 2 has no load data.
 
 
-def test_a_rebucket_and_a_pair_on_paper(rest: Rest, orders: Orders) -> None:
+def test_rebucket_and_merge_previews(rest: Rest, orders: Orders) -> None:
     preview = rest.call("POST", f"{PATH}/rebucket/{orders.free}?bucketCount=4&preview=true").json()
     assert preview["children"][0]["entryBucketSplits"] == [16_384, 32_768, 49_152]
     pair = rest.call("POST", f"{PATH}/merge/1/2?preview=true").json()
     assert pair["children"][0]["hashRange"] == {"start": 0x4000, "end": 0xBFFF}
 
 
-def test_what_cannot_be_done_cannot_be_previewed(rest: Rest, orders: Orders) -> None:
+def test_preview_validates_like_real_request(rest: Rest, orders: Orders) -> None:
     split = f"{PATH}/split"
-    assert rest.refused("POST", f"{split}/{orders.sealed}?preview=true") == (412, "segment_not_active")
-    assert rest.refused("POST", f"{split}/{orders.narrow}?preview=true") == (412, "segment_too_narrow")
-    assert rest.refused("POST", f"{split}/1?preview=true&expectedEpoch=9") == (409, "epoch_mismatch")
-    assert rest.refused("POST", f"{PATH}/merge/1/3?preview=true") == (412, "segments_not_adjacent")
+    assert rest.error("POST", f"{split}/{orders.sealed}?preview=true") == (412, "segment_not_active")
+    assert rest.error("POST", f"{split}/{orders.narrow}?preview=true") == (412, "segment_too_narrow")
+    assert rest.error("POST", f"{split}/1?preview=true&expectedEpoch=9") == (409, "epoch_mismatch")
+    assert rest.error("POST", f"{PATH}/merge/1/3?preview=true") == (412, "segments_not_adjacent")
 
 
-# Operations again.
+# Retries.
 
 
-def test_what_was_aborted_is_asked_for_anew(rest: Rest, orders: Orders) -> None:
+def test_retry_aborted_split(rest: Rest, orders: Orders) -> None:
     first = f"{PATH}/operations/{orders.operation_id}"
     rest.call("POST", f"{first}/abort")
     again = rest.call("POST", f"{first}/retry", Prefer="respond-async")
@@ -148,11 +152,11 @@ def test_what_was_aborted_is_asked_for_anew(rest: Rest, orders: Orders) -> None:
     joined = rest.call("POST", f"{first}/retry", Prefer="respond-async").json()
     assert joined["operationId"] == operation["operationId"]
     drive(operation["operationId"])
-    assert rest.refused("POST", f"{first}/retry", Prefer="respond-async") == (412, "segment_not_active")
+    assert rest.error("POST", f"{first}/retry", Prefer="respond-async") == (412, "segment_not_active")
 
 
 @pytest.mark.parametrize("request_path", ["merge/1/2", "rebucket/1?bucketCount=3"])
-def test_merges_and_rebuckets_are_asked_for_anew(rest: Rest, orders: Orders, request_path: str) -> None:
+def test_retry_aborted_merge_and_rebucket(rest: Rest, orders: Orders, request_path: str) -> None:
     operation = rest.call("POST", f"{PATH}/{request_path}", Prefer="respond-async").json()
     path = f"{PATH}/operations/{operation['operationId']}"
     rest.call("POST", f"{path}/abort")
@@ -164,22 +168,21 @@ def test_merges_and_rebuckets_are_asked_for_anew(rest: Rest, orders: Orders, req
     ]
 
 
-def test_what_is_under_way_is_hurried_on_and_what_succeeded_stays(rest: Rest, orders: Orders) -> None:
+def test_retry_joins_running_operation_and_rejects_finished_one(rest: Rest, orders: Orders) -> None:
     running = f"{PATH}/operations/{orders.operation_id}/retry"
     again = rest.call("POST", running, Prefer="respond-async").json()
     assert again["operationId"] == orders.operation_id
     done = f"{PATH}/operations/{orders.finished_operation_id}/retry"
-    assert rest.refused("POST", done) == (409, "operation_not_retriable")
+    assert rest.error("POST", done) == (409, "operation_not_retriable")
     unknown = f"{PATH}/operations/nonsense/retry"
-    assert rest.refused("POST", unknown) == (404, "operation_not_found")
+    assert rest.error("POST", unknown) == (404, "operation_not_found")
 
 
-def test_hashes_of_the_test_are_right() -> None:
+def test_sample_key_has_expected_hash() -> None:
     assert segment_hash(key_hash(KEY)) == 0xFDC6
 
 
-def test_stats_have_the_last_loads_and_the_policy_that_rules(rest: Rest, orders: Orders) -> None:
-    """As PIP-483 extends them."""
+def test_stats_include_load_and_effective_policy(rest: Rest, orders: Orders) -> None:
     report(orders.free, [1.0] * 32)
     rest.call("POST", f"{PATH}/autoScalePolicy", {"maxSegments": 9})
     stats = rest.json(f"{PATH}/stats")

@@ -1,4 +1,4 @@
-"""What was done under an idempotency key is not done again when its answer was lost."""
+"""A committed request is not repeated if the server failed to store its response."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +14,7 @@ from scalable.metadata.audit import idempotency as metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.services.audit import idempotency
 from scalable.services.audit import log as audit_log
-from tests.integration.api.rest.test_idempotency import keyed, let_hours_pass, let_time_pass
+from tests.integration.api.rest.test_idempotency import age_key, expire_keys, key_header
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.system.faults.waiting import until
@@ -24,31 +24,29 @@ TOO_LARGE = "x" * (idempotency.MAX_BODY_CHARACTERS + 1)
 LOST = (409, "idempotency_response_lost")
 
 
-def take(key: str = "k") -> int:
-    """Begin a request of a role, and work on it."""
+def reserve(key: str = "k") -> int:
+    """Reserve a key and make it the current request's key."""
     row_id = idempotency.begin(role="r", key=key, fingerprint="f")
     assert isinstance(row_id, int)
-    idempotency.work_on(row_id, key=key)
+    idempotency.activate(row_id, key=key)
     return row_id
 
 
 @pytest.fixture
 def lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Answers are not kept, as when the process dies right after its work."""
-    monkeypatch.setattr(metadata, "finish", lambda row_id, **answer: None)
+    """Drop responses, as if the process died right after the commit."""
+    monkeypatch.setattr(metadata, "finish", lambda row_id, **response: None)
 
 
-def test_while_the_first_may_still_answer_its_key_is_busy_and_then_its_answer_is_lost(
-    rest: Rest, lost: None
-) -> None:
-    assert rest.call("PUT", PATH, **keyed("one")).status_code == 204
-    assert rest.refused("PUT", PATH, **keyed("one")) == (409, "idempotency_key_busy")
-    let_time_pass()
-    assert rest.refused("PUT", PATH, **keyed("one")) == LOST
-    assert rest.call("DELETE", PATH).status_code == 204  # by another one, without a key
-    assert rest.refused("PUT", PATH, **keyed("one")) == LOST
-    assert rest.call("GET", PATH).status_code == 404, "it was not done again"
-    assert rest.refused("PUT", f"{PATH}2", **keyed("one")) == (422, "idempotency_key_reused")
+def test_key_is_busy_then_reports_lost_response(rest: Rest, lost: None) -> None:
+    assert rest.call("PUT", PATH, **key_header("one")).status_code == 204
+    assert rest.error("PUT", PATH, **key_header("one")) == (409, "idempotency_key_busy")
+    expire_keys()
+    assert rest.error("PUT", PATH, **key_header("one")) == LOST
+    assert rest.call("DELETE", PATH).status_code == 204  # Another client, without a key.
+    assert rest.error("PUT", PATH, **key_header("one")) == LOST
+    assert rest.call("GET", PATH).status_code == 404, "the topic must not be recreated"
+    assert rest.error("PUT", f"{PATH}2", **key_header("one")) == (422, "idempotency_key_reused")
 
 
 @pytest.mark.parametrize(
@@ -57,7 +55,7 @@ def test_while_the_first_may_still_answer_its_key_is_busy_and_then_its_answer_is
         ("PUT", f"{PATH}/properties", {"a": "b"}),
         ("PUT", f"{PATH}/subscriptions/billing", None),
         ("POST", f"{PATH}/autoScalePolicy", {"enabled": True}),
-        ("POST", f"{PATH}/lifetimes", {"retentionSeconds": 3}),
+        ("POST", f"{PATH}/retentionPolicy", {"retentionSeconds": 3}),
         ("POST", f"{PATH}/split/0", None),
         ("PUT", "/admin/v2/tenants/acme", {"adminRoles": ["ada"]}),
         ("PUT", "/admin/v2/namespaces/public/other", None),
@@ -65,42 +63,42 @@ def test_while_the_first_may_still_answer_its_key_is_busy_and_then_its_answer_is
         ("DELETE", PATH, None),
     ],
 )
-def test_every_kind_of_change_marks_its_key(
+def test_every_change_marks_its_key_as_committed(
     rest: Rest, lost: None, method: str, path: str, body: object
 ) -> None:
     rest.call("PUT", PATH)
-    assert rest.call(method, path, body, Prefer="respond-async", **keyed("one")).status_code < 300
-    let_time_pass()
+    assert rest.call(method, path, body, Prefer="respond-async", **key_header("one")).status_code < 300
+    expire_keys()
     before = AuditEvent.objects.count()
-    assert rest.refused(method, path, body, Prefer="respond-async", **keyed("one")) == LOST
+    assert rest.error(method, path, body, Prefer="respond-async", **key_header("one")) == LOST
     done = AuditEvent.objects.filter(outcome=audit_log.DONE).count()
     assert done == before
 
 
-def test_a_key_whose_answer_was_lost_is_free_a_day_later(rest: Rest, lost: None) -> None:
-    rest.call("PUT", PATH, **keyed("one"))
-    let_time_pass()
-    let_hours_pass("one", 23)
-    assert idempotency.forget_old_keys() == 0
-    assert rest.refused("PUT", PATH, **keyed("one")) == LOST
-    let_hours_pass("one", 2)
-    assert rest.refused("PUT", PATH, **keyed("one")) == (409, "topic_exists")
-    let_hours_pass("one", 26)
-    assert idempotency.forget_old_keys() == 1
+def test_key_with_lost_response_expires_after_a_day(rest: Rest, lost: None) -> None:
+    rest.call("PUT", PATH, **key_header("one"))
+    expire_keys()
+    age_key("one", 23)
+    assert idempotency.delete_expired_keys() == 0
+    assert rest.error("PUT", PATH, **key_header("one")) == LOST
+    age_key("one", 2)
+    assert rest.error("PUT", PATH, **key_header("one")) == (409, "topic_exists")
+    age_key("one", 26)
+    assert idempotency.delete_expired_keys() == 1
 
 
 @pytest.mark.parametrize(("status", "body"), [(500, "{}"), (200, TOO_LARGE)])
-def test_a_fault_behind_the_commit_frees_no_key(rest: Rest, status: int, body: str) -> None:
-    row_id = take()
+def test_error_after_commit_keeps_key(rest: Rest, status: int, body: str) -> None:
+    row_id = reserve()
     with transaction.atomic():
         audit_log.record("topic.create", "orders")
     idempotency.finish(row_id, status=status, body=body, headers={})
     with pytest.raises(IdempotencyResponseLost):
-        take()
+        reserve()
 
 
-def test_what_was_rolled_back_frees_its_key(rest: Rest) -> None:
-    row_id = take()
+def test_rollback_releases_key(rest: Rest) -> None:
+    row_id = reserve()
     with transaction.atomic():
         audit_log.record("topic.create", "orders")
         transaction.set_rollback(True)
@@ -108,9 +106,9 @@ def test_what_was_rolled_back_frees_its_key(rest: Rest) -> None:
     assert isinstance(idempotency.begin(role="r", key="k", fingerprint="f"), int)
 
 
-def test_who_was_too_slow_does_nothing_once_another_has_its_key(rest: Rest) -> None:
-    slow = take()
-    let_time_pass()
+def test_timed_out_request_is_fenced_after_takeover(rest: Rest) -> None:
+    slow = reserve()
+    expire_keys()
     other = idempotency.begin(role="r", key="k", fingerprint="f")
     with pytest.raises(IdempotencyKeyBusy), transaction.atomic():
         audit_log.record("topic.create", "orders")
@@ -120,61 +118,59 @@ def test_who_was_too_slow_does_nothing_once_another_has_its_key(rest: Rest) -> N
     assert (kept.pk, kept.status, kept.is_done) == (other, None, False)
 
 
-def test_what_goes_on_after_the_answer_marks_nothing(rest: Rest) -> None:
-    row_id = take()
-    goes_on = copy_context()  # as a thread has it that was begun before
+def test_work_after_response_does_not_mark_key(rest: Rest) -> None:
+    row_id = reserve()
+    background = copy_context()  # Like a thread started during the request.
     idempotency.finish(row_id, status=202, body="{}", headers={})
     with transaction.atomic():
-        goes_on.run(audit_log.record, "segment.delete", "orders")
+        background.run(audit_log.record, "segment.delete", "orders")
     assert not IdempotentRequest.objects.get().is_done
 
 
-# The same with a process that dies.
+# A real process crash.
 
 HOLD = 4711
-HOLD_ANSWERS = f"""
-CREATE FUNCTION hold_answer() RETURNS trigger LANGUAGE plpgsql AS
+BLOCK_RESPONSES = f"""
+CREATE FUNCTION block_response() RETURNS trigger LANGUAGE plpgsql AS
 $$ BEGIN PERFORM pg_advisory_xact_lock({HOLD}); RETURN NEW; END $$;
-CREATE TRIGGER hold_answer BEFORE UPDATE OF status ON scalable_idempotentrequest
-   FOR EACH ROW EXECUTE FUNCTION hold_answer();
+CREATE TRIGGER block_response BEFORE UPDATE OF status ON scalable_idempotentrequest
+   FOR EACH ROW EXECUTE FUNCTION block_response();
 """
 WAITING = f"SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objid = {HOLD} AND NOT granted"
 
 
 def waiting() -> list[int]:
-    """The database's processes that would keep an answer."""
+    """Return the PostgreSQL backends that are blocked while storing a response."""
     with connection.cursor() as cursor:
         cursor.execute(WAITING)
         return [pid for (pid,) in cursor.fetchall()]
 
 
 @pytest.fixture
-def answers_held(transactional_db: None) -> Iterator[None]:
-    """Let each request do its work, and stop before its answer is kept."""
+def responses_blocked(transactional_db: None) -> Iterator[None]:
+    """Block requests between their commit and storing their response."""
     with connection.cursor() as cursor:
-        cursor.execute(HOLD_ANSWERS)
+        cursor.execute(BLOCK_RESPONSES)
         cursor.execute("SELECT pg_advisory_lock(%s)", [HOLD])
     yield
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_unlock(%s)", [HOLD])
-        cursor.execute("DROP FUNCTION hold_answer CASCADE")
+        cursor.execute("DROP FUNCTION block_response CASCADE")
 
 
-def test_a_node_that_dies_between_its_work_and_its_answer(
-    processes: ProcessFactory, answers_held: None
-) -> None:
+def test_node_crash_between_commit_and_response(processes: ProcessFactory, responses_blocked: None) -> None:
     node = processes.node()
     headers = {**node.headers, "Idempotency-Key": "one"}
     client = httpx.Client(base_url=node.url, headers=headers, timeout=60, trust_env=False)
     with client, ThreadPoolExecutor(1) as thread:
-        answer = thread.submit(client.put, PATH)
-        until(lambda: bool(waiting()), what="the work to be done")
+        response = thread.submit(client.put, PATH)
+        until(lambda: bool(waiting()), what="the request to commit")
         psutil.Process(node.process.pid).kill()
-        assert isinstance(answer.exception(60), httpx.TransportError)
+        assert isinstance(response.exception(60), httpx.TransportError)
     with connection.cursor() as cursor:
         for pid in waiting():
             cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
-    assert Rest().refused("PUT", PATH, **keyed("one")) == (409, "idempotency_key_busy")
-    let_time_pass()
-    assert Rest().refused("PUT", PATH, **keyed("one")) == LOST
+    assert Rest().error("PUT", PATH, **key_header("one")) == (409, "idempotency_key_busy")
+    expire_keys()
+    assert Rest().error("PUT", PATH, **key_header("one")) == LOST
     assert Rest().call("GET", PATH).status_code == 200

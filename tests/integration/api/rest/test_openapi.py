@@ -1,4 +1,4 @@
-"""The OpenAPI description tells the truth, and no request that it allows makes the server fail."""
+"""The OpenAPI schema matches the server's behaviour."""
 
 import re
 import subprocess
@@ -13,7 +13,7 @@ from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.core.parsing import Body
 from scalable.api.rest.urls import urlpatterns
 from scalable.api.rest.views.base import EndpointView
-from scalable.api.rest.views.docs import description
+from scalable.api.rest.views.docs import openapi_schema
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
 from tests.support.ws.peers import rest as call
@@ -34,23 +34,23 @@ CONFIGURATION = """
 [phases.coverage]
 unexpected-methods = ["PATCH"]
 
-# What is needed by all others is not deleted.
+# Do not delete the resources that other requests need.
 [[operations]]
-include-operation-id = ["deleteTopic", "deleteNamespaceLife", "deleteTenant", "deleteSubscription"]
+include-operation-id = ["deleteTopic", "deleteNamespace", "deleteTenant", "deleteSubscription"]
 [operations.parameters]
 "path.tenant" = "gone"
 "path.topic" = "gone"
 "path.subscription" = "gone"
 
 [[operations]]
-include-operation-id = "postMigrate"
+include-operation-id = "migrate"
 [operations.checks.not_a_server_error]
 expected-statuses = ["2xx", "3xx", "4xx", "501"]
 """
 
 
-def test_every_door_is_described_with_all_it_may_answer() -> None:
-    paths = description()["paths"]
+def test_schema_lists_every_endpoint_and_response() -> None:
+    paths = openapi_schema()["paths"]
     for pattern in urlpatterns:
         view = getattr(pattern.callback, "view_class", None)
         assert view is not None
@@ -58,54 +58,56 @@ def test_every_door_is_described_with_all_it_may_answer() -> None:
         if pattern.name in UNDESCRIBED:
             continue
         path = "/" + re.sub(r"<str:(\w+)>", r"{\1}", str(pattern.pattern))
-        for method, door in view.doors.items():
-            answers = paths[path][method.lower()]["responses"]
-            expected = {str(status) for status in door.answers}
-            expected |= {str(ERROR_RESPONSES[error.code].status) for error in door.errors}
-            assert ("415" in answers) == (door.body is not None), (method, path)
-            assert expected <= set(answers), (method, path)
-            for error in door.errors:
-                assert f"`{error.code}`" in answers[str(ERROR_RESPONSES[error.code].status)]["description"]
+        for method, endpoint in view.endpoints.items():
+            responses = paths[path][method.lower()]["responses"]
+            expected = {str(status) for status in endpoint.responses}
+            expected |= {str(ERROR_RESPONSES[error.code].status) for error in endpoint.errors}
+            assert ("415" in responses) == (endpoint.body is not None), (method, path)
+            assert expected <= set(responses), (method, path)
+            for error in endpoint.errors:
+                assert f"`{error.code}`" in responses[str(ERROR_RESPONSES[error.code].status)]["description"]
 
 
-def test_another_type_of_body_and_another_method_are_refused_as_described(db: None) -> None:
+def test_405_and_415_match_schema(db: None) -> None:
     path = "/admin/v2/scalable/public/default/typed"
-    answer = Rest().call("PUT", path, b"a=1", Content_Type="text/plain")
-    assert (answer.status_code, answer.json()["code"]) == (415, "malformed_body")
-    assert answer.json()["reason"] == 'The body cannot be read: "text/plain" is not JSON in UTF-8.'
-    answer = Rest().call("PATCH", path)
-    described = description()["paths"]["/admin/v2/scalable/{tenant}/{namespace}/{topic}"]
-    assert answer.status_code == 405
-    assert {method.lower() for method in answer["Allow"].split(", ")} - {"head", "options"} == set(described)
-    assert "405" in description()["info"]["description"]
+    response = Rest().call("PUT", path, b"a=1", Content_Type="text/plain")
+    assert (response.status_code, response.json()["code"]) == (415, "malformed_body")
+    assert 'must be UTF-8 JSON, not "text/plain"' in response.json()["reason"]
+    response = Rest().call("PATCH", path)
+    described = openapi_schema()["paths"]["/admin/v2/scalable/{tenant}/{namespace}/{topic}"]
+    assert response.status_code == 405
+    assert {method.lower() for method in response["Allow"].split(", ")} - {"head", "options"} == set(
+        described
+    )
+    assert "405" in openapi_schema()["info"]["description"]
 
 
-def test_every_operation_has_a_name_of_its_own() -> None:
+def test_operation_ids_are_unique() -> None:
     names = [
-        operation["operationId"] for path in description()["paths"].values() for operation in path.values()
+        operation["operationId"] for path in openapi_schema()["paths"].values() for operation in path.values()
     ]
     assert len(names) == len(set(names))
 
 
-def test_no_parameter_may_be_null() -> None:
-    paths = description()["paths"]
+def test_parameters_are_not_nullable() -> None:
+    paths = openapi_schema()["paths"]
     operations = [operation for path in paths.values() for operation in path.values()]
     assert not re.search("'null'|None", str([operation.get("parameters", []) for operation in operations]))
 
 
 def _shapes(shape: type[Body]) -> Iterator[type[Body]]:
-    for below in shape.__subclasses__():
-        yield below
-        yield from _shapes(below)
+    for subclass in shape.__subclasses__():
+        yield subclass
+        yield from _shapes(subclass)
 
 
-def test_no_two_bodies_have_one_name() -> None:
-    """The description knows them by their names alone."""
+def test_body_type_names_are_unique() -> None:
+    """Schema components are keyed by class name."""
     names = [shape.__name__ for shape in _shapes(Body) if shape.__module__.startswith("scalable.api")]
     assert len(names) == len(set(names))
 
 
-def test_the_pages_need_nobody_elses_server(db: None) -> None:
+def test_swagger_ui_uses_only_local_assets(db: None) -> None:
     page = Rest().call("GET", "/docs").content.decode()
     assert "://" not in page
     assets = re.findall(r'(?:href|src)="/static/([^"]+)"', page)
@@ -114,15 +116,17 @@ def test_the_pages_need_nobody_elses_server(db: None) -> None:
     assert all(finders.find(asset) for asset in assets)
 
 
-def test_a_browser_without_login_is_led_to_it_and_back(db: None) -> None:
-    answer = Rest(None).call("GET", "/docs", Accept="text/html,*/*;q=0.8")
-    assert (answer.status_code, answer["Location"]) == (302, "/login?next=/docs")
-    assert Rest(None).refused("GET", "/docs") == (401, "unauthenticated")
+def test_anonymous_browser_is_redirected_to_login(db: None) -> None:
+    response = Rest(None).call("GET", "/docs", Accept="text/html,*/*;q=0.8")
+    assert (response.status_code, response["Location"]) == (302, "/login?next=/docs")
+    assert Rest(None).error("GET", "/docs") == (401, "unauthenticated")
 
 
-def test_every_tag_of_an_operation_is_named_in_the_order_of_the_pages() -> None:
-    used = {tag for path in description()["paths"].values() for each in path.values() for tag in each["tags"]}
-    assert used == {tag["name"] for tag in description()["tags"]}
+def test_all_tags_are_declared() -> None:
+    used = {
+        tag for path in openapi_schema()["paths"].values() for each in path.values() for tag in each["tags"]
+    }
+    assert used == {tag["name"] for tag in openapi_schema()["tags"]}
 
 
 @pytest.mark.slow
@@ -131,10 +135,10 @@ def test_every_tag_of_an_operation_is_named_in_the_order_of_the_pages() -> None:
     ("role", "phases", "paths"),
     [("admin", "coverage,fuzzing", "."), ("system", "coverage", "/segments/|/scalable-load/")],
 )
-def test_requests_of_the_description(
+def test_fuzzed_requests_conform_to_schema(
     processes: ProcessFactory, tmp_path: Path, role: str, phases: str, paths: str
 ) -> None:
-    """Hundreds of requests, valid and not: none ends in a server error, or in an answer that is not told."""
+    """No generated request causes a server error or an undocumented response."""
     node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="0.05", SCALABLE_LOG_LEVEL="ERROR")
     processes.worker()
     call(node, "PUT", "public/default/orders", params={"numInitialSegments": 4})

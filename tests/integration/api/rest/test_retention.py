@@ -1,4 +1,4 @@
-"""How long things are kept, namespaces, and deletions that wait, over REST."""
+"""Retention and session grace settings, and the deletion of namespaces and topics."""
 
 import threading
 from collections.abc import Iterator
@@ -19,7 +19,6 @@ from scalable.domain.errors import (
 )
 from scalable.models import Namespace
 from scalable.services.policies import retention as retention_policies
-from scalable.services.policies.retention import Lifetimes
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.topology import ACTOR, make_topic, topic_name
 
@@ -27,67 +26,74 @@ NAMESPACES = "/admin/v2/namespaces/public"
 TOPIC = "topic://public/default/kept"
 
 
-def test_a_topic_over_its_namespace_over_the_default(db: None) -> None:
-    rest, path = Rest(), f"{NAMESPACE}/kept/lifetimes"
-    make_topic("kept")
-    unset = {"retentionSeconds": None, "sessionGraceSeconds": None}
-    default = {
-        "retentionSeconds": {"value": 0, "source": "default"},
-        "sessionGraceSeconds": {"value": 60.0, "source": "default"},
-    }
-    assert rest.json(path) == {**unset, "effective": default}
-    inherited = {"retentionSeconds": -1, "sessionGraceSeconds": 5.5}
-    assert rest.call("POST", f"{NAMESPACES}/default/lifetimes", inherited).status_code == 204
-    assert rest.json(f"{NAMESPACES}/default/lifetimes") == {
-        **inherited,
-        "effective": {
-            "retentionSeconds": {"value": -1, "source": "namespace"},
-            "sessionGraceSeconds": {"value": 5.5, "source": "namespace"},
-        },
-    }
-    assert rest.call("POST", path, {"retentionSeconds": 3600}).status_code == 204
-    assert rest.json(path) == {
-        **unset,
-        "retentionSeconds": 3600,
-        "effective": {
-            "retentionSeconds": {"value": 3600, "source": "topic"},
-            "sessionGraceSeconds": {"value": 5.5, "source": "namespace"},
-        },
-    }
-    assert rest.call("DELETE", path).status_code == 204
-    assert rest.call("DELETE", f"{NAMESPACES}/default/lifetimes").status_code == 204
-    assert rest.json(path) == {**unset, "effective": default}
-    assert rest.json(f"{NAMESPACES}/default/lifetimes") == {**unset, "effective": default}
-
-
 @pytest.mark.parametrize(
-    "given",
-    [Lifetimes(-2), Lifetimes(10**12), Lifetimes(None, -0.5), Lifetimes(None, float("nan"))],
+    ("resource", "field", "default", "inherited"),
+    [("retentionPolicy", "retentionSeconds", 0, -1), ("sessionGrace", "sessionGraceSeconds", 60, 5.5)],
 )
-def test_the_services_refuse_what_is_no_time(db: None, given: Lifetimes) -> None:
+def test_topic_overrides_namespace_and_default(
+    rest: Rest, resource: str, field: str, default: float, inherited: float
+) -> None:
+    make_topic("kept")
+    topic, namespace = f"{NAMESPACE}/kept/{resource}", f"{NAMESPACES}/default/{resource}"
+    unset = {field: None, "effective": {"value": default, "source": "default"}}
+    assert rest.json(topic) == unset
+    assert rest.call("POST", namespace, {field: inherited}).status_code == 204
+    effective = {"value": inherited, "source": "namespace"}
+    assert rest.json(namespace) == {field: inherited, "effective": effective}
+    assert rest.json(topic) == {field: None, "effective": effective}
+    assert rest.call("POST", topic, {field: 3600}).status_code == 204
+    assert rest.json(topic) == {field: 3600, "effective": {"value": 3600, "source": "topic"}}
+    assert rest.call("DELETE", topic).status_code == 204
+    assert rest.call("DELETE", namespace).status_code == 204
+    assert rest.json(topic) == rest.json(namespace) == unset
+
+
+@pytest.mark.parametrize("path", [f"{NAMESPACE}/kept", f"{NAMESPACES}/default"])
+def test_retention_and_session_grace_are_independent(rest: Rest, path: str) -> None:
+    make_topic("kept")
+    rest.call("POST", f"{path}/retentionPolicy", {"retentionSeconds": 9})
+    rest.call("POST", f"{path}/sessionGrace", {"sessionGraceSeconds": 5})
+    assert rest.json(f"{path}/retentionPolicy")["retentionSeconds"] == 9
+    rest.call("DELETE", f"{path}/retentionPolicy")
+    assert rest.json(f"{path}/sessionGrace")["sessionGraceSeconds"] == 5
+
+
+@pytest.mark.parametrize("seconds", [-2, 10**12])
+def test_services_reject_invalid_retention(db: None, seconds: int) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        retention_policies.set_topic_lifetimes(name=topic_name("kept"), lifetimes=given, actor=ACTOR)
+        retention_policies.set_retention(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
     with pytest.raises(InvalidParameter):
-        retention_policies.set_namespace_lifetimes(
-            tenant="public", namespace="default", lifetimes=given, actor=ACTOR
+        retention_policies.set_namespace_retention(
+            tenant="public", namespace="default", seconds=seconds, actor=ACTOR
         )
 
 
-def test_a_namespace_is_made_filled_and_deleted(db: None) -> None:
+@pytest.mark.parametrize("seconds", [-0.5, float("nan")])
+def test_services_reject_invalid_session_grace(db: None, seconds: float) -> None:
+    make_topic("kept")
+    with pytest.raises(InvalidParameter):
+        retention_policies.set_session_grace(name=topic_name("kept"), seconds=seconds, actor=ACTOR)
+    with pytest.raises(InvalidParameter):
+        retention_policies.set_namespace_session_grace(
+            tenant="public", namespace="default", seconds=seconds, actor=ACTOR
+        )
+
+
+def test_namespace_lifecycle(db: None) -> None:
     rest = Rest()
     assert rest.call("PUT", f"{NAMESPACES}/new").status_code == 204
     assert rest.call("PUT", f"{NAMESPACES}/new").status_code == 204
     for number in range(2):
         assert rest.call("PUT", f"/admin/v2/scalable/public/new/t{number}").status_code == 204
-    refusal = rest.call("DELETE", f"{NAMESPACES}/new")
-    assert (refusal.status_code, refusal.json()["fields"]["topics"]) == (409, 2)
+    rejection = rest.call("DELETE", f"{NAMESPACES}/new")
+    assert (rejection.status_code, rejection.json()["fields"]["topics"]) == (409, 2)
     Namespace.objects.filter(name="new").update(deleting=True)
-    late = rest.refused("PUT", "/admin/v2/scalable/public/new/late")
+    late = rest.error("PUT", "/admin/v2/scalable/public/new/late")
     assert late == (409, "namespace_deleting")
-    assert rest.refused("PUT", f"{NAMESPACES}/new") == (409, "namespace_deleting")
+    assert rest.error("PUT", f"{NAMESPACES}/new") == (409, "namespace_deleting")
     assert rest.call("DELETE", f"{NAMESPACES}/new?force=true").status_code == 204
-    assert rest.refused("GET", "/admin/v2/scalable/public/new") == (404, "namespace_not_found")
+    assert rest.error("GET", "/admin/v2/scalable/public/new") == (404, "namespace_not_found")
 
 
 @pytest.fixture
@@ -96,27 +102,26 @@ def admin(live_node: LiveNode) -> Iterator[Admin]:
         yield client
 
 
-def test_the_client_has_all_of_it(admin: Admin) -> None:
+def test_sdk_manages_retention_and_namespaces(admin: Admin) -> None:
     admin.create_namespace("public/apart")
-    admin.set_namespace_lifetimes("public/apart", session_grace_seconds=7)
+    admin.set_namespace_session_grace("public/apart", 7)
     topic = "topic://public/apart/kept"
     admin.create_topic(topic)
-    admin.set_lifetimes(topic, retention_seconds=-1)
-    effective = admin.lifetimes(topic)["effective"]
-    assert effective["retentionSeconds"] == {"value": -1, "source": "topic"}
-    assert effective["sessionGraceSeconds"] == {"value": 7.0, "source": "namespace"}
+    admin.set_retention(topic, -1)
+    assert admin.get_retention(topic)["effective"] == {"value": -1, "source": "topic"}
+    assert admin.get_session_grace(topic)["effective"] == {"value": 7.0, "source": "namespace"}
     with pytest.raises(MalformedBody):
-        admin.set_lifetimes(topic, retention_seconds=-2)
+        admin.set_retention(topic, -2)
     with pytest.raises(NamespaceNotEmpty):
         admin.delete_namespace("public/apart")
     assert admin.delete_namespace("public/apart", force=True)
     with pytest.raises(TopicNotFound):
-        admin.lifetimes(topic)
+        admin.get_retention(topic)
     with pytest.raises((NamespaceNotFound, NamespaceDeleting)):
         admin.create_topic(topic)
 
 
-def test_a_deletion_waits_for_the_split_that_is_under_way(processes: ProcessFactory) -> None:
+def test_deletion_waits_for_running_split(processes: ProcessFactory) -> None:
     node = processes.node()
     with Admin(node.url, node.admin_token) as client:
         client.create_topic(TOPIC)
@@ -131,7 +136,7 @@ def test_a_deletion_waits_for_the_split_that_is_under_way(processes: ProcessFact
 
         deleting = threading.Thread(target=delete)
         deleting.start()
-        processes.worker()  # only now is there somebody who drives the split
+        processes.worker()  # The split cannot finish before this.
         deleting.join(60)
         assert not deleting.is_alive()
         assert failures == []
@@ -139,8 +144,8 @@ def test_a_deletion_waits_for_the_split_that_is_under_way(processes: ProcessFact
             client.get_topic(TOPIC)
 
 
-def test_the_wait_is_bounded_and_may_be_declined(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="0.5")  # and no worker
+def test_deletion_wait_is_bounded_and_optional(processes: ProcessFactory) -> None:
+    node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="0.5")  # No worker runs.
     with Admin(node.url, node.admin_token) as client:
         client.create_topic(TOPIC)
         client.split(TOPIC, 0, wait=False)

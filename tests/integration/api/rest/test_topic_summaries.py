@@ -1,4 +1,4 @@
-"""The paged collection of topics: filtered, sorted, counted, in a number of statements that does not grow."""
+"""Filtering, sorting, pagination and query counts of the topic summary list."""
 
 import itertools
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from scalable.models import Segment, Topic
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
 from scalable.services.topics import lifecycle as topics
-from tests.support.rest.client import NAMESPACE, Orders, Rest, settle
+from tests.support.rest.client import NAMESPACE, Orders, Rest, complete_operation
 
 COLLECTION = "/admin/v2/scalable-topics/public/default"
 SORTS = ("name", "created", "segments", "rate")
@@ -21,8 +21,8 @@ FILTERS = ("", "search=T1", "property=odd=1", "state=STEADY", "search=t&property
 
 
 def make_topics(count: int) -> None:
-    """Make rows of topics with a segment each, which is enough for a list."""
-    home = Topic.objects.get(name="first")
+    """Insert minimal topic rows with one segment each."""
+    template = Topic.objects.get(name="first")
     columns = "namespace_id, epoch, revision, next_segment_id, properties, created_at"
     with connection.cursor() as cursor:
         cursor.execute(
@@ -31,14 +31,14 @@ def make_topics(count: int) -> None:
             "       jsonb_build_object('odd', (n %% 2)::text), created_at + n * interval '1 second', "
             "       n %% 7 + 1, n * 13 %% 101 "
             "  FROM scalable_topic, generate_series(1, %s) AS n WHERE id = %s",
-            [count, home.pk],
+            [count, template.pk],
         )
         cursor.execute(
             "INSERT INTO scalable_segment (topic_id, segment_id, hash_start, hash_end, state, parent_ids, "
             "       child_ids, entry_bucket_splits, created_epoch, sealed_epoch, created_at) "
             "SELECT id, 0, 0, 65535, 'ACTIVE', '{}', '{}', '{}', 0, 0, created_at "
             "  FROM scalable_topic WHERE name LIKE 't%%' AND namespace_id = %s",
-            [home.namespace_id],
+            [template.namespace_id],
         )
 
 
@@ -51,37 +51,36 @@ def many(rest: Rest) -> Rest:
 
 
 def names(rest: Rest, query: str) -> list[str]:
-    """The names of a page."""
     return [each["name"] for each in rest.json(f"{COLLECTION}?{query}")["topics"]]
 
 
 @pytest.mark.parametrize("sort", SORTS)
-def test_pages_follow_one_another_in_every_order(many: Rest, sort: str) -> None:
-    whole = names(many, f"sort={sort}&limit=1000")
-    assert len(set(whole)) == len(whole) == 201
+def test_pagination_is_consistent_for_every_sort(many: Rest, sort: str) -> None:
+    all_names = names(many, f"sort={sort}&limit=1000")
+    assert len(set(all_names)) == len(all_names) == 201
     pages = [names(many, f"sort={sort}&limit=50&offset={offset}") for offset in range(0, 250, 50)]
-    assert list(itertools.chain(*pages)) == whole
-    assert names(many, f"sort={sort}&descending=true&limit=1000") == whole[::-1]
+    assert list(itertools.chain(*pages)) == all_names
+    assert names(many, f"sort={sort}&descending=true&limit=1000") == all_names[::-1]
 
 
-def test_orders_are_those_of_the_figures(many: Rest) -> None:
-    for sort, figure in (("segments", "activeSegments"), ("rate", "msgRateIn"), ("created", "createdAtMs")):
+def test_sort_order(many: Rest) -> None:
+    for sort, field in (("segments", "activeSegments"), ("rate", "msgRateIn"), ("created", "createdAtMs")):
         page = many.json(f"{COLLECTION}?sort={sort}&limit=1000")["topics"]
-        figures = [each[figure] for each in page]
-        assert figures == sorted(figures)
+        counts = [each[field] for each in page]
+        assert counts == sorted(counts)
 
 
-def test_filters_and_how_many_match(many: Rest) -> None:
+def test_filters_and_total(many: Rest) -> None:
     page = many.json(f"{COLLECTION}?property=odd=1&search=T1&limit=3")
     assert (page["total"], page["totalExact"]) == (56, True)  # 1, five of 11 to 19, fifty of 101 to 199
     assert all(each["properties"] == {"odd": "1"} for each in page["topics"])
     assert many.json(COLLECTION)["total"] == 201
-    assert many.json(f"{COLLECTION}?search=%25")["total"] == 0  # no pattern
-    assert many.refused("GET", f"{COLLECTION}?property=odd") == (412, "invalid_filter")
-    assert many.refused("GET", f"{COLLECTION}?sort=luck") == (400, "invalid_parameter")
+    assert many.json(f"{COLLECTION}?search=%25")["total"] == 0  # "%" is not a wildcard.
+    assert many.error("GET", f"{COLLECTION}?property=odd") == (412, "invalid_filter")
+    assert many.error("GET", f"{COLLECTION}?sort=luck") == (400, "invalid_parameter")
 
 
-def test_a_topic_under_change_is_told(rest: Rest, orders: Orders) -> None:
+def test_state_reflects_running_operations(rest: Rest, orders: Orders) -> None:
     rest.call("PUT", f"{NAMESPACE}/calm")
     assert names(rest, "state=RESHAPING") == ["orders"]
     assert names(rest, "state=STEADY") == ["calm"]
@@ -92,13 +91,13 @@ def test_a_topic_under_change_is_told(rest: Rest, orders: Orders) -> None:
 
 
 def statements(rest: Rest, query: str) -> int:
-    """How many SQL statements a page costs."""
+    """Count the SQL statements for one page."""
     with CaptureQueriesContext(connection) as captured:
         assert len(names(rest, query)) == 50
     return len(captured)
 
 
-def test_a_page_costs_the_same_number_of_statements_however_many_topics_there_are(many: Rest) -> None:
+def test_summary_query_count_is_constant(many: Rest) -> None:
     queries = [f"sort={sort}&{filtered}&limit=50" for sort in SORTS for filtered in FILTERS]
     before = [statements(many, query) for query in queries]
     assert set(before) <= {before[0]}
@@ -108,7 +107,7 @@ def test_a_page_costs_the_same_number_of_statements_however_many_topics_there_ar
     assert [statements(many, query) for query in queries] == before
 
 
-def test_the_bare_list_costs_the_same_number_of_statements_too(many: Rest) -> None:
+def test_name_list_query_count_is_constant(many: Rest) -> None:
     def cost() -> int:
         with CaptureQueriesContext(connection) as captured:
             assert len(many.json(f"{NAMESPACE}?limit=50")) == 50
@@ -120,18 +119,18 @@ def test_the_bare_list_costs_the_same_number_of_statements_too(many: Rest) -> No
     assert cost() == before
 
 
-def test_so_many_matches_are_counted_and_no_more(many: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(summaries, "COUNTED", 100)
+def test_filtered_total_is_capped(many: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(summaries, "MAX_EXACT_COUNT", 100)
     page = many.json(f"{COLLECTION}?search=t&offset=150")
     assert (page["total"], page["totalExact"], len(page["topics"])) == (100, False, 50)
     assert many.json(COLLECTION)["total"] == 201
 
 
-# What lists are sorted by is what is there.
+# Denormalized sort columns.
 
 
-def figures() -> Iterator[tuple[int, int, int, int]]:
-    """Of each topic its segments as kept for lists, and as they are."""
+def counts() -> Iterator[tuple[int, int, int, int]]:
+    """Yield the stored and actual counts of active segments, then of sealed segments."""
     for topic in Topic.objects.filter(name="orders"):
         segments = Segment.objects.filter(topic=topic)
         active = segments.filter(state="ACTIVE").count()
@@ -139,7 +138,7 @@ def figures() -> Iterator[tuple[int, int, int, int]]:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_figures_follow_every_change_of_the_layout(rest: Rest) -> None:
+def test_segment_counts_track_layout_changes(rest: Rest) -> None:
     path = f"{NAMESPACE}/orders"
     rest.call("PUT", f"{path}?numInitialSegments=3")
     steps: list[tuple[str, object]] = [
@@ -148,16 +147,19 @@ def test_figures_follow_every_change_of_the_layout(rest: Rest) -> None:
         ("rebucket/3?bucketCount=7", None),
     ]
     for step, body in steps:
-        settle(rest, f"{path}/{step}", body)
-        assert all(kept == there and was == is_ for kept, there, was, is_ in figures())
+        complete_operation(rest, f"{path}/{step}", body)
+        assert all(
+            stored_active == active and stored_sealed == sealed
+            for stored_active, active, stored_sealed, sealed in counts()
+        )
     retention.sweep_topic(
         incarnation=topics.get_topic(name=TopicName("public", "default", "orders")).incarnation
     )
-    ((kept, there, was, is_),) = figures()
-    assert (kept, was) == (there, is_) == (3, 0)
+    ((stored_active, active, stored_sealed, sealed),) = counts()
+    assert (stored_active, stored_sealed) == (active, sealed) == (3, 0)
 
 
-def test_the_rate_is_the_one_last_reported(rest: Rest) -> None:
+def test_rate_comes_from_latest_report(rest: Rest) -> None:
     path = f"{NAMESPACE}/orders"
     rest.call("PUT", f"{path}?numInitialSegments=2")
     name = TopicName("public", "default", "orders")

@@ -1,4 +1,4 @@
-"""What REST answers when it does what was asked."""
+"""Successful requests to the topic endpoints."""
 
 import struct
 import time
@@ -16,10 +16,10 @@ ORDERS = TopicName("public", "default", "orders")
 
 
 def test_create_get_and_delete(rest: Rest) -> None:
-    path = f"{NAMESPACE}/made"
+    path = f"{NAMESPACE}/created"
     assert rest.call("PUT", f"{path}?numInitialSegments=2", {"owner": "ada"}).status_code == 204
     topic = rest.json(path)
-    assert topic["name"] == "topic://public/default/made"
+    assert topic["name"] == "topic://public/default/created"
     assert (topic["epoch"], topic["nextSegmentId"]) == (0, 2)
     assert topic["properties"] == {"owner": "ada"}
     assert topic["autoScalePolicy"] is None
@@ -36,11 +36,11 @@ def test_create_get_and_delete(rest: Rest) -> None:
         "entryBucketSplits": [32768],
     }
     assert rest.call("DELETE", path).status_code == 204
-    assert rest.refused("GET", path) == (404, "topic_not_found")
+    assert rest.error("GET", path) == (404, "topic_not_found")
 
 
-def test_a_topic_made_again_is_another_one(rest: Rest) -> None:
-    path = f"{NAMESPACE}/made"
+def test_recreated_topic_has_new_incarnation(rest: Rest) -> None:
+    path = f"{NAMESPACE}/created"
     rest.call("PUT", path)
     first = rest.json(path)["incarnation"]
     rest.call("DELETE", path)
@@ -49,18 +49,18 @@ def test_a_topic_made_again_is_another_one(rest: Rest) -> None:
 
 
 @pytest.mark.parametrize("name", ["ä%20ö", "100%25", "a:b", "%F0%9F%9A%80", "merge", "x" * 255])
-def test_names_that_want_quoting(rest: Rest, name: str) -> None:
+def test_percent_encoded_names(rest: Rest, name: str) -> None:
     path = f"{NAMESPACE}/{name}"
     assert rest.call("PUT", path).status_code == 204
     assert rest.json(NAMESPACE) == [rest.json(path)["name"]]
 
 
-def test_list_is_bounded_and_says_how_many_there_are(rest: Rest) -> None:
+def test_list_is_paginated_with_total_header(rest: Rest) -> None:
     for number in range(5):
         rest.call("PUT", f"{NAMESPACE}/t{number}")
-    answer = rest.call("GET", f"{NAMESPACE}?limit=2&offset=1")
-    assert answer.json() == ["topic://public/default/t1", "topic://public/default/t2"]
-    assert answer["X-Scalable-Total"] == "5"
+    response = rest.call("GET", f"{NAMESPACE}?limit=2&offset=1")
+    assert response.json() == ["topic://public/default/t1", "topic://public/default/t2"]
+    assert response["X-Scalable-Total"] == "5"
 
 
 @pytest.mark.parametrize(
@@ -86,26 +86,26 @@ def test_a_forced_delete_does_not_wait_for_operations(rest: Rest, orders: Orders
     assert rest.call("DELETE", f"{orders.path}?force=true").status_code == 204
 
 
-def test_an_operation_at_once_and_its_address(rest: Rest, orders: Orders) -> None:
-    answer = rest.call("POST", f"{orders.path}/split/{orders.free}", Prefer="wait=1, respond-async")
-    assert answer.status_code == 202
-    assert answer["Preference-Applied"] == "respond-async"
-    operation = answer.json()
+def test_respond_async_returns_operation_url(rest: Rest, orders: Orders) -> None:
+    response = rest.call("POST", f"{orders.path}/split/{orders.free}", Prefer="wait=1, respond-async")
+    assert response.status_code == 202
+    assert response["Preference-Applied"] == "respond-async"
+    operation = response.json()
     assert (operation["kind"], operation["phase"], operation["outcome"]) == ("SPLIT", "PLANNED", None)
     assert (operation["actor"], operation["reason"]) == ("admin", "manual")
-    assert answer["Location"].endswith(f"{orders.path}/operations/{operation['operationId']}")
+    assert response["Location"].endswith(f"{orders.path}/operations/{operation['operationId']}")
     drive(operation["operationId"])
-    done = rest.json(answer["Location"].removeprefix("http://testserver"))
+    done = rest.json(response["Location"].removeprefix("http://testserver"))
     assert done["outcome"] == "SUCCEEDED"
     assert set(done["timings"]) >= {"PLANNED", "COMMITTED", "NOTIFIED"}
 
 
-def test_an_equal_request_joins(rest: Rest, orders: Orders) -> None:
-    answer = rest.call("POST", f"{orders.path}/split/{orders.claimed}", Prefer="respond-async")
-    assert answer.json()["operationId"] == orders.operation_id
+def test_identical_request_joins_running_operation(rest: Rest, orders: Orders) -> None:
+    response = rest.call("POST", f"{orders.path}/split/{orders.claimed}", Prefer="respond-async")
+    assert response.json()["operationId"] == orders.operation_id
 
 
-def test_disjoint_operations_run_side_by_side(rest: Rest, orders: Orders) -> None:
+def test_disjoint_operations_run_concurrently(rest: Rest, orders: Orders) -> None:
     merge = rest.call("POST", f"{orders.path}/merge", {"segmentIds": [2, 1]}, Prefer="respond-async").json()
     unfinished = rest.json(f"{orders.path}/operations?unfinished=true")["operations"]
     assert [each["operationId"] for each in unfinished] == [merge["operationId"], orders.operation_id]
@@ -124,7 +124,7 @@ def test_abort(rest: Rest, orders: Orders) -> None:
     assert len(rest.json(f"{orders.path}/operations?limit=1")["operations"]) == 1
 
 
-def test_policy_of_a_topic(rest: Rest, orders: Orders) -> None:
+def test_topic_policy_override(rest: Rest, orders: Orders) -> None:
     path = f"{orders.path}/autoScalePolicy"
     assert rest.call("GET", path).status_code == 204
     assert rest.call("POST", path, {"maxSegments": 8, "minSegments": None}).status_code == 204
@@ -132,7 +132,7 @@ def test_policy_of_a_topic(rest: Rest, orders: Orders) -> None:
     effective = rest.json(f"{path}/effective")
     assert (effective["policy"]["maxSegments"], effective["sources"]["maxSegments"]) == (8, "topic")
     assert (effective["policy"]["minSegments"], effective["sources"]["minSegments"]) == (1, "default")
-    assert rest.call("POST", path, {"minSegments": 2}).status_code == 204  # replaces the whole of it
+    assert rest.call("POST", path, {"minSegments": 2}).status_code == 204  # Replaces the whole policy.
     assert rest.json(path) == {"minSegments": 2}
     assert rest.call("DELETE", path).status_code == 204
     assert rest.call("GET", path).status_code == 204
@@ -143,26 +143,26 @@ def test_a_merge_threshold_may_be_zero(rest: Rest, orders: Orders) -> None:
     assert rest.call("POST", path, {"mergeMsgRateInThreshold": 0}).status_code == 204
 
 
-def test_reported_loads_and_tiles(rest: Rest, orders: Orders) -> None:
+def test_report_and_read_load(rest: Rest, orders: Orders) -> None:
     incarnation = rest.json(orders.path)["incarnation"]
     segment = {"topic": str(ORDERS), "incarnation": incarnation, "segmentId": orders.free}
     rates = {"msgRateIn": 5.0, "bytesRateIn": 50.0, "msgRateOut": 0.0, "bytesRateOut": 0.0}
     system = Rest("system")
     report = {"reporter": "r", "watermarkMs": 1_700_000_000_000, "loads": [{**segment, **rates}]}
-    answer = system.call("POST", "/admin/v2/scalable-load/reports", report)
-    assert answer.json() == {"written": 1, "unchanged": 0, "unknown": 0}
+    response = system.call("POST", "/admin/v2/scalable-load/reports", report)
+    assert response.json() == {"written": 1, "unchanged": 0, "unknown": 0}
     loads = rest.json(f"{orders.path}/loads")
     assert (loads["watermarkMs"], loads["known"]) == (1_700_000_000_000, False)
     reported = loads["segments"][str(orders.free)]
     assert {name: reported[name] for name in rates} == rates
 
     minute_ms = int(time.time() // 60) * 60_000
-    tile = {"minuteMs": minute_ms, "mean": [1.0] * 32, "max": [2.0] * 32, "observedMs": 60_000}
-    written = system.call("POST", "/admin/v2/scalable-load/tiles", {"tiles": [{**segment, **tile}]})
+    rollup = {"minuteMs": minute_ms, "mean": [1.0] * 32, "max": [2.0] * 32, "observedMs": 60_000}
+    written = system.call("POST", "/admin/v2/scalable-load/loadHistory", {"rollups": [{**segment, **rollup}]})
     assert written.json()["written"] == 1
-    tiles = rest.json(f"{orders.path}/tiles?fromMs={minute_ms}&toMs={minute_ms}")["tiles"]
-    assert tiles == [{"segmentId": orders.free, **tile, "spanMs": 60_000}]
-    assert rest.json(f"{orders.path}/tiles?toMs=1700000000000") == {"tiles": []}
+    tiles = rest.json(f"{orders.path}/loadHistory?fromMs={minute_ms}&toMs={minute_ms}")["rollups"]
+    assert tiles == [{"segmentId": orders.free, **rollup, "spanMs": 60_000}]
+    assert rest.json(f"{orders.path}/loadHistory?toMs=1700000000000") == {"rollups": []}
 
 
 def test_positions_and_batches(rest: Rest, orders: Orders) -> None:
@@ -187,9 +187,9 @@ def test_positions_and_batches(rest: Rest, orders: Orders) -> None:
     assert page.content[12 : 12 + length] == sent[1]
     assert [record.value for record in decode_batch(page.content[12 : 12 + length])] == [b"1"]
 
-    life = f"incarnation={topic.incarnation}"
-    first = rest.call("GET", f"{orders.path}/segments/{orders.free}/batches?maxBytes=1&{life}")
-    assert first["X-Scalable-Next-Offset"] == "1"  # one batch comes, however large
+    query = f"incarnation={topic.incarnation}"
+    first = rest.call("GET", f"{orders.path}/segments/{orders.free}/batches?maxBytes=1&{query}")
+    assert first["X-Scalable-Next-Offset"] == "1"  # At least one batch, even above maxBytes.
 
 
 def test_subscriptions(rest: Rest, orders: Orders) -> None:
@@ -203,30 +203,38 @@ def test_subscriptions(rest: Rest, orders: Orders) -> None:
     assert [each["name"] for each in rest.json(path)["subscriptions"]] == ["bill"]
 
 
-def test_decisions_are_listed_page_by_page(rest: Rest, orders: Orders) -> None:
+def test_decision_pagination(rest: Rest, orders: Orders) -> None:
     for enabled in (False, True, False):
         rest.call("POST", f"{orders.path}/autoScalePolicy", {"enabled": enabled})
         autoscaler.evaluate_topic(incarnation=topics.get_topic(name=ORDERS).incarnation)
     first = rest.json(f"{orders.path}/decisions?limit=2")
     assert len(first["decisions"]) == 2
-    rest_of_them = rest.json(f"{orders.path}/decisions?limit=2&before={first['next']}")
-    assert [each["rule"] for each in rest_of_them["decisions"]] == ["DISABLED"]
-    assert rest_of_them["next"] is None
+    second = rest.json(f"{orders.path}/decisions?limit=2&offset={first['nextOffset']}")
+    assert [each["rule"] for each in second["decisions"]] == ["DISABLED"]
+    assert second["nextOffset"] is None
+    assert rest.json(f"{orders.path}/decisions?beforeId={first['decisions'][-1]['id']}") == second
 
 
-def test_what_would_be_decided_is_told_under_this_policy_and_another(rest: Rest, orders: Orders) -> None:
+def test_operation_pagination(rest: Rest, orders: Orders) -> None:
+    pages = [rest.json(f"{orders.path}/operations?limit=1&offset={offset}") for offset in (0, 1)]
+    assert [page["nextOffset"] for page in pages] == [1, None]
+    ids = [operation["operationId"] for page in pages for operation in page["operations"]]
+    assert ids == [orders.operation_id, orders.finished_operation_id]
+
+
+def test_decision_preview(rest: Rest, orders: Orders) -> None:
     path = f"{orders.path}/decisions/preview"
-    told = rest.call("POST", path).json()
-    assert told["decision"]["action"] is None
-    assert told["policy"]["sources"]["enabled"] == "default"
-    told = rest.call("POST", path, {"enabled": False}).json()
-    assert (told["decision"]["rule"], told["policy"]["sources"]["enabled"]) == ("DISABLED", "topic")
-    assert rest.refused("POST", path, {"minSegments": 9, "maxSegments": 8}) == (412, "policy_invalid")
-    assert rest.refused("POST", path, {"minSegments": "many"}) == (400, "malformed_policy")
-    assert rest.json(f"{orders.path}/decisions") == {"decisions": [], "next": None}
+    preview = rest.call("POST", path).json()
+    assert preview["decision"]["action"] is None
+    assert preview["policy"]["sources"]["enabled"] == "default"
+    preview = rest.call("POST", path, {"enabled": False}).json()
+    assert (preview["decision"]["rule"], preview["policy"]["sources"]["enabled"]) == ("DISABLED", "topic")
+    assert rest.error("POST", path, {"minSegments": 9, "maxSegments": 8}) == (412, "policy_invalid")
+    assert rest.error("POST", path, {"minSegments": "many"}) == (400, "malformed_policy")
+    assert rest.json(f"{orders.path}/decisions") == {"decisions": [], "nextOffset": None}
 
 
-def test_the_policy_of_a_namespace_is_resolved_with_its_sources(rest: Rest) -> None:
+def test_effective_namespace_policy_has_sources(rest: Rest) -> None:
     path = "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy"
     rest.call("POST", path, {"profile": "recommended", "maxSegments": 7})
     effective = rest.json(f"{path}/effective")
@@ -236,14 +244,14 @@ def test_the_policy_of_a_namespace_is_resolved_with_its_sources(rest: Rest) -> N
     assert named == {"maxSegments": "namespace", "maxSplitChildren": "profile", "minSegments": "default"}
 
 
-def test_decisions_are_listed(rest: Rest, orders: Orders) -> None:
-    assert rest.json(f"{orders.path}/decisions") == {"decisions": [], "next": None}
+def test_new_topic_has_no_decisions(rest: Rest, orders: Orders) -> None:
+    assert rest.json(f"{orders.path}/decisions") == {"decisions": [], "nextOffset": None}
 
 
 def test_head_is_get_without_a_body(rest: Rest, orders: Orders) -> None:
-    answer = rest.call("HEAD", orders.path)
-    assert (answer.status_code, answer.content) == (200, b"")
+    response = rest.call("HEAD", orders.path)
+    assert (response.status_code, response.content) == (200, b"")
 
 
-def test_any_accept_header_is_fine(rest: Rest, orders: Orders) -> None:
+def test_accept_header_is_ignored(rest: Rest, orders: Orders) -> None:
     assert rest.call("GET", orders.path, Accept="text/html").json()["epoch"] == orders.epoch

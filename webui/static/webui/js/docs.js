@@ -2,5 +2,5 @@
 
 /* global SwaggerUIBundle */
 
-const place = /** @type {HTMLElement} */ (document.querySelector("#doors"));
-SwaggerUIBundle({ url: place.dataset.description, dom_id: "#doors", deepLinking: true });
+const place = /** @type {HTMLElement} */ (document.querySelector("#swagger-ui"));
+SwaggerUIBundle({ url: place.dataset.description, dom_id: "#swagger-ui", deepLinking: true });

@@ -37,10 +37,11 @@ export class Journal {
   /** Read a page: the newest, or the one behind an entry. @param {number|null} before */
   async read(before) {
     try {
-      const body = await get(`${this.path}/decisions?${before === null ? `limit=${PAGE}` : `limit=${OLDER_PAGE}&before=${before}`}`);
+      const body = await get(`${this.path}/decisions?${before === null ? `limit=${PAGE}` : `limit=${OLDER_PAGE}&beforeId=${before}`}`);
       const lines = body.decisions.map(entry);
-      if (before === null) this.takeNewest(lines, body.next);
-      else this.takeOlder(lines, body.next);
+      const next = body.nextOffset === null ? null : body.decisions.at(-1).id;
+      if (before === null) this.takeNewest(lines, next);
+      else this.takeOlder(lines, next);
     } catch (error) {
       this.shown = undefined;
       this.place.replaceChildren(element("li", { class: "note" }, `The journal cannot be read: ${error.message}`));
@@ -80,6 +81,6 @@ export class Journal {
     this.bound.hidden = !full;
     if (!full) return;
     this.more.hidden = true;
-    this.bound.textContent = `The newest ${rate(this.most)} are shown. REST has the older ones: GET …/decisions?before=${this.next}`;
+    this.bound.textContent = `The newest ${rate(this.most)} are shown. REST has the older ones: GET …/decisions?beforeId=${this.next}`;
   }
 }

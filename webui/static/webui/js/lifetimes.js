@@ -6,6 +6,7 @@ import { duration, element, rate } from "./format.js";
 import { trouble } from "./freshness.js";
 import { renew } from "./renew.js";
 
+const ENDPOINTS = { retentionSeconds: "retentionPolicy", sessionGraceSeconds: "sessionGrace" };
 const NAMES = { retentionSeconds: "Retention of read messages", sessionGraceSeconds: "Grace of a consumer that is away" };
 
 /** @param {string} name @param {number} seconds */
@@ -16,7 +17,7 @@ function lasting(name, seconds) {
 }
 
 export class Lifetimes {
-  /** @param {string} path of the door */
+  /** @param {string} path of the topic or namespace */
   constructor(path) {
     this.path = path;
     this.place = document.getElementById("lifetimes-pairs");
@@ -26,7 +27,8 @@ export class Lifetimes {
 
   async read() {
     try {
-      this.body = await get(this.path);
+      const reads = Object.entries(ENDPOINTS).map(async ([name, endpoint]) => [name, await get(`${this.path}/${endpoint}`)]);
+      this.settings = Object.fromEntries(await Promise.all(reads));
       renew(this.place, Object.keys(NAMES).flatMap((name) => [element("dt", {}, NAMES[name]), element("dd", { "data-field": name }, this.said(name))]));
       this.button.disabled = false;
       changing(this.button);
@@ -37,18 +39,26 @@ export class Lifetimes {
 
   /** What holds and who set it. */
   said(name) {
-    const { value, source } = this.body.effective[name];
-    if (this.body[name] !== null) return `${lasting(name, value)}, set here`;
+    const { value, source } = this.settings[name].effective;
+    if (this.settings[name][name] !== null) return `${lasting(name, value)}, set here`;
     return source === "default" ? `${lasting(name, value)}, the default` : `${lasting(name, value)}, set by its ${source}`;
   }
 
   open() {
     const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("lifetimes-dialog"));
     const form = /** @type {HTMLFormElement} */ (dialog.querySelector("form"));
-    for (const name of Object.keys(NAMES)) form.elements[name].value = this.body[name] ?? "";
+    for (const name of Object.keys(NAMES)) form.elements[name].value = this.settings[name][name] ?? "";
     ask(dialog, async () => {
-      await call("POST", this.path, Object.fromEntries(Object.keys(NAMES).map((name) => [name, typed(form.elements[name].value)])));
-      await this.read();
+      try {
+        for (const [name, endpoint] of Object.entries(ENDPOINTS)) {
+          const value = typed(form.elements[name].value);
+          if (value === this.settings[name][name]) continue;
+          if (value === null) await call("DELETE", `${this.path}/${endpoint}`);
+          else await call("POST", `${this.path}/${endpoint}`, { [name]: value });
+        }
+      } finally {
+        await this.read();
+      }
     });
   }
 }

@@ -11,7 +11,7 @@ const { tenant, namespace } = root.dataset;
 const path = `/admin/v2/namespaces/${[tenant, namespace].map(encodeURIComponent).join("/")}`;
 const fresh = new Freshness(document.getElementById("as-of"), document.getElementById("banner"));
 const policy = new Policy({ level: "namespace", name: `${tenant}/${namespace}`, path: `${path}/scalableTopicAutoScalePolicy` });
-const lifetimes = new Lifetimes(`${path}/lifetimes`);
+const lifetimes = new Lifetimes(path);
 let reading = false;
 
 async function read() {

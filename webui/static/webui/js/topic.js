@@ -21,7 +21,7 @@ const map = new TopicMap(document.getElementById("map"), document.getElementById
 const panels = new Panels(path, select);
 const subscriptions = new Subscriptions(path, heard("subscriptions"));
 const policy = new Policy({ level: "topic", name, path: `${path}/autoScalePolicy`, preview: `${path}/decisions/preview`, epoch: () => topic?.epoch });
-const lifetimes = new Lifetimes(`${path}/lifetimes`);
+const lifetimes = new Lifetimes(path);
 const past = new Past(path, showSegments, heard("past"));
 let topic = null;
 /** The topic with its pruned segments, as far as they are known. */
@@ -54,8 +54,8 @@ async function refreshTiles() {
   const [fromMs, toMs] = map.window();
   if (topic && !loadKnown(topic)) readKnownUntil();
   try {
-    const answer = await get(`${path}/tiles?fromMs=${Math.max(0, Math.floor(fromMs) - HOUR_MS)}&toMs=${Math.ceil(toMs)}`);
-    map.setTiles(answer.tiles);
+    const answer = await get(`${path}/loadHistory?fromMs=${Math.max(0, Math.floor(fromMs) - HOUR_MS)}&toMs=${Math.ceil(toMs)}`);
+    map.setTiles(answer.rollups);
     heard("tiles")(null);
   } catch (error) {
     heard("tiles")(error);

@@ -1,0 +1,67 @@
+"""The checks that `manage.py check --deploy` runs."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from django.core.checks import registry
+from pytest_django.fixtures import Settings
+
+from launch.embedded.service import get_or_create_secret
+from scalable import checks
+from tests.support.paths import ROOT
+
+PRODUCTION = {
+    "SCALABLE_NODE_URL": "https://topics.example.com",
+    "SCALABLE_SECRET_KEY": "Zk3vQ8" * 12,
+    "SCALABLE_TOKEN_SECRET": "t0Ps3cr" * 10,
+}
+
+
+def check_deployment(**environment: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run(
+        [sys.executable, "manage.py", "check", "--deploy", "--fail-level", "WARNING"],
+        cwd=ROOT,
+        env={"PATH": os.environ["PATH"], "DJANGO_SETTINGS_MODULE": "scalable.settings", **environment},
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+
+
+def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
+    files = {name: tmp_path / name for name in ("SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET")}
+    for file in files.values():
+        get_or_create_secret(file)
+    environment = {name: value for name, value in PRODUCTION.items() if name not in files}
+    checked = check_deployment(**environment, **{f"{name}_FILE": str(file) for name, file in files.items()})
+    assert checked.returncode == 0, checked.stderr
+    assert "no issues" in checked.stdout
+
+
+def test_deployment_check_reports_missing_settings(settings: Settings) -> None:
+    settings.SCALABLE_SECRET_KEY_CONFIGURED = settings.SCALABLE_TOKEN_SECRET_CONFIGURED = False
+    settings.SCALABLE_NODE_URL = "http://topics.example.com"
+    found = [*checks.check_secrets(None), *checks.check_encryption(None)]
+    assert [each.id for each in found] == ["scalable.W001", "scalable.W002", "scalable.W003"]
+    registered = registry.registry.get_checks(include_deployment_checks=True)
+    assert {checks.check_secrets, checks.check_lengths, checks.check_encryption} <= set(registered)
+
+
+@pytest.mark.parametrize(("length", "found"), [(1, ["scalable.W005"]), (31, ["scalable.W005"]), (32, [])])
+def test_deployment_check_reports_short_secret(settings: Settings, length: int, found: list[str]) -> None:
+    settings.SCALABLE_TOKEN_SECRET = "x" * length
+    assert [each.id for each in checks.check_lengths(None)] == found
+
+
+def test_world_readable_secret_file_is_rejected(tmp_path: Path) -> None:
+    secret = tmp_path / "secret"
+    secret.write_text(PRODUCTION["SCALABLE_SECRET_KEY"] + "\n")
+    environment = {name: value for name, value in PRODUCTION.items() if name != "SCALABLE_SECRET_KEY"}
+    secret.chmod(0o644)
+    checked = check_deployment(**environment, SCALABLE_SECRET_KEY_FILE=str(secret))
+    assert checked.returncode != 0
+    assert "can be read by others" in checked.stderr

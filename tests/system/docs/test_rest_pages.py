@@ -1,0 +1,56 @@
+"""The tables in the REST reference and the audit guide match the code."""
+
+import ast
+import re
+from collections.abc import Iterator
+
+from scalable.api.rest.schemas.segments import MAX_BATCHES_BYTES, BatchesQuery
+from scalable.api.rest.views.docs import openapi_schema
+from scalable.domain.jobs import MAX_POLICIES, OPTIONS
+from tests.system.docs.pages import ROOT, names, page, rows
+
+REST = page("reference/rest")
+
+
+def recorded_actions() -> Iterator[str]:
+    """Yield a regular expression for the action of each `audit_log.record` call."""
+    for path in sorted((ROOT / "scalable").rglob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "audit_log.record":
+                action = node.args[0]
+                parts = action.values if isinstance(action, ast.JoinedStr) else [action]
+                assert any(isinstance(part, ast.Constant) for part in parts), f"dynamic action in {path}"
+                yield "".join(
+                    re.escape(str(part.value)) if isinstance(part, ast.Constant) else "[a-z]+"
+                    for part in parts
+                )
+
+
+def test_audit_actions_are_documented() -> None:
+    documented = {name for cell, _ in rows(page("how-to/audit"), "Actions", "Notes") for name in names(cell)}
+    matched: set[str] = set()
+    for pattern in recorded_actions():
+        matches = {name for name in documented if re.fullmatch(pattern, name)}
+        assert matches, pattern
+        matched |= matches
+    assert matched == documented
+
+
+def test_job_options_are_documented() -> None:
+    documented = {names(kind)[0]: set(names(options)) for kind, options in rows(REST, "Kind", "Options")}
+    assert documented == {kind.value: set(options) for kind, options in OPTIONS.items()}
+    assert f"at most {MAX_POLICIES} custom policies" in REST
+
+
+def test_pagination_is_documented() -> None:
+    sizes = set()
+    for path, methods in openapi_schema()["paths"].items():
+        parameters = {item["name"]: item["schema"] for item in methods.get("get", {}).get("parameters", [])}
+        if limit := parameters.get("limit"):
+            assert "offset" in parameters, path
+            sizes.add((f"{limit['default']:,}", f"{limit['maximum']:,}"))
+    assert sizes == {row[1:] for row in rows(REST, "List", "Default limit", "Maximum limit")}
+
+
+def test_batch_response_size_is_documented() -> None:
+    assert f"(default {BatchesQuery().max_bytes:,}, maximum {MAX_BATCHES_BYTES:,})" in REST
