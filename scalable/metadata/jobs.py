@@ -165,10 +165,10 @@ def next_queued() -> str | None:
     return None if key is None else str(key)
 
 
-def delete_finished(*, kept: int) -> int:
+def delete_finished(*, keep: int) -> int:
     """Delete up to 1,000 finished jobs, sparing the newest `keep`. Return the count."""
     finished = SparkJob.objects.exclude(state__in=UNFINISHED).order_by("-created_at", "id")
-    old = list(finished.values_list("pk", flat=True)[kept : kept + 1_000])
+    old = list(finished.values_list("pk", flat=True)[keep : keep + 1_000])
     return SparkJob.objects.filter(Q(pk__in=old)).delete()[0]
 
 

@@ -75,7 +75,7 @@ class TopicMetricsRecord:
     name: str
     active_segments: int
     evaluated_seconds_ago: float | None
-    counted: Mapping[str, int]
+    counters: Mapping[str, int]
     is_split_capped: bool
     is_merge_capped: bool
 

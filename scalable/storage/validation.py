@@ -40,7 +40,7 @@ def partly_duplicate_error(
     return BatchPartlyDuplicate(
         segment_id=key.segment_id,
         sequence=header.first_sequence,
-        marks=[list(entry) for entry in flatten(sequences)],
+        sequence_ranges=[list(entry) for entry in flatten(sequences)],
     )
 
 

@@ -13,7 +13,7 @@ from scalable.models.audit import IdempotentRequest
 # for another `retention_seconds`.
 _REUSABLE = """
 (request.expires_at <= clock_timestamp() - CASE WHEN request.is_done AND request.status IS NULL
-                                                THEN make_interval(secs => %(kept_seconds)s)
+                                                THEN make_interval(secs => %(retention_seconds)s)
                                                 ELSE interval '0' END)
 """
 # The upsert lets exactly one of several concurrent requests win. Reusing a key assigns a new row id, which
@@ -56,19 +56,19 @@ DELETE FROM scalable_idempotentrequest
  WHERE id = ANY(ARRAY(
        SELECT id FROM scalable_idempotentrequest
         WHERE role = %(role)s AND status IS NOT NULL
-          AND expires_at <= clock_timestamp() + make_interval(secs => %(left_seconds)s)
+          AND expires_at <= clock_timestamp() + make_interval(secs => %(expiring_within_seconds)s)
         ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 # The delete and the update share one snapshot, so neither touches a key that is inserted concurrently.
 _TRANSFER = """
-WITH doubled AS (
+WITH conflicts AS (
     DELETE FROM scalable_idempotentrequest AS request
      USING scalable_idempotentrequest AS other
-     WHERE request.role = %(role)s AND other.role = %(heir)s AND other.key = request.key
+     WHERE request.role = %(role)s AND other.role = %(new_role)s AND other.key = request.key
 )
-UPDATE scalable_idempotentrequest AS request SET role = %(heir)s
+UPDATE scalable_idempotentrequest AS request SET role = %(new_role)s
  WHERE role = %(role)s AND NOT EXISTS (SELECT FROM scalable_idempotentrequest AS other
-                                        WHERE other.role = %(heir)s AND other.key = request.key)
+                                        WHERE other.role = %(new_role)s AND other.key = request.key)
 """
 
 
@@ -81,29 +81,29 @@ class RequestRecord:
     body: str
     headers: Mapping[str, str]
     is_done: bool
-    is_over: bool
+    is_expired: bool
     """The deadline has passed, so the request no longer counts as in progress."""
-    is_free: bool
+    is_reusable: bool
     """A new request may use the key."""
 
 
-def begin(*, role: str, key: str, fingerprint: str, seconds: float, kept_seconds: float) -> int | None:
+def begin(*, role: str, key: str, fingerprint: str, seconds: float, retention_seconds: float) -> int | None:
     """Reserve a key for `seconds` and return the row id, or None if the key is in use."""
     values = {"role": role, "key": key, "fingerprint": fingerprint}
     with connection.cursor() as cursor:
-        cursor.execute(_BEGIN, {**values, "seconds": seconds, "kept_seconds": kept_seconds})
+        cursor.execute(_BEGIN, {**values, "seconds": seconds, "retention_seconds": retention_seconds})
         row: tuple[int] | None = cursor.fetchone()
     return None if row is None else row[0]
 
 
-def read(role: str, key: str, *, kept_seconds: float) -> RequestRecord | None:
+def read(role: str, key: str, *, retention_seconds: float) -> RequestRecord | None:
     with connection.cursor() as cursor:
-        cursor.execute(_READ, {"role": role, "key": key, "kept_seconds": kept_seconds})
+        cursor.execute(_READ, {"role": role, "key": key, "retention_seconds": retention_seconds})
         row = cursor.fetchone()
     if row is None:
         return None
-    fingerprint, status, body, headers, is_done, is_over, is_free = row
-    return RequestRecord(fingerprint, status, body, json.loads(headers), is_done, is_over, is_free)
+    fingerprint, status, body, headers, is_done, is_expired, is_reusable = row
+    return RequestRecord(fingerprint, status, body, json.loads(headers), is_done, is_expired, is_reusable)
 
 
 def finish(row_id: int, *, status: int, body: str, headers: str, seconds: float) -> None:
@@ -129,25 +129,25 @@ def count(role: str) -> int:
     return IdempotentRequest.objects.filter(role=role).count()
 
 
-def evict_completed(role: str, *, left_seconds: float, limit: int) -> int:
+def evict_completed(role: str, *, expiring_within_seconds: float, limit: int) -> int:
     """Delete a role's oldest responses that expire within `expiring_within_seconds`. Return the count."""
-    return _execute(_EVICT_COMPLETED, role=role, left_seconds=left_seconds, limit=limit)
+    return _execute(_EVICT_COMPLETED, role=role, expiring_within_seconds=expiring_within_seconds, limit=limit)
 
 
-def transfer(role: str, *, heir: str | None) -> None:
+def transfer(role: str, *, new_role: str | None) -> None:
     """Move a role's keys to `new_role`, or delete them if it is None.
 
     If both roles have used a key, the entry of `new_role` is kept.
     """
-    if heir is None:
+    if new_role is None:
         IdempotentRequest.objects.filter(role=role).delete()
     else:
-        _execute(_TRANSFER, role=role, heir=heir)
+        _execute(_TRANSFER, role=role, new_role=new_role)
 
 
-def trim(*, limit: int, kept_seconds: float) -> int:
+def trim(*, limit: int, retention_seconds: float) -> int:
     """Delete up to `limit` reusable keys and return the count."""
-    return _execute(_TRIM, limit=limit, kept_seconds=kept_seconds)
+    return _execute(_TRIM, limit=limit, retention_seconds=retention_seconds)
 
 
 def _execute(statement: str, **values: Any) -> int:

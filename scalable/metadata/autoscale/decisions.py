@@ -70,7 +70,7 @@ class NewDecision:
     incarnation: int
     decision: Decision
     operation_ids: tuple[str, ...] = ()
-    refused: tuple[Mapping[str, Any], ...] = ()
+    rejected: tuple[Mapping[str, Any], ...] = ()
     flaps: int = 0
 
 
@@ -125,7 +125,7 @@ def _row(entry: NewDecision) -> DecisionRow:
     decision = entry.decision
     outcome = {
         "operationIds": list(entry.operation_ids),
-        "refused": [dict(error) for error in entry.refused],
+        "rejected": [dict(error) for error in entry.rejected],
         "flaps": entry.flaps,
     }
     return DecisionRow(

@@ -163,9 +163,9 @@ def _schedule(condition: str, parameters: list[Any], *, due: str = _IMMEDIATELY,
         cursor.execute(_SCHEDULE.format(condition=condition, due=due, limit=limit), parameters)
 
 
-def due(*, limit: int, besides: Collection[int] = ()) -> list[int]:
+def due(*, limit: int, exclude: Collection[int] = ()) -> list[int]:
     """Return topics that are due for evaluation, most overdue first."""
-    rows = EvaluationRow.objects.filter(due_at__lte=ClockTimestamp()).exclude(topic_id__in=besides)
+    rows = EvaluationRow.objects.filter(due_at__lte=ClockTimestamp()).exclude(topic_id__in=exclude)
     return list(rows.order_by("due_at").values_list("topic_id", flat=True)[:limit])
 
 

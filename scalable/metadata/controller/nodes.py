@@ -29,7 +29,7 @@ class NodeRecord:
     url: str
     started_at_ms: int
     heartbeat_age_seconds: float
-    list_led_topics: int
+    topics_led: int
 
 
 def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":

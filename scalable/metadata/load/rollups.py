@@ -44,7 +44,7 @@ DELETE FROM scalable_loadrollup WHERE id = ANY(ARRAY(
 """
 
 
-def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, ring: RollupTier, finer: RollupTier) -> None:
+def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, tier: RollupTier, finer: RollupTier) -> None:
     """Recompute rollups of `tier` from the `finer` tier.
 
     `blocks` holds (segment, start time in Unix milliseconds) pairs. The caller must hold the topic locks.
@@ -56,7 +56,7 @@ def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, ring: RollupTier, fin
         cursor.execute(
             _ROLL_UP,
             {
-                "span": ring.minutes,
+                "span": tier.minutes,
                 "finer": finer.minutes,
                 "topics": [ref[0] for ref, _ in ordered],
                 "segments": [ref[1] for ref, _ in ordered],
@@ -68,8 +68,8 @@ def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, ring: RollupTier, fin
 def trim(*, now_ms: int, limit: int) -> None:
     """Delete up to `limit` expired rollups from each tier."""
     with connection.cursor() as cursor:
-        for ring in TIERS:
-            cursor.execute(_TRIM, [ring.minutes, to_datetime(ring.start_ms(now_ms)), limit])
+        for tier in TIERS:
+            cursor.execute(_TRIM, [tier.minutes, to_datetime(tier.start_ms(now_ms)), limit])
 
 
 def read_layers(

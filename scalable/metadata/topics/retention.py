@@ -31,7 +31,7 @@ RETURNING id, idle_sweeps
 """
 _TRIM_HISTORY = """
 DELETE FROM scalable_prunedsegment WHERE topic_id = %(topic)s AND id <= (
-    SELECT id FROM scalable_prunedsegment WHERE topic_id = %(topic)s ORDER BY id DESC OFFSET %(kept)s LIMIT 1
+    SELECT id FROM scalable_prunedsegment WHERE topic_id = %(topic)s ORDER BY id DESC OFFSET %(keep)s LIMIT 1
 )
 """
 
@@ -146,4 +146,4 @@ def write_history(incarnation: int, segments: Collection[Segment], end_offsets: 
         for segment in sorted(segments, key=lambda segment: segment.segment_id)
     )
     with connection.cursor() as cursor:
-        cursor.execute(_TRIM_HISTORY, {"topic": incarnation, "kept": MAX_PRUNED_SEGMENTS})
+        cursor.execute(_TRIM_HISTORY, {"topic": incarnation, "keep": MAX_PRUNED_SEGMENTS})

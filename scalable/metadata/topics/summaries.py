@@ -27,7 +27,7 @@ class TopicSummaryRecord:
     sealed_segments: int
     created_at_ms: int
     last_decision: DecisionRecord | None
-    reshaping: bool
+    changing_layout: bool
     msg_rate_in: float
     properties: Mapping[str, str]
 
@@ -38,13 +38,13 @@ class TopicFilter:
 
     search: str = ""
     properties: Mapping[str, str] = field(default_factory=dict)
-    reshaping: bool | None = None
+    changing_layout: bool | None = None
     sort: str = "name"
     descending: bool = False
 
     @property
     def is_filtered(self) -> bool:
-        return bool(self.search or self.properties or self.reshaping is not None)
+        return bool(self.search or self.properties or self.changing_layout is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,25 +56,25 @@ class Page:
     exact: bool
 
 
-def page(*, tenant: str, namespace: str, wanted: TopicFilter, limit: int, offset: int) -> Page:
+def page(*, tenant: str, namespace: str, criteria: TopicFilter, limit: int, offset: int) -> Page:
     """Return a page of topics, breaking ties by name, or raise NamespaceNotFound."""
-    rows = _matching(Topic.objects.filter(namespace_id=namespace_id(tenant, namespace)), wanted)
-    page_rows = list(_sorted(rows, wanted).annotate(reshaping=_unfinished())[offset : offset + limit])
+    rows = _matching(Topic.objects.filter(namespace_id=namespace_id(tenant, namespace)), criteria)
+    page_rows = list(_sorted(rows, criteria).annotate(changing_layout=_unfinished())[offset : offset + limit])
     last_decisions = decisions.latest_by_topic([row.pk for row in page_rows])
     summaries = [_to_record(row, last_decisions.get(row.pk)) for row in page_rows]
-    if not wanted.is_filtered:
+    if not criteria.is_filtered:
         return Page(summaries, rows.count(), exact=True)
     total = rows.order_by()[: MAX_EXACT_COUNT + 1].count()
     return Page(summaries, min(total, MAX_EXACT_COUNT), exact=total <= MAX_EXACT_COUNT)
 
 
-def _matching(rows: QuerySet[Topic], wanted: TopicFilter) -> QuerySet[Topic]:
-    if wanted.search:
-        rows = rows.filter(name__icontains=wanted.search)
-    if wanted.properties:
-        rows = rows.filter(properties__contains=dict(wanted.properties))
-    if wanted.reshaping is not None:
-        rows = rows.filter(_unfinished() if wanted.reshaping else ~_unfinished())
+def _matching(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
+    if criteria.search:
+        rows = rows.filter(name__icontains=criteria.search)
+    if criteria.properties:
+        rows = rows.filter(properties__contains=dict(criteria.properties))
+    if criteria.changing_layout is not None:
+        rows = rows.filter(_unfinished() if criteria.changing_layout else ~_unfinished())
     return rows
 
 
@@ -82,9 +82,9 @@ def _unfinished() -> Exists:
     return Exists(Operation.objects.filter(topic_id=OuterRef("pk"), outcome=None))
 
 
-def _sorted(rows: QuerySet[Topic], wanted: TopicFilter) -> QuerySet[Topic]:
-    columns = dict.fromkeys((_COLUMNS[wanted.sort], "name"))
-    sign = "-" if wanted.descending else ""
+def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
+    columns = dict.fromkeys((_COLUMNS[criteria.sort], "name"))
+    sign = "-" if criteria.descending else ""
     return rows.order_by(*(f"{sign}{column}" for column in columns))
 
 
@@ -96,7 +96,7 @@ def _to_record(row: Topic, decision: DecisionRecord | None) -> TopicSummaryRecor
         sealed_segments=row.sealed_segments,
         created_at_ms=milliseconds(row.created_at),
         last_decision=decision,
-        reshaping=row.reshaping,  # type: ignore[attr-defined]
+        changing_layout=row.changing_layout,  # type: ignore[attr-defined]
         msg_rate_in=row.msg_rate_in,
         properties=row.properties,
     )

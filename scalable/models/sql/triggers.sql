@@ -182,7 +182,7 @@ CREATE TRIGGER access_changed AFTER UPDATE OR DELETE ON scalable_servicetoken
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
 -- Revocation is permanent.
-CREATE FUNCTION scalable_check_token_update() RETURNS trigger
+CREATE FUNCTION scalable_check_token_immutable() RETURNS trigger
 LANGUAGE plpgsql AS $$
 BEGIN
     IF (NEW.token_id, NEW.role, NEW.created_by, NEW.created_at, NEW.expires_at)
@@ -197,7 +197,7 @@ END
 $$;
 
 CREATE TRIGGER token_immutable BEFORE UPDATE ON scalable_servicetoken
-FOR EACH ROW EXECUTE FUNCTION scalable_check_token_update();
+FOR EACH ROW EXECUTE FUNCTION scalable_check_token_immutable();
 
 -- Audit events cannot be updated, and cannot be deleted for 30 days.
 CREATE FUNCTION scalable_protect_audit_log() RETURNS trigger

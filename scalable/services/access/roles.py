@@ -35,13 +35,15 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         token_ids = token_rows.lock_for_roles(replacements)
         for tenant in locked_tenants:
             if not replacements.keys().isdisjoint(tenant.admin_roles):
-                admin_roles = [heir for role in tenant.admin_roles if (heir := replacements.get(role, role))]
+                admin_roles = [
+                    new_role for role in tenant.admin_roles if (new_role := replacements.get(role, role))
+                ]
                 tenants.update_tenant(tenant=tenant.name, admin_roles=admin_roles, actor=actor)
         for scope, role in rows:
             if role in replacements:
-                grants.transfer(scope=scope, role=role, heir=replacements[role], actor=actor)
+                grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
         for token_id in token_ids:
             tokens.revoke_token(token_id=token_id, actor=actor)
         # Idempotency keys come last in the lock order.
-        for role, heir in sorted(replacements.items()):
-            keys.transfer(role, new_role=heir)
+        for role, new_role in sorted(replacements.items()):
+            keys.transfer(role, new_role=new_role)

@@ -6,17 +6,8 @@ from typing import Any
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from scalable.domain.errors import (
-    SegmentStoreMissing,
-    SegmentTerminated,
-    SubscriptionNotFound,
-)
-from scalable.storage.base import (
-    MAX_ACKNOWLEDGED_RANGES,
-    CursorState,
-    Ranges,
-    SegmentKey,
-)
+from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
+from scalable.storage.base import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
 from scalable.storage.postgres import queries
 
 Row = tuple[Any, ...]

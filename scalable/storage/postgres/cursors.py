@@ -3,12 +3,7 @@
 from collections.abc import Sequence
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.base import (
-    CursorState,
-    CursorStore,
-    Ranges,
-    SegmentKey,
-)
+from scalable.storage.base import CursorState, CursorStore, Ranges, SegmentKey
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.base import (
     PostgresBase,

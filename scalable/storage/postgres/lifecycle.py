@@ -3,20 +3,11 @@
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 
-from scalable.domain.errors import (
-    SegmentStoreMissing,
-)
+from scalable.domain.errors import SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
-from scalable.storage.base import (
-    NewStore,
-    SegmentKey,
-    SegmentLifecycle,
-)
+from scalable.storage.base import NewStore, SegmentKey, SegmentLifecycle
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.base import (
-    PostgresBase,
-    raise_for_error,
-)
+from scalable.storage.postgres.base import PostgresBase, raise_for_error
 from scalable.wire.records.deduplication import SequenceRange, clip, flatten
 
 

@@ -14,11 +14,7 @@ from scalable.storage.base import (
 )
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error
-from scalable.storage.validation import (
-    outside_range_error,
-    partly_duplicate_error,
-    validate_batches,
-)
+from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
 from scalable.wire.records.batch import BatchHeader
 from scalable.wire.records.deduplication import SequenceRange, flatten
 

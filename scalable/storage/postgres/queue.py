@@ -13,9 +13,7 @@ from scalable.storage.base import (
 )
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.base import PostgresBase, range_parameters
-from scalable.storage.validation import (
-    MAX_BATCHES_AHEAD,
-)
+from scalable.storage.validation import MAX_BATCHES_AHEAD
 
 
 class PostgresQueueDispatch(PostgresBase, QueueDispatch):

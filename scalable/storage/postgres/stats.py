@@ -3,13 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.base import (
-    CursorBacklog,
-    CursorUsage,
-    SegmentKey,
-    SegmentStats,
-    StorageStats,
-)
+from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, SegmentStats, StorageStats
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.base import PostgresBase, key_parameters
 

@@ -34,7 +34,7 @@ def due_topics() -> None:
 
 def old_keys() -> None:
     for number in range(7):
-        idempotency.begin(role="r", key=str(number), fingerprint="f", seconds=-9, kept_seconds=0)
+        idempotency.begin(role="r", key=str(number), fingerprint="f", seconds=-9, retention_seconds=0)
     IdempotentRequest.objects.update(status=204, body="", headers={})
 
 
@@ -60,8 +60,13 @@ def claim_due_topics() -> None:
     ("fill", "take", "model", "deleted"),
     [
         (due_topics, claim_due_topics, Topic, 0),
-        (old_keys, lambda: idempotency.trim(limit=2, kept_seconds=0), IdempotentRequest, 2),
-        (old_keys, lambda: idempotency.evict_completed("r", left_seconds=0, limit=2), IdempotentRequest, 2),
+        (old_keys, lambda: idempotency.trim(limit=2, retention_seconds=0), IdempotentRequest, 2),
+        (
+            old_keys,
+            lambda: idempotency.evict_completed("r", expiring_within_seconds=0, limit=2),
+            IdempotentRequest,
+            2,
+        ),
         (old_rollups, lambda: rollups.trim(now_ms=10**12, limit=2), LoadRollup, 2),
     ],
     ids=["topics to sweep", "expired keys", "completed requests", "rollups"],

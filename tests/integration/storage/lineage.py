@@ -99,7 +99,7 @@ class Sender:
         try:
             self.lineage.storage.append(key, [encode_batch(records, published_at_ms=0)], producer=PRODUCER)
         except BatchPartlyDuplicate as error:
-            for part in rebatch_unstored(records, error.marks):
+            for part in rebatch_unstored(records, error.sequence_ranges):
                 (result,) = self.lineage.storage.append(
                     key, [encode_batch(part, published_at_ms=0)], producer=PRODUCER
                 )

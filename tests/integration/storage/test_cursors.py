@@ -4,12 +4,7 @@ from threading import Barrier
 
 import pytest
 
-from scalable.domain.errors import (
-    CursorReset,
-    GenerationSuperseded,
-    PositionInvalid,
-    SubscriptionNotFound,
-)
+from scalable.domain.errors import CursorReset, GenerationSuperseded, PositionInvalid, SubscriptionNotFound
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import CursorState, NewStore, SegmentKey, SegmentStorage
 from tests.support.storage import (
@@ -57,12 +52,10 @@ def test_invalid_position_or_unknown_cursor_is_rejected(storage: SegmentStorage)
     for position in (11, -1):
         with pytest.raises(PositionInvalid):
             storage.acknowledge(key, subscription="s", generation=0, position=position)
-    for call in (
-        lambda: storage.acknowledge(key, subscription="other", generation=0, position=1),
-        lambda: storage.seek(key, subscription="other", position=1),
-    ):
-        with pytest.raises(SubscriptionNotFound):
-            call()
+    with pytest.raises(SubscriptionNotFound):
+        storage.acknowledge(key, subscription="other", generation=0, position=1)
+    with pytest.raises(SubscriptionNotFound):
+        storage.seek(key, subscription="other", position=1)
     assert storage.cursor(key, subscription="other") is None
 
 

@@ -4,23 +4,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.domain.errors import (
-    BatchPartlyDuplicate,
-)
+from scalable.domain.errors import BatchPartlyDuplicate
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import AppendResult, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.integration.storage.lineage import check_history
-from tests.support.storage import (
-    HIGH,
-    LOW,
-    batch,
-    create_store,
-    fresh_key,
-    new_store,
-    sequences,
-    unnumbered,
-)
+from tests.support.storage import HIGH, LOW, batch, create_store, fresh_key, new_store, sequences, unnumbered
 
 
 def test_resent_batch_returns_original_offset(storage: SegmentStorage) -> None:
@@ -45,7 +34,7 @@ def test_partly_duplicate_batch_rejects_the_entire_append(storage: SegmentStorag
     with pytest.raises(BatchPartlyDuplicate) as caught:
         storage.append(key, [batch(3, 4), batch(2, 6)], producer="p")
     assert caught.value.sequence == 2
-    assert caught.value.marks == [[0, 65535, 2]]
+    assert caught.value.sequence_ranges == [[0, 65535, 2]]
     assert sequences(storage, key) == [0, 1, 2]
 
 
@@ -82,7 +71,7 @@ def test_sequences_are_inherited_per_hash_range(storage: SegmentStorage) -> None
     assert inherited == [(LOW, 7), (HIGH, 100)]
     with pytest.raises(BatchPartlyDuplicate) as caught:
         storage.append(merged, [batch(8, 30)], producer="p")
-    assert caught.value.marks == [[LOW.start, LOW.end, 7], [HIGH.start, HIGH.end, 100]]
+    assert caught.value.sequence_ranges == [[LOW.start, LOW.end, 7], [HIGH.start, HIGH.end, 100]]
     assert not storage.append(merged, [batch(8, 10, within=LOW)], producer="p")[0].duplicate
     assert storage.append(merged, [batch(50, 60, within=HIGH)], producer="p")[0].duplicate
 

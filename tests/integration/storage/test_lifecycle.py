@@ -2,10 +2,7 @@
 
 import pytest
 
-from scalable.domain.errors import (
-    SegmentStoreMissing,
-    SegmentTerminated,
-)
+from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import STORE_BATCH_SIZE, NewStore, SegmentKey, SegmentStorage
 from tests.support.storage import (

@@ -5,10 +5,7 @@ from threading import Barrier, Event
 
 import pytest
 
-from scalable.domain.errors import (
-    BatchInvalid,
-    SegmentTerminated,
-)
+from scalable.domain.errors import BatchInvalid, SegmentTerminated
 from scalable.storage.base import AppendResult, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import (

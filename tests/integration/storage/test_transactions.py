@@ -11,7 +11,7 @@ from scalable.domain.errors import GenerationSuperseded, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import NewStore, ReadResult, SegmentKey
 from scalable.storage.postgres.backend import PostgresStorage
-from tests.support.locks import until_somebody_waits_for_a_lock
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.storage import batch, fresh_key, in_threads, new_store, remove_store, sequences
 
 
@@ -58,7 +58,7 @@ def test_reader_does_not_pass_uncommitted_append(
 
     def reader() -> ReadResult:
         stored.wait(20)
-        until_somebody_waits_for_a_lock("default")
+        wait_for_lock_waiters("default")
         page = storage.read(key, offset=0, max_bytes=1, max_batches=9)
         release.set()
         return page
@@ -76,7 +76,7 @@ def test_terminate_includes_concurrent_append(storage: PostgresStorage) -> None:
         with transaction.atomic():
             storage.append(key, [batch(0, 3)], producer="p")
             appended.set()
-            until_somebody_waits_for_a_lock("default")
+            wait_for_lock_waiters("default")
         return 0
 
     def sealer() -> int:
@@ -96,7 +96,7 @@ def test_ack_blocked_by_takeover_is_rejected(storage: PostgresStorage) -> None:
         with transaction.atomic():
             storage.advance_generations(incarnation=key.incarnation, generations=[(key.segment_id, "s", 1)])
             owned.set()
-            until_somebody_waits_for_a_lock("default")
+            wait_for_lock_waiters("default")
 
     def former_owner() -> None:
         owned.wait(20)
@@ -117,7 +117,7 @@ def test_blocked_ack_sees_concurrent_ack(storage: PostgresStorage) -> None:
         with transaction.atomic():
             state = storage.acknowledge(key, subscription="s", generation=0, position=7)
             acknowledged.set()
-            until_somebody_waits_for_a_lock("default")
+            wait_for_lock_waiters("default")
         return state.position
 
     def second() -> int:
@@ -140,7 +140,7 @@ def test_delete_removes_rows_of_concurrent_claim(storage: PostgresStorage, delet
             _claim(storage, key)
             storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2)])
             claimed.set()
-            until_somebody_waits_for_a_lock("default")
+            wait_for_lock_waiters("default")
 
     def deleter() -> None:
         claimed.wait(20)

@@ -91,7 +91,7 @@ BEGIN
         IF candidate.due_at > now_at THEN
             INSERT INTO segment_pending
             VALUES (cursor.cursor_id, candidate.first_offset, claim_end, candidate.base_offset, candidate.due_at,
-            0, NULL, NULL);
+                    0, NULL, NULL);
         ELSE
             IF candidate.base_offset <> last_batch THEN
                 EXIT WHEN last_batch >= 0 AND candidate.size > bytes;

@@ -128,7 +128,7 @@ def test_rejected_action_is_recorded_and_blocks_no_others(monkeypatch: pytest.Mo
     evaluate_topic(incarnation=topic.incarnation)
     assert [parents for _, _, parents in operations(topic)] == [(1,)]
     (entry,) = autoscaler.list_decisions(name=topic.name, limit=9)
-    assert [error["code"] for error in entry.explanation["refused"]] == ["segments_protected"]
+    assert [error["code"] for error in entry.explanation["rejected"]] == ["segments_protected"]
 
 
 def test_adjacent_cold_segments_merge_in_one_operation() -> None:
