@@ -40,7 +40,7 @@ class Permission(StrEnum):
     SYSTEM = "system"
     OBSERVE = "observe"
     """Read instance-wide metrics. Held by superusers and system components."""
-    KNOWN = "known"
+    AUTHENTICATED = "authenticated"
     """Held by any authenticated caller. For responses that are not sensitive or are filtered per caller."""
 
 
@@ -107,7 +107,7 @@ class Subject:
 def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Grants) -> bool:
     """Return whether `subject` has `permission` in `scope`, based on its role's `grants`."""
     match permission:
-        case Permission.KNOWN:
+        case Permission.AUTHENTICATED:
             return True
         case Permission.SUPERUSER:
             return subject.superuser

@@ -25,7 +25,7 @@ Identifier = Annotated[int, Meta(ge=0, le=MAX_BIGINT)]
 TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
 Rate = Annotated[float, Meta(ge=0, le=MAX_RATE)]
 Parts = Annotated[list[Rate], Meta(min_length=ROLLUP_PARTS, max_length=ROLLUP_PARTS)]
-_Schema = TypeVar("_Shape", bound=msgspec.Struct)
+_Schema = TypeVar("_Schema", bound=msgspec.Struct)
 
 
 class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):

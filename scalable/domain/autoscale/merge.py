@@ -31,9 +31,10 @@ from scalable.domain.autoscale.split_points import would_be_isolated
 from scalable.domain.topics.layout import Segment
 
 Run = tuple[Segment, ...]
+
 SMALL_TOPIC_SEGMENTS = 4
 SMALL_TOPIC_DIVISOR = 4
-"""A topic is small if it has at most max(SMALL_TOPIC_SEGMENTS, maxSegments // this) segments."""
+"""A small topic has at most max(SMALL_TOPIC_SEGMENTS, maxSegments // SMALL_TOPIC_DIVISOR) segments."""
 KIND_ORDER = {code: number for number, code in enumerate(GuardCode)}
 CAPACITY_RULE = "free-capacity"
 CAPACITY_MERGE_SHARE = 0.75

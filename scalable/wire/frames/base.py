@@ -26,8 +26,8 @@ class ServerSent(Frame, forbid_unknown_fields=False, frozen=True):
 _encoder = msgspec.json.Encoder()
 
 
-def encode(frame: Frame) -> str:
-    """Encode a control frame as JSON."""
+def encode(frame: msgspec.Struct) -> str:
+    """Encode a control frame, or a part of one, as JSON."""
     return _encoder.encode(frame).decode()
 
 

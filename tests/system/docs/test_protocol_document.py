@@ -1,4 +1,4 @@
-"""`docs/reference/protocol.md` lists every code with the status and the close code that the server gives it."""
+"""Check the error table in docs/reference/protocol.md against the server."""
 
 import re
 
@@ -10,16 +10,16 @@ PAGE = ROOT / "docs" / "reference/protocol.md"
 ROW = re.compile(r"^\| `(\w+)` \| (\d+) \| (\d+) \| .+ \|$", re.MULTILINE)
 
 
-def test_the_table_of_codes_is_the_server_s() -> None:
-    told = {
+def test_error_table_matches_server() -> None:
+    documented = {
         code: (int(status), int(close_code)) for code, status, close_code in ROW.findall(PAGE.read_text())
     }
-    assert told == {code: tuple(answer) for code, answer in ERROR_RESPONSES.items()}
+    assert documented == {code: tuple(response) for code, response in ERROR_RESPONSES.items()}
 
 
-def test_every_error_has_a_row() -> None:
-    def kinds(kind: type[ScalableError]) -> set[type[ScalableError]]:
-        return {kind}.union(*(kinds(each) for each in kind.__subclasses__()))
+def test_every_error_has_a_response() -> None:
+    def subclasses(kind: type[ScalableError]) -> set[type[ScalableError]]:
+        return {kind}.union(*(subclasses(child) for child in kind.__subclasses__()))
 
-    codes = {kind.code for kind in kinds(ScalableError) if kind is not ScalableError}
+    codes = {kind.code for kind in subclasses(ScalableError) if kind is not ScalableError}
     assert codes <= set(ERROR_RESPONSES)

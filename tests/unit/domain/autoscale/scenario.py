@@ -105,8 +105,8 @@ class Scenario:
     def do_operations(self, seconds: str) -> None:
         self.operation_ms = int(seconds) * 1000
 
-    def do_load(self, previous: str) -> None:
-        self.load_known = previous == "true"
+    def do_load(self, known: str) -> None:
+        self.load_known = known == "true"
 
     def do_show(self) -> None:
         self.lines.append(f"epoch {self.layout.epoch}: {' '.join(map(describe, self.layout.active))}")
