@@ -6,12 +6,14 @@ from contextlib import contextmanager
 from time import perf_counter
 
 import redis
+from django.conf import settings
 
 from bench.harness import Bench, Comparison, bench_row
 from bench.rows.split import SplitTopic
 from launch.processes.process import ProcessSpec
 from scalable import events
 from scalable.node.pubsub import channel
+from scalable.node.watch import layer
 from scalable.services.operations import executor
 from tasks.apps import enqueue
 
@@ -30,11 +32,12 @@ def splits_per_second() -> float:
 
 @contextmanager
 def idle_processes(bench: Bench, count: int) -> Iterator[None]:
+    channels = channel(), f"{settings.SCALABLE_REDIS_PREFIX}channels:__group__{layer.GROUP}"
     with redis.Redis.from_url(bench.redis_url) as broker:
         spec = ProcessSpec(
             name=f"idle-{count}",
-            argv=(sys.executable, "-m", "bench.idle_subscribers", str(count), bench.redis_url, channel()),
-            ready=lambda: int(broker.pubsub_numsub(channel())[0][1]) >= count,
+            argv=(sys.executable, "-m", "bench.idle_subscribers", str(count), bench.redis_url, *channels),
+            ready=lambda: all(int(number) >= count for _, number in broker.pubsub_numsub(*channels)),
         )
         process = bench.processes.run(spec)
         try:

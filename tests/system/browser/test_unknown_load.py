@@ -3,11 +3,11 @@
 import time
 from datetime import timedelta
 
-from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from scalable.models import LoadWatermark, Segment
 from tests.support.processes import ProcessFactory
+from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
 from tests.system.browser.test_map import PAINTED, freeze, segment_boxes
 
@@ -84,7 +84,7 @@ async def wait_for_colours(console: Console, at_ms: float, expected: Colours) ->
 async def test_topic_page_shows_stale_load_as_unknown(console: Console) -> None:
     page = console.page
     console.call("PUT", f"{ROOT}/{NAME}")
-    await sync_to_async(backdate_segment)()
+    await run_sync(backdate_segment)
     report(console, age=SILENCE)
     busy_ms = report_minute(console) + MINUTE_MS / 2
     await console.open_topic(NAME)
@@ -113,7 +113,7 @@ async def test_topic_page_shows_stale_load_as_unknown(console: Console) -> None:
     assert set(await page.eval_on_selector_all("#figure-in, #segment-rows td", TITLES)) >= {""}
     assert "no recent load report" not in await page.inner_text("#decision")
 
-    await sync_to_async(backdate_watermark)()
+    await run_sync(backdate_watermark)
     await page.wait_for_function(SHOWN, arg="unknown")
     await wait_for_colours(console, lately_ms, HATCH)
     await wait_for_colours(console, before_ms, IDLE)
