@@ -47,12 +47,12 @@ def readyz(request: HttpRequest) -> HttpResponse:
     A pub/sub outage is reported in the body but does not fail the probe, because nodes fall back to
     polling.
     """
-    trouble = node.not_ready_reason
-    parts = {"database": trouble, "notices": pubsub.status.error}
-    lines = ["ready" if trouble is None else f"not ready: {trouble}"]
+    reason = node.not_ready_reason
+    parts = {"database": reason, "pubsub": pubsub.status.error}
+    lines = ["ready" if reason is None else f"not ready: {reason}"]
     lines += [f"{part}: {state or 'ok'}" for part, state in parts.items()]
     body = "\n".join(lines) + "\n"
-    if trouble is None:
+    if reason is None:
         return HttpResponse(body, content_type="text/plain")
     headers = {"Retry-After": str(errors.RETRY_AFTER_SECONDS)}
     return HttpResponse(body, status=503, content_type="text/plain", headers=headers)

@@ -23,8 +23,8 @@ ADMIN_APP = "admin"
 
 PUBLIC_PAGES = frozenset({"login", "logout", "favicon"})
 PAGE_PERMISSIONS: Mapping[str, Permission] = {
-    "home": Permission.KNOWN,
-    "topics": Permission.KNOWN,
+    "home": Permission.AUTHENTICATED,
+    "topics": Permission.AUTHENTICATED,
     "topic": Permission.LOOKUP,
     "namespace": Permission.LOOKUP,
     "nodes": Permission.SUPERUSER,

@@ -59,7 +59,7 @@ LEAVE_SECONDS = 30.0
 class ControllerSocket(TopicSocket):
     """One consumer session. A background task processes its frames in order."""
 
-    right = Permission.CONSUME
+    permission = Permission.CONSUME
     frames = decoder(ControllerClientFrame)
     consumer: str = ""
 

@@ -99,7 +99,7 @@ class SegmentStream:
 class ProduceSocket(TopicSocket):
     """The connection of one producer."""
 
-    right = Permission.PRODUCE
+    permission = Permission.PRODUCE
     producer: str = ""
 
     def __init__(self) -> None:

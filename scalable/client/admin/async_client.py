@@ -15,16 +15,16 @@ from scalable.client.connection import Urls
 MAX_CONCURRENT_REQUESTS = 16
 """The limit on concurrent requests per client, including those waiting for a split or merge."""
 
-P = ParamSpec("_Given")
-T = TypeVar("_Answer")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def _to_async(
     operation: Callable[Concatenate[Admin, P], T],
 ) -> Callable[Concatenate[AsyncAdmin, P], Coroutine[Any, Any, T]]:
     @wraps(operation)
-    async def call(self: AsyncAdmin, /, *args: P.args, **target_field: P.kwargs) -> T:
-        return await self._run(partial(operation, self._admin, *args, **target_field))
+    async def call(self: AsyncAdmin, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._run(partial(operation, self._admin, *args, **kwargs))
 
     return call
 

@@ -72,23 +72,43 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         initial_segments: int = 1,
         properties: Mapping[str, str] | None = None,
     ) -> None:
-        """Create a topic; raises TopicExists, NamespaceNotFound, InvalidName, InvalidInitialSegments."""
+        """Create a topic.
+
+        Args:
+            topic: The topic name.
+            initial_segments: The number of segments to start with.
+            properties: Labels by which the topic can be filtered.
+
+        Raises:
+            TopicExists: The topic already exists.
+            NamespaceNotFound: The namespace does not exist.
+            InvalidInitialSegments: `initial_segments` is out of range.
+        """
         params = {"numInitialSegments": initial_segments}
         self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)
 
     def get_topic(self, topic: TopicName | str) -> Json:
-        """Give the topic's metadata: epoch, segments by id, properties, policy; raises TopicNotFound."""
+        """Return a topic's epoch, segments, properties and policy."""
         return self._object("GET", topic_path(topic))
 
     def set_properties(
         self, topic: TopicName | str, properties: Mapping[str, str], *, expected_epoch: int | None = None
     ) -> None:
-        """Replace all properties of a topic; raises TopicNotFound, EpochMismatch."""
+        """Replace all properties of a topic.
+
+        Args:
+            topic: The topic name.
+            properties: The new properties.
+            expected_epoch: Proceed only if the layout still has this epoch.
+
+        Raises:
+            EpochMismatch: The epoch differs from `expected_epoch`.
+        """
         params = _epoch_params(expected_epoch)
         self._call("PUT", topic_path(topic, "properties"), params=params, json=dict(properties))
 
     def get_properties(self, topic: TopicName | str) -> dict[str, str]:
-        """Give the topic's properties; raises TopicNotFound."""
+        """Return a topic's properties."""
         return self._object("GET", topic_path(topic, "properties"))
 
     def list_topics(
@@ -99,9 +119,16 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         limit: int = 1_000,
         offset: int = 0,
     ) -> list[str]:
-        """Name the topics of `tenant/namespace` that have all the properties, by name, a page of them.
+        """Return the names of a namespace's topics in alphabetical order.
 
-        Raises NamespaceNotFound.
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            properties: Include only topics that have all of these properties.
+            limit: The page size.
+            offset: The number of results to skip.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
         """
         filters = [f"{key}={value}" for key, value in (properties or {}).items()]
         tenant, _, name = namespace.partition("/")
@@ -112,9 +139,16 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     def delete_topic(
         self, topic: TopicName | str, *, force: bool = False, expected_epoch: int | None = None
     ) -> None:
-        """Delete a topic with its messages, once its splits and merges have ended, or at once if forced.
+        """Delete a topic and its messages.
 
-        Raises TopicNotFound, EpochMismatch, and SegmentClaimed when the wait for them was too long.
+        Args:
+            topic: The topic name.
+            force: Do not wait for running splits and merges.
+            expected_epoch: Proceed only if the layout still has this epoch.
+
+        Raises:
+            EpochMismatch: The epoch differs from `expected_epoch`.
+            SegmentClaimed: Another operation is changing a segment involved.
         """
         params = {"force": str(force).lower(), **_epoch_params(expected_epoch)}
         self._call("DELETE", topic_path(topic), params=params)
@@ -122,13 +156,28 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     # Namespaces, retention and session grace
 
     def create_namespace(self, namespace: str) -> None:
-        """Create `tenant/namespace`, unless it exists; raises InvalidName, NamespaceDeleting."""
+        """Create a namespace if it does not exist.
+
+        Raises:
+            NamespaceDeleting: A namespace with this name is still being deleted.
+        """
         self._call("PUT", _namespace_path(namespace))
 
     def delete_namespace(self, namespace: str, *, force: bool = False) -> bool:
-        """Delete a namespace, with its topics if forced; False when the node goes on deleting many topics.
+        """Delete a namespace.
 
-        Raises NamespaceNotFound, NamespaceNotEmpty, NamespaceProtected, TopicsDisabled.
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            force: Also delete its topics.
+
+        Returns:
+            `True` if the deletion has finished, or `False` if it continues in the background.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+            NamespaceNotEmpty: The namespace has topics and `force` is not set.
+            NamespaceProtected: The namespace is built in.
+            TopicsDisabled: Scalable topics are disabled on the server.
         """
         params = {"force": str(force).lower()}
         return self._call("DELETE", _namespace_path(namespace), params=params).status_code == 204
@@ -206,11 +255,27 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         expected_epoch: int | None = None,
         wait: bool = True,
     ) -> Json | None:
-        """Split a segment in two, or at the boundaries (first hashes of the later children).
+        """Split an active segment into two or more children.
 
-        Waits for the end, or returns the operation at once. Raises SegmentNotFound, SegmentNotActive,
-        SegmentTooNarrow, TooManyParts, InvalidBoundaries, SegmentClaimed, EpochMismatch; OperationWaitLimit when
-        it goes on.
+        Args:
+            topic: The topic name.
+            segment_id: The id of the segment.
+            boundaries: The first hash of each child after the first. By default the range is halved.
+            expected_epoch: Proceed only if the layout still has this epoch.
+            wait: Whether to wait until the operation has finished.
+
+        Returns:
+            The pending operation if `wait` is false, otherwise `None`.
+
+        Raises:
+            SegmentNotFound: The segment does not exist.
+            SegmentNotActive: The segment is sealed.
+            SegmentTooNarrow: The hash range is too small to split.
+            TooManyParts: The operation involves too many segments.
+            InvalidBoundaries: The boundaries do not divide the segment's range.
+            SegmentClaimed: Another operation is changing a segment involved.
+            EpochMismatch: The epoch differs from `expected_epoch`.
+            OperationWaitLimit: The wait timed out. The operation continues.
         """
         body = {"boundaries": list(boundaries)} if boundaries is not None else None
         return self._change_layout(topic_path(topic, "split", segment_id), body, expected_epoch, wait)
@@ -223,7 +288,26 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         expected_epoch: int | None = None,
         wait: bool = True,
     ) -> Json | None:
-        """Merge two or more neighbours; waits and raises as `split`, and SegmentsNotAdjacent."""
+        """Merge adjacent segments into one.
+
+        Args:
+            topic: The topic name.
+            segment_ids: The ids of two or more adjacent active segments.
+            expected_epoch: Proceed only if the layout still has this epoch.
+            wait: Whether to wait until the operation has finished.
+
+        Returns:
+            The pending operation if `wait` is false, otherwise `None`.
+
+        Raises:
+            SegmentNotFound: The segment does not exist.
+            SegmentNotActive: The segment is sealed.
+            SegmentsNotAdjacent: The hash ranges are not contiguous.
+            TooManyParts: The operation involves too many segments.
+            SegmentClaimed: Another operation is changing a segment involved.
+            EpochMismatch: The epoch differs from `expected_epoch`.
+            OperationWaitLimit: The wait timed out. The operation continues.
+        """
         body = {"segmentIds": list(segment_ids)}
         return self._change_layout(topic_path(topic, "merge"), body, expected_epoch, wait)
 
@@ -236,10 +320,27 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         expected_epoch: int | None = None,
         wait: bool = True,
     ) -> Json | None:
-        """Replace a segment by one of the same range with so many entry buckets; waits as `split`.
+        """Replace a segment with one that has the same range and a different number of entry buckets.
 
-        Raises SegmentNotFound, SegmentNotActive, InvalidBucketCount, BucketCountUnchanged, TooManyBuckets,
-        SegmentClaimed, EpochMismatch; OperationWaitLimit when it goes on.
+        Args:
+            topic: The topic name.
+            segment_id: The id of the segment.
+            bucket_count: The new number of entry buckets.
+            expected_epoch: Proceed only if the layout still has this epoch.
+            wait: Whether to wait until the operation has finished.
+
+        Returns:
+            The pending operation if `wait` is false, otherwise `None`.
+
+        Raises:
+            SegmentNotFound: The segment does not exist.
+            SegmentNotActive: The segment is sealed.
+            InvalidBucketCount: `bucket_count` is out of range.
+            BucketCountUnchanged: The segment already has this many buckets.
+            TooManyBuckets: The bucket limit would be exceeded.
+            SegmentClaimed: Another operation is changing a segment involved.
+            EpochMismatch: The epoch differs from `expected_epoch`.
+            OperationWaitLimit: The wait timed out. The operation continues.
         """
         path = topic_path(topic, "rebucket", segment_id)
         return self._change_layout(path, None, expected_epoch, wait, bucketCount=bucket_count)
@@ -260,16 +361,31 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     def list_operations(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, unfinished: bool = False
     ) -> list[Json]:
-        """List operations, the newest first: kind, phase, outcome, actor, reason, timings."""
+        """Return a topic's splits, merges and rebuckets, newest first.
+
+        Args:
+            topic: The topic name.
+            limit: The page size.
+            offset: The number of results to skip.
+            unfinished: Include only operations that are still in progress.
+        """
         params: Json = {"limit": limit, "offset": offset, **({"unfinished": "true"} if unfinished else {})}
         return page_items(self._json("GET", topic_path(topic, "operations"), params=params), "operations")
 
     def get_operation(self, topic: TopicName | str, operation_id: str) -> Json:
-        """Give one operation; raises OperationNotFound."""
+        """Return an operation's kind, phase, outcome, actor, reason and timings.
+
+        Raises:
+            OperationNotFound: The operation does not exist.
+        """
         return self._object("GET", topic_path(topic, "operations", operation_id))
 
     def abort_operation(self, topic: TopicName | str, operation_id: str) -> Json:
-        """Abort an operation that has not begun to terminate segments; raises OperationNotAbortable."""
+        """Abort an operation that has not sealed its segments yet, and return it.
+
+        Raises:
+            OperationNotAbortable: It is too late to abort the operation.
+        """
         return self._object("POST", topic_path(topic, "operations", operation_id, "abort"))
 
     # Autoscaler
@@ -277,54 +393,92 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     def set_policy(
         self, topic: TopicName | str, override: Mapping[str, Any], *, expected_epoch: int | None = None
     ) -> None:
-        """Replace the topic's autoscale override.
+        """Replace a topic's autoscale policy override.
 
-        Raises MalformedPolicy, PolicyInvalid, UnknownField, EpochMismatch.
+        Args:
+            topic: The topic name.
+            override: Policy fields by their REST names. Omitted fields are inherited.
+            expected_epoch: Proceed only if the layout still has this epoch.
+
+        Raises:
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
+            UnknownField: The policy contains an unknown field.
+            EpochMismatch: The epoch differs from `expected_epoch`.
         """
         params = _epoch_params(expected_epoch)
         self._call("POST", topic_path(topic, "autoScalePolicy"), params=params, json=dict(override))
 
     def get_policy(self, topic: TopicName | str) -> Json | None:
-        """Give the topic's own override, or None when it has none."""
+        """Return a topic's autoscale policy override, or `None` if it has none."""
         response = self._call("GET", topic_path(topic, "autoScalePolicy"))
         return None if response.status_code == 204 else dict(decode_body(response))
 
     def remove_policy(self, topic: TopicName | str, *, expected_epoch: int | None = None) -> None:
-        """Remove the topic's own override; raises EpochMismatch."""
+        """Make a topic inherit its autoscale policy from its namespace.
+
+        Args:
+            topic: The topic name.
+            expected_epoch: Proceed only if the layout still has this epoch.
+
+        Raises:
+            EpochMismatch: The epoch differs from `expected_epoch`.
+        """
         self._call("DELETE", topic_path(topic, "autoScalePolicy"), params=_epoch_params(expected_epoch))
 
     def get_effective_policy(self, topic: TopicName | str) -> Json:
-        """Give the resolved policy with the source of each field."""
+        """Return a topic's resolved autoscale policy and the source of each field."""
         return self._object("GET", topic_path(topic, "autoScalePolicy", "effective"))
 
     def list_decisions(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, before_id: int | None = None
     ) -> list[Json]:
-        """List the autoscaler's decisions, the newest first, behind the one with the id `before_id`."""
+        """Return the autoscaler's decisions for a topic, newest first.
+
+        Args:
+            topic: The topic name.
+            limit: The page size.
+            offset: The number of results to skip.
+            before_id: Include only entries older than the one with this id.
+        """
         params = {"limit": limit, "offset": offset} | ({} if before_id is None else {"beforeId": before_id})
         return page_items(self._json("GET", topic_path(topic, "decisions"), params=params), "decisions")
 
     def preview_decision(self, topic: TopicName | str, policy: Mapping[str, Any] | None = None) -> Json:
-        """Tell what would be decided now, under another policy of the topic's own if one is given.
+        """Return the decision that the autoscaler would make now, without applying it.
 
-        Nothing is changed. Raises MalformedPolicy, PolicyInvalid, UnknownField, SegmentsProtected.
+        Args:
+            topic: The topic name.
+            policy: A policy override to evaluate instead of the topic's own.
+
+        Raises:
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
+            UnknownField: The policy contains an unknown field.
+            SegmentsProtected: The topic's layout cannot be changed.
         """
         body = None if policy is None else dict(policy)
         return self._object("POST", topic_path(topic, "decisions", "preview"), json=body)
 
     def get_loads(self, topic: TopicName | str) -> Json:
-        """Give the rates per segment, the pipeline's watermark and whether load is known."""
+        """Return each segment's rates, the load pipeline's watermark and whether load data is available."""
         return self._object("GET", topic_path(topic, "loads"))
 
     def get_load_history(self, topic: TopicName | str, *, from_ms: int, to_ms: int) -> list[Json]:
-        """Give the load tiles of a time span: of minutes, of the past of 10 minutes, then of hours."""
+        """Return load rollups. Their resolution falls with age from 1 minute to 10 minutes to 1 hour.
+
+        Args:
+            topic: The topic name.
+            from_ms: The start of the period, as Unix time in milliseconds.
+            to_ms: The end of the period, as Unix time in milliseconds.
+        """
         params = {"fromMs": from_ms, "toMs": to_ms}
         return page_items(self._json("GET", topic_path(topic, "loadHistory"), params=params), "rollups")
 
     # Messages
 
     def get_positions(self, topic: TopicName | str) -> Json:
-        """Give incarnation, epoch, and per segment its offsets, state, parents and children."""
+        """Return a topic's incarnation and epoch, and each segment's offsets, state and lineage."""
         return self._object("GET", topic_path(topic, "positions"))
 
     def read_batches(
@@ -336,9 +490,20 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         max_bytes: int = 1 << 20,
         incarnation: int | None = None,
     ) -> BatchPage:
-        """Read encoded batches (`scalable.wire.records.batch`) that hold messages at or above the offset.
+        """Read a segment's encoded batches without a subscription.
 
-        Raises TopicDeleted when the topic is not of the incarnation that is meant.
+        Args:
+            topic: The topic name.
+            segment_id: The id of the segment.
+            offset: The first offset to read. The first batch may also contain earlier messages.
+            max_bytes: The target page size.
+            incarnation: Proceed only if the topic still has this incarnation.
+
+        Returns:
+            A page of batches. Decode them with `scalable.wire.records.batch.decode_batch`.
+
+        Raises:
+            TopicDeleted: The topic's incarnation differs from `incarnation`.
         """
         pinned = {} if incarnation is None else {"incarnation": incarnation}
         params = {"offset": offset, "maxBytes": max_bytes, **pinned}
@@ -353,12 +518,23 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
 
     # Load pipeline (system role)
 
-    def report_loads(self, report_error: Mapping[str, Any]) -> Json:
-        """Write rates: reporter, watermarkMs, loads; answers how many were written, unchanged, unknown."""
-        return self._object("POST", f"{LOAD_ROOT}/reports", json=dict(report_error))
+    def report_loads(self, report: Mapping[str, Any]) -> Json:
+        """Store segment rates. Requires the system role.
+
+        Args:
+            report: An object with `reporter`, `watermarkMs` and `loads`.
+
+        Returns:
+            The numbers of written, unchanged and unknown entries.
+        """
+        return self._object("POST", f"{LOAD_ROOT}/reports", json=dict(report))
 
     def report_load_history(self, rollups: Sequence[Mapping[str, Any]]) -> None:
-        """Write one-minute load tiles; a tile that is there is replaced."""
+        """Store or replace one-minute load rollups. Requires the system role.
+
+        Args:
+            rollups: The rollups, in their REST representation.
+        """
         self._call("POST", f"{LOAD_ROOT}/loadHistory", json={"rollups": [dict(rollup) for rollup in rollups]})
 
 

@@ -19,34 +19,76 @@ class TenantAdmin(RestClient):
     """Tenant, namespace and node methods of `Admin`."""
 
     def list_tenants(self, *, limit: int = 1_000, offset: int = 0) -> list[str]:
-        """Name the tenants in which the caller may do anything, a page of them."""
+        """Return the names of the tenants in which the caller has any permission.
+
+        Args:
+            limit: The page size.
+            offset: The number of results to skip.
+        """
         names: list[str] = self._json("GET", TENANT_ROOT, params={"limit": limit, "offset": offset})
         return names
 
     def get_tenant(self, tenant: str) -> Json:
-        """Give a tenant's `adminRoles`; raises TenantNotFound."""
+        """Return a tenant, including its `adminRoles`.
+
+        Raises:
+            TenantNotFound: The tenant does not exist.
+        """
         return self._object("GET", _tenant_path(tenant))
 
     def create_tenant(self, tenant: str, *, admin_roles: Collection[str] = ()) -> None:
-        """Create a tenant; raises TenantExists."""
+        """Create a tenant.
+
+        Args:
+            tenant: The tenant name.
+            admin_roles: The roles that administer the tenant.
+
+        Raises:
+            TenantExists: The tenant already exists.
+        """
         self._call("PUT", _tenant_path(tenant), json={"adminRoles": list(admin_roles)})
 
     def update_tenant(self, tenant: str, *, admin_roles: Collection[str]) -> None:
-        """Replace a tenant's admin roles; raises TenantNotFound, TenantProtected."""
+        """Replace a tenant's admin roles.
+
+        Args:
+            tenant: The tenant name.
+            admin_roles: The roles that administer the tenant.
+
+        Raises:
+            TenantNotFound: The tenant does not exist.
+            TenantProtected: The tenant is built in and does not allow this change.
+        """
         self._call("POST", _tenant_path(tenant), json={"adminRoles": list(admin_roles)})
 
     def delete_tenant(self, tenant: str) -> None:
-        """Delete a tenant without namespaces; raises TenantNotFound, TenantProtected, TenantNotEmpty."""
+        """Delete an empty tenant.
+
+        Raises:
+            TenantNotFound: The tenant does not exist.
+            TenantProtected: The tenant is built in and does not allow this change.
+            TenantNotEmpty: The tenant still has namespaces.
+        """
         self._call("DELETE", _tenant_path(tenant))
 
     def list_namespaces(self, tenant: str, *, limit: int = 1_000, offset: int = 0) -> list[str]:
-        """Name a tenant's namespaces in which the caller may do anything, as `tenant/namespace`."""
+        """Return the namespaces in which the caller has any permission, as `tenant/namespace`.
+
+        Args:
+            tenant: The tenant name.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
         path, params = f"{NAMESPACE_ROOT}/{join_path(tenant)}", {"limit": limit, "offset": offset}
         names: list[str] = self._json("GET", path, params=params)
         return names
 
     def get_namespace(self, namespace: str) -> Json:
-        """Give all that a namespace sets for its topics; raises NamespaceNotFound."""
+        """Return the policies that a namespace sets for its topics.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
         return self._object("GET", _namespace_path(namespace))
 
     def get_namespace_retention(self, namespace: str) -> Json:
@@ -112,20 +154,39 @@ class TenantAdmin(RestClient):
         self._call("DELETE", _namespace_path(namespace, "sessionGrace"))
 
     def get_namespace_policy(self, namespace: str) -> Json | None:
-        """Give what a namespace sets of the auto-scale policy, or None; raises NamespaceNotFound."""
+        """Return a namespace's autoscale policy override, or `None` if it has none.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
         response = self._call("GET", _policy_path(namespace))
         return None if response.status_code == 204 else dict(decode_body(response))
 
     def set_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> None:
-        """Replace it; raises NamespaceNotFound, MalformedPolicy, PolicyInvalid, UnknownField."""
+        """Replace a namespace's autoscale policy override.
+
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            override: Policy fields by their REST names. Omitted fields are inherited.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
+            UnknownField: The policy contains an unknown field.
+        """
         self._call("POST", _policy_path(namespace), json=dict(override))
 
     def remove_namespace_policy(self, namespace: str) -> None:
-        """Let a namespace set nothing of the auto-scale policy; raises NamespaceNotFound."""
+        """Make a namespace inherit the server's autoscale policy.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+        """
         self._call("DELETE", _policy_path(namespace))
 
     def get_effective_namespace_policy(self, namespace: str) -> Json:
-        """Give the policy of topics that set nothing themselves, with the source of each field."""
+        """Return the autoscale policy that a namespace's topics inherit, and the source of each field."""
         return self._object("GET", f"{_policy_path(namespace)}/effective")
 
     def list_topic_summaries(
@@ -140,9 +201,24 @@ class TenantAdmin(RestClient):
         limit: int = 50,
         offset: int = 0,
     ) -> Json:
-        """Give a page of topics with their figures (`topics`), and how many match (`total`).
+        """Search a namespace's topics.
 
-        Raises NamespaceNotFound, InvalidFilter.
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            search: Include only topics whose name contains this text.
+            properties: Include only topics that have all of these properties.
+            state: Filter by state.
+            sort: The field to sort by.
+            descending: Whether to reverse the order.
+            limit: The page size.
+            offset: The number of results to skip.
+
+        Returns:
+            A page of summary statistics in `topics`, and the number of matches in `total`.
+
+        Raises:
+            NamespaceNotFound: The namespace does not exist.
+            InvalidFilter: A property filter is malformed.
         """
         tenant, _, name = namespace.partition("/")
         params: Json = {
@@ -158,16 +234,30 @@ class TenantAdmin(RestClient):
         return self._object("GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params)
 
     def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
-        """List the web nodes, the oldest first."""
+        """Return the web nodes, oldest first.
+
+        Args:
+            limit: The page size.
+            offset: The number of results to skip.
+        """
         return page_items(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
 
     def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[Json]:
-        """List the topics that a node leads; raises NodeNotFound."""
+        """Return the topics whose controller runs on a node.
+
+        Args:
+            node_id: The id of the node, from `list_nodes`.
+            limit: The page size.
+            offset: The number of results to skip.
+
+        Raises:
+            NodeNotFound: The node does not exist.
+        """
         path, params = f"{NODE_ROOT}/{join_path(node_id, 'topics')}", {"limit": limit, "offset": offset}
         return page_items(self._json("GET", path, params=params), "topics")
 
     def get_metrics(self) -> str:
-        """Give a node's figures in the text form of Prometheus."""
+        """Return the current node's metrics in the Prometheus text format."""
         return self._call("GET", "/metrics").text
 
 

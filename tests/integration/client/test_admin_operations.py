@@ -213,7 +213,7 @@ def test_preview_methods_set_preview_parameter(server: tuple[str, list[tuple[str
         admin.preview_merge(TOPIC, [0, 1])
         admin.preview_rebucket(TOPIC, 0, 2)
     assert all("preview=true" in address for _, address in requests)
-    assert [match_operation(*each) for each in requests] == ["postSplit", "postMerge", "postRebucket"]
+    assert [match_operation(*each) for each in requests] == ["split", "merge", "rebucket"]
 
 
 @pytest.mark.parametrize("step", [".", ".."])

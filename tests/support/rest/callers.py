@@ -20,7 +20,7 @@ AUTHORIZED: Mapping[Permission, frozenset[str]] = {
     Permission.SUPERUSER: frozenset({"superuser"}),
     Permission.SYSTEM: frozenset({"system"}),
     Permission.OBSERVE: frozenset({"superuser", "system"}),
-    Permission.KNOWN: VALID,
+    Permission.AUTHENTICATED: VALID,
 }
 """The callers that have each permission in `public/default`."""
 

@@ -18,7 +18,6 @@ from scalable.api.rest.schemas.common import (
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
 from scalable.domain.load.projection import Reassignment
-from scalable.domain.topics.layout import Segment
 from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
 from scalable.services.operations.preview import Child, Preview
 from scalable.services.stats.key_lookup import AnySegment, KeyLocation, Lineage, ReadProgress
@@ -278,7 +277,7 @@ def serialize_segment_node(segment: AnySegment) -> dict[str, Any]:
             "prunedAtMs": segment.pruned_at_ms,
             "endOffset": segment.end_offset,
         }
-    return body | _kept(segment)
+    return body | {"state": segment.state.value, "prunedAtMs": None, "endOffset": None}
 
 
 def serialize_preview(preview: Preview) -> dict[str, Any]:
@@ -294,10 +293,6 @@ def serialize_preview(preview: Preview) -> dict[str, Any]:
         },
         "subscriptionsTotal": preview.subscriptions_total,
     }
-
-
-def _kept(segment: Segment) -> dict[str, Any]:
-    return {"state": segment.state.value, "prunedAtMs": None, "endOffset": None}
 
 
 def _range(hash_range: HashRange) -> dict[str, int]:

@@ -51,7 +51,7 @@ class SchemaView(EndpointView):
         "GET": Endpoint(
             operation_id="getSchema",
             summary="Get the OpenAPI schema",
-            permission=Permission.KNOWN,
+            permission=Permission.AUTHENTICATED,
             responses={200: dict[str, Any]},
         )
     }
@@ -66,7 +66,7 @@ class SwaggerView(EndpointView):
         "GET": Endpoint(
             operation_id="getSwaggerUi",
             summary="Browse the API",
-            permission=Permission.KNOWN,
+            permission=Permission.AUTHENTICATED,
             responses={200: bytes},
         )
     }

@@ -50,10 +50,10 @@ class LoadHistoryView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LoadHistoryQuery)
-        tiles = load_reports.get_load_history(
+        rollups = load_reports.get_load_history(
             name=parse_topic(path), from_ms=query.from_ms, to_ms=query.to_ms
         )
-        return Response({"rollups": [_serialize_rollup(rollup) for rollup in tiles]})
+        return Response({"rollups": [_serialize_rollup(rollup) for rollup in rollups]})
 
 
 class LoadReportView(EndpointView):

@@ -28,7 +28,7 @@ class TenantsView(EndpointView):
         "GET": Endpoint(
             operation_id="listTenants",
             summary="List the tenants that the caller can access",
-            permission=Permission.KNOWN,
+            permission=Permission.AUTHENTICATED,
             query=NamesQuery,
             responses={200: list[str]},
             headers=TOTAL,
@@ -104,7 +104,7 @@ class TenantNamespacesView(EndpointView):
         "GET": Endpoint(
             operation_id="listNamespaces",
             summary="List the namespaces that the caller can access",
-            permission=Permission.KNOWN,
+            permission=Permission.AUTHENTICATED,
             query=NamesQuery,
             responses={200: list[str]},
             errors=(TenantNotFound,),

@@ -95,7 +95,7 @@ class TopicSummariesView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListSummariesQuery)
-        wanted = topics.TopicFilter(
+        filters = topics.TopicFilter(
             search=query.search,
             properties=parse_filters(query.property),
             changing_layout=None if query.state is None else query.state == "RESHAPING",
@@ -103,7 +103,7 @@ class TopicSummariesView(EndpointView):
             descending=query.descending,
         )
         found = topics.list_summaries(
-            **parse_namespace(path), wanted=wanted, limit=query.fetch_limit, offset=query.offset
+            **parse_namespace(path), wanted=filters, limit=query.fetch_limit, offset=query.offset
         )
         page = [serialize_summary(summary) for summary in found.topics]
         return Response(query.paginate("topics", page) | {"total": found.total, "totalExact": found.exact})

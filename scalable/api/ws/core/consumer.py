@@ -85,6 +85,7 @@ class Socket(AsyncWebsocketConsumer):
     frames: ClassVar["msgspec.json.Decoder[Frame]"] = decoder(Hello | Close)
 
     scope: Any
+    base_send: Any
     subject: Subject
     topic: TopicName
     hello: Hello | None = None

@@ -63,7 +63,7 @@ MAX_WAITING_RANGES = 100_000
 class QueueSocket(TopicSocket):
     """One consumer of a QUEUE subscription."""
 
-    right = Permission.CONSUME
+    permission = Permission.CONSUME
     frames = decoder(QueueClientFrame)
     subscription: SubscriptionRecord
 

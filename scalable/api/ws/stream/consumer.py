@@ -50,7 +50,7 @@ MAX_PAGES = 4
 class ConsumeSocket(TopicSocket):
     """The data connection of one stream or checkpoint consumer."""
 
-    right = Permission.CONSUME
+    permission = Permission.CONSUME
     frames = decoder(ConsumeClientFrame)
     subscription: SubscriptionRecord
 

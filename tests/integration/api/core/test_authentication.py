@@ -32,12 +32,20 @@ TOPIC, SAMPLES = Scope("public", "default", "orders"), Scope("system", "load", "
 @pytest.mark.parametrize(
     ("role", "scope", "permissions"),
     [
-        ("admin", TOPIC, {*GRANTABLE, Permission.SUPERUSER, Permission.OBSERVE, Permission.KNOWN}),
-        ("admin", SAMPLES, {Permission.LOOKUP, Permission.SUPERUSER, Permission.OBSERVE, Permission.KNOWN}),
-        ("system", TOPIC, {Permission.LOOKUP, Permission.SYSTEM, Permission.OBSERVE, Permission.KNOWN}),
-        ("system", SAMPLES, {*GRANTABLE, Permission.SYSTEM, Permission.OBSERVE, Permission.KNOWN}),
-        ("somebody", TOPIC, {Permission.KNOWN}),
-        ("somebody", SAMPLES, {Permission.KNOWN}),
+        ("admin", TOPIC, {*GRANTABLE, Permission.SUPERUSER, Permission.OBSERVE, Permission.AUTHENTICATED}),
+        (
+            "admin",
+            SAMPLES,
+            {Permission.LOOKUP, Permission.SUPERUSER, Permission.OBSERVE, Permission.AUTHENTICATED},
+        ),
+        (
+            "system",
+            TOPIC,
+            {Permission.LOOKUP, Permission.SYSTEM, Permission.OBSERVE, Permission.AUTHENTICATED},
+        ),
+        ("system", SAMPLES, {*GRANTABLE, Permission.SYSTEM, Permission.OBSERVE, Permission.AUTHENTICATED}),
+        ("somebody", TOPIC, {Permission.AUTHENTICATED}),
+        ("somebody", SAMPLES, {Permission.AUTHENTICATED}),
     ],
 )
 def test_builtin_role_permissions(db: None, role: str, scope: Scope, permissions: set[Permission]) -> None:
@@ -52,7 +60,7 @@ def test_builtin_role_permissions(db: None, role: str, scope: Scope, permissions
 
 def test_anonymous_caller_has_no_permissions() -> None:
     with pytest.raises(Unauthenticated):
-        require(subject=None, permission=Permission.KNOWN)
+        require(subject=None, permission=Permission.AUTHENTICATED)
 
 
 def _unsigned() -> str:

@@ -123,7 +123,7 @@ def test_grantable_permissions_have_a_scope(method: str, path: str, endpoint: En
     assert "/public" in path
 
 
-@each_endpoint(*set(Permission) - {Permission.KNOWN})
+@each_endpoint(*set(Permission) - {Permission.AUTHENTICATED})
 def test_unauthorized_response_leaks_nothing(db: None, method: str, path: str, endpoint: Endpoint) -> None:
     """The response is the same for valid and malformed requests."""
     for address in (path, path.replace("nothing", "%00"), f"{path}?odd=1"):

@@ -159,7 +159,7 @@ def test_node_warns_without_bounded_http_protocol(
     port = free_port()
     spec = web_spec(port=port, environment=service_environment)
     bare = replace(spec, argv=server_argv("scalable.asgi:application", port=port))
-    warning = "start the server with --http scalable.api.server.http:BoundedHttp"
+    warning = "Start the server with --http scalable.api.server.http:BoundedHttp"
     assert warning in processes.run(bare).log.tail()
     assert warning not in processes.node().process.log.tail()
 

@@ -138,7 +138,7 @@ def test_rolled_back_change_is_not_audited(db: None) -> None:
 CHANGES = [
     pytest.param(method, path, id=name)
     for name, (method, path, endpoint) in ENDPOINTS.items()
-    if endpoint.changes(method) and endpoint.permission is not Permission.KNOWN
+    if endpoint.changes(method) and endpoint.permission is not Permission.AUTHENTICATED
 ]
 LOAD_REPORTS = {"POST-load-reports", "POST-load-history-reports"}
 PREVIEWS = {"POST-decision-preview"}

@@ -211,12 +211,12 @@ def read_only_database(*, spared: list[int]) -> Iterator[None]:
 def test_node_recovers_from_read_only_database(processes: ProcessFactory) -> None:
     ours = sessions()
     node = processes.node(**FAST_HEARTBEAT)
-    assert get(node, "/readyz").text.startswith("ready\ndatabase: ok\nnotices: ")
+    assert get(node, "/readyz").text.startswith("ready\ndatabase: ok\npubsub: ")
     with read_only_database(spared=ours):
         asyncio.run(eventually(lambda: is_ready(node, expected=503)))
         response = get(node, "/readyz")
         assert response.headers["Retry-After"] == "1"
-        assert response.text.startswith("not ready: its ")
+        assert response.text.startswith(("not ready: the heartbeat", "not ready: the last heartbeat"))
         assert get(node, "/livez").status_code == 200
     asyncio.run(eventually(lambda: is_ready(node, expected=200)))
     put = httpx.put(
@@ -228,7 +228,7 @@ def test_node_recovers_from_read_only_database(processes: ProcessFactory) -> Non
 def test_node_stays_ready_without_pubsub(processes: ProcessFactory) -> None:
     node = processes.node(REDIS_URL="redis://127.0.0.1:1/0", **FAST_HEARTBEAT)
     response = get(node, "/readyz")
-    assert (response.status_code, "notices: not connected" in response.text) == (200, True)
+    assert (response.status_code, "pubsub: not connected" in response.text) == (200, True)
 
 
 @contextmanager

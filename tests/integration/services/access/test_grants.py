@@ -53,7 +53,9 @@ def test_grant_applies_to_nested_scopes(scope: Scope, action: Permission) -> Non
         assert permissions == (implied(frozenset({action})) if scope in target.enclosing else set())
     for target in (other for other in OTHERS if scope not in other.enclosing):
         assert not any(
-            is_allowed(permission, target) for permission in Permission if permission is not Permission.KNOWN
+            is_allowed(permission, target)
+            for permission in Permission
+            if permission is not Permission.AUTHENTICATED
         )
     assert not any(is_allowed(permission, TOPIC, role="other") for permission in GRANTABLE)
 
