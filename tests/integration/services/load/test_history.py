@@ -12,7 +12,7 @@ from scalable.domain.autoscale.decision import Guard
 from scalable.domain.autoscale.evaluate import Decision, Snapshot
 from scalable.domain.autoscale.policy import MAX_PEAK_SECONDS
 from scalable.metadata.clock import milliseconds, to_datetime
-from scalable.models import LoadRollup, Topic
+from scalable.models import LoadRollup
 from scalable.services import retention
 from scalable.services.autoscale.evaluate import preview_decision
 from scalable.services.autoscale.snapshot import read_inputs
@@ -205,10 +205,7 @@ def fill(topic: TopicRecord, newest_ms: int, *, segments: tuple[int, int], minut
 
 
 def test_peak_window_is_capped_at_one_hour(newest_ms: int) -> None:
-    topic = topic_with_policy(segments=2, **MERGES)
-    stored = {**(topic.auto_scale_policy or {}), "mergePeakSeconds": MAX_PEAK_SECONDS}
-    Topic.objects.filter(pk=topic.incarnation).update(auto_scale_policy=stored)
-    topic = topics.get_topic(name=topic.name)
+    topic = topic_with_policy(segments=2, **{**MERGES, "mergePeakSeconds": MAX_PEAK_SECONDS})
     report_rates(topic, {0: 100, 1: 100})
     report_minute(topic, {0: 100.0, 1: 100.0}, newest_ms)
     report_minute(topic, {0: 90_000.0}, newest_ms - 100 * MINUTE_MS)

@@ -149,7 +149,7 @@ def test_topic_deletion_leaves_no_rows() -> None:
         f"scalable_{name}"
         for name in (
             *("topic", "segment", "prunedsegment", "subscription", "consumerregistration", "assignment"),
-            *("controllerlease", "operation", "operationclaim", "segmentload", "loadtile", "decision"),
+            *("controllerlease", "operation", "operationclaim", "segmentload", "loadrollup", "decision"),
         )
     }
     topics.delete_topic(name=topic.name, force=True, actor=ACTOR)

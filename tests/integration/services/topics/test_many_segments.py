@@ -67,12 +67,12 @@ def log_records(topic: topics.TopicRecord, caplog: pytest.LogCaptureFixture) -> 
 def test_stores_are_created_and_deleted_in_batches(counting: CountingStorage) -> None:
     with CaptureQueriesContext(connection) as created:
         topic = make_topic("many", segments=MANY)
-    assert counting.statements == [queries.CREATE_ALL] * 3
+    assert counting.statements == [queries.CREATE] * 3
     assert store_ids(topic) == set(range(MANY))
     counting.statements.clear()
     with CaptureQueriesContext(connection) as deleted:
         topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert counting.statements == [queries.KEYS, *[queries.DELETE_ALL] * 3]
+    assert counting.statements == [queries.KEYS, *[queries.DELETE] * 3]
     assert store_ids(topic) == set()
     assert max(len(created), len(deleted)) <= 40
 
