@@ -15,14 +15,29 @@ class JobAdmin(RestClient):
     """Batch job methods of `Admin`. They require a superuser."""
 
     def start_job(self, kind: JobKind, options: Mapping[str, Any] | None = None) -> Json:
-        """Start a job and give it; options by their names on the wire (`day`, `namespace`, `policies`).
+        """Start a Spark batch job and return it. Requires a superuser.
 
-        Raises JobBusy, InvalidParameter, MalformedPolicy, PolicyInvalid.
+        Args:
+            kind: The job to run.
+            options: Job options by their REST names, such as `day`, `namespace` and `policies`.
+
+        Raises:
+            JobBusy: A job of this kind is already queued or running.
+            InvalidParameter: An option is invalid.
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
         """
         return self._object("POST", JOB_ROOT, json={"kind": kind, **(options or {})})
 
     def list_jobs(self, *, kind: str = "", state: str = "", limit: int = 50, offset: int = 0) -> list[Json]:
-        """List jobs, the newest first."""
+        """Return batch jobs, newest first.
+
+        Args:
+            kind: Filter by job kind.
+            state: Filter by state.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
         filters = {"kind": kind, "state": state}
         params: Json = {name: value for name, value in filters.items() if value}
         return page_items(
@@ -30,13 +45,27 @@ class JobAdmin(RestClient):
         )
 
     def get_job(self, job_id: str) -> Json:
-        """Give a job: state, progress, result; raises JobNotFound."""
+        """Return a job's state, progress and result.
+
+        Raises:
+            JobNotFound: The job does not exist.
+        """
         return self._object("GET", f"{JOB_ROOT}/{join_path(job_id)}")
 
     def cancel_job(self, job_id: str) -> Json:
-        """Cancel a job that is not over; raises JobNotFound, JobEnded."""
+        """Cancel an unfinished job and return it.
+
+        Raises:
+            JobNotFound: The job does not exist.
+            JobEnded: The job has already finished.
+        """
         return self._object("POST", f"{JOB_ROOT}/{join_path(job_id, 'cancel')}")
 
     def get_job_file(self, job_id: str, file: str) -> bytes:
-        """Give a file of a job's result; raises JobNotFound, JobFileNotFound."""
+        """Return the contents of a job's output file.
+
+        Raises:
+            JobNotFound: The job does not exist.
+            JobFileNotFound: The job produced no such file.
+        """
         return self._call("GET", f"{JOB_ROOT}/{join_path(job_id, 'files', file)}").content

@@ -15,24 +15,46 @@ class LayoutAdmin(RestClient):
     """Layout methods of `Admin`."""
 
     def locate(self, topic: TopicName | str, key: str, *, at_ms: int | None = None) -> Json:
-        """Give the segment of a key, now or at a time, its line, and how far each subscription is with it."""
+        """Return a key's segment, its lineage and each subscription's progress through it.
+
+        Args:
+            topic: The topic name.
+            key: The message key.
+            at_ms: Use the layout at this Unix time in milliseconds instead of the current one.
+        """
         params: Json = {"key": key} if at_ms is None else {"key": key, "atTime": at_ms}
         return self._object("GET", topic_path(topic, "locate"), params=params)
 
     def get_lineage(self, topic: TopicName | str, *, pruned: int = 1_000, pruned_offset: int = 0) -> Json:
-        """Give the segments as nodes and edges, with so many of those that were pruned last."""
+        """Return a topic's segment DAG as nodes and edges.
+
+        Args:
+            topic: The topic name.
+            pruned: How many of the most recently pruned segments to include.
+            pruned_offset: How many pruned segments to skip.
+        """
         params = {"pruned": pruned, "prunedOffset": pruned_offset}
         return self._object("GET", topic_path(topic, "lineage"), params=params)
 
     def list_pruned_segments(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
     ) -> list[Json]:
-        """List the segments that were pruned, the last first."""
+        """Return a topic's pruned segments, most recent first.
+
+        Args:
+            topic: The topic name.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
         params = {"limit": limit, "offset": offset}
         return page_items(self._json("GET", topic_path(topic, "prunedSegments"), params=params), "segments")
 
     def get_segment_stats(self, topic: TopicName | str, segment_id: int) -> Json:
-        """Give a segment's offsets, size, rates and subscriptions; raises SegmentNotFound."""
+        """Return a segment's offsets, size, rates and subscriptions.
+
+        Raises:
+            SegmentNotFound: The segment does not exist.
+        """
         return self._object("GET", topic_path(topic, "segments", segment_id, "stats"))
 
     def preview_split(
@@ -43,7 +65,14 @@ class LayoutAdmin(RestClient):
         boundaries: Sequence[int] | None = None,
         expected_epoch: int | None = None,
     ) -> Json:
-        """Tell what a split would do: children, their rates, whose work would move; raises as `split`."""
+        """Return the children, rates and reassignments that `split` would produce, or raise its error.
+
+        Args:
+            topic: The topic name.
+            segment_id: The id of the segment.
+            boundaries: The first hash of each child after the first. By default the range is halved.
+            expected_epoch: Proceed only if the layout still has this epoch.
+        """
         body = {"boundaries": list(boundaries)} if boundaries is not None else None
         params = _preview_params(expected_epoch)
         return self._object("POST", topic_path(topic, "split", segment_id), params=params, json=body)
@@ -51,7 +80,13 @@ class LayoutAdmin(RestClient):
     def preview_merge(
         self, topic: TopicName | str, segment_ids: Sequence[int], *, expected_epoch: int | None = None
     ) -> Json:
-        """Tell what a merge would do; raises as `merge`."""
+        """Return the result that `merge` would produce, or raise its error.
+
+        Args:
+            topic: The topic name.
+            segment_ids: The ids of two or more adjacent active segments.
+            expected_epoch: Proceed only if the layout still has this epoch.
+        """
         body = {"segmentIds": list(segment_ids)}
         return self._object(
             "POST", topic_path(topic, "merge"), params=_preview_params(expected_epoch), json=body
@@ -60,18 +95,35 @@ class LayoutAdmin(RestClient):
     def preview_rebucket(
         self, topic: TopicName | str, segment_id: int, bucket_count: int, *, expected_epoch: int | None = None
     ) -> Json:
-        """Tell what a rebucket would do; raises as `rebucket`."""
+        """Return the result that `rebucket` would produce, or raise its error.
+
+        Args:
+            topic: The topic name.
+            segment_id: The id of the segment.
+            bucket_count: The new number of entry buckets.
+            expected_epoch: Proceed only if the layout still has this epoch.
+        """
         params = {**_preview_params(expected_epoch), "bucketCount": bucket_count}
         return self._object("POST", topic_path(topic, "rebucket", segment_id), params=params)
 
     def merge_pair(self, topic: TopicName | str, first_id: int, second_id: int) -> None:
-        """Merge two neighbours, as Pulsar has it, and wait; raises as `merge`."""
+        """Like `merge` for exactly two segment ids, but using the Pulsar-compatible endpoint."""
         self._require_finished(self._call("POST", topic_path(topic, "merge", first_id, second_id)))
 
     def retry_operation(self, topic: TopicName | str, operation_id: str, *, wait: bool = True) -> Json | None:
-        """Ask anew for what failed or was aborted; waits for the end, or returns the operation at once.
+        """Retry a failed or aborted operation. This can raise the errors of the original request.
 
-        Raises OperationNotFound, OperationNotRetriable, and what the operation itself would raise now.
+        Args:
+            topic: The topic name.
+            operation_id: The `operationId` of the operation.
+            wait: Whether to wait until the operation has finished.
+
+        Returns:
+            The pending operation if `wait` is false, otherwise `None`.
+
+        Raises:
+            OperationNotFound: The operation does not exist.
+            OperationNotRetriable: The operation has neither failed nor been aborted.
         """
         headers = {} if wait else {"Prefer": "respond-async"}
         path = topic_path(topic, "operations", operation_id, "retry")
@@ -81,7 +133,15 @@ class LayoutAdmin(RestClient):
         return None if response.status_code == 204 else dict(decode_body(response))
 
     def migrate(self, topic: TopicName | str, *, force: bool = False) -> None:
-        """Make a scalable topic of an ordinary one; raises NotSupported without an adapter for Pulsar."""
+        """Convert a regular Pulsar topic to a scalable topic.
+
+        Args:
+            topic: The topic name.
+            force: Pulsar's `force` flag.
+
+        Raises:
+            NotSupported: The server has no Pulsar adapter.
+        """
         self._call("POST", topic_path(topic, "migrate"), params={"force": str(force).lower()})
 
     def _require_finished(self, response: httpx.Response) -> None:

@@ -25,9 +25,21 @@ class SubscriptionAdmin(RestClient):
         key_shared: bool = False,
         holds_pruning: bool = True,
     ) -> None:
-        """Create a subscription on every segment, if it is new: an existing one stays as it is.
+        """Create a subscription. An existing subscription is left unchanged.
 
-        Raises SubscriptionTypeMismatch, TopicNotFound, InvalidName, SegmentNotFound, PositionInvalid.
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            kind: The subscription type.
+            start: `"earliest"`, `"latest"`, Unix time in milliseconds or a `Checkpoint`. Segments missing
+                from a checkpoint start at their beginning.
+            key_shared: Whether a STREAM subscription is consumed by key-shared consumers.
+            holds_pruning: Whether messages are retained until this subscription has consumed them.
+
+        Raises:
+            SubscriptionTypeMismatch: The existing subscription has an incompatible type.
+            SegmentNotFound: The segment does not exist.
+            PositionInvalid: A checkpoint position is outside its segment.
         """
         params: Json = {"type": kind}
         if isinstance(start, str):
@@ -40,27 +52,53 @@ class SubscriptionAdmin(RestClient):
         self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(start))
 
     def list_subscriptions(self, topic: TopicName | str) -> list[Json]:
-        """List the topic's subscriptions: name, type and settings."""
+        """Return the name, type and settings of each subscription of a topic."""
         return page_items(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
 
     def get_subscription(self, topic: TopicName | str, subscription: str) -> Json:
-        """Give a subscription with its backlog by segment and its consumers; raises SubscriptionNotFound."""
+        """Return a subscription with its consumers and its backlog per segment.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
         return self._object("GET", _path(topic, subscription))
 
     def delete_subscription(self, topic: TopicName | str, subscription: str) -> None:
-        """Delete a subscription with its cursors, which ends its consumers; raises SubscriptionNotFound."""
+        """Delete a subscription and stop its consumers.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
         self._call("DELETE", _path(topic, subscription))
 
     def get_assignments(self, topic: TopicName | str, subscription: str) -> Json:
-        """Give the consumers with what each owns, under which generation; raises SubscriptionNotFound."""
+        """Return a subscription's consumers with their segments and assignment generations.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
         return self._object("GET", _path(topic, subscription, "assignments"))
 
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False
     ) -> Json | None:
-        """Go on from a time or a checkpoint, in all segments or in none; a preview only tells the moves.
+        """Move a subscription to a time or checkpoint, atomically across all segments.
 
-        Raises SubscriptionNotFound, SubscriptionTypeMismatch, SegmentNotFound, PositionInvalid.
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            start: Unix time in milliseconds or a `Checkpoint`. Segments missing from a checkpoint are
+                rewound to their beginning.
+            preview: Return the planned cursor moves without applying them.
+
+        Returns:
+            The planned moves if `preview` is set, otherwise `None`.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionTypeMismatch: The existing subscription has an incompatible type.
+            SegmentNotFound: The segment does not exist.
+            PositionInvalid: A checkpoint position is outside its segment.
         """
         return self._move(
             topic,
@@ -74,22 +112,58 @@ class SubscriptionAdmin(RestClient):
     def clear_backlog(
         self, topic: TopicName | str, subscription: str, *, preview: bool = False
     ) -> Json | None:
-        """Skip all messages that there are; raises SubscriptionNotFound, SubscriptionTypeMismatch."""
+        """Skip all unacknowledged messages of a subscription.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            preview: Return the planned cursor moves without applying them.
+
+        Returns:
+            The planned moves if `preview` is set, otherwise `None`.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionTypeMismatch: The existing subscription has an incompatible type.
+        """
         return self._move(topic, subscription, "skip-all", {}, preview=preview)
 
     def skip(
         self, topic: TopicName | str, subscription: str, count: int, *, preview: bool = False
     ) -> Json | None:
-        """Skip the next messages, those of ancestors first; raises as `clear_backlog`."""
+        """Skip a subscription's next messages, starting with ancestor segments.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            count: The maximum number of messages.
+            preview: Return the planned cursor moves without applying them.
+
+        Returns:
+            The planned moves if `preview` is set, otherwise `None`.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionTypeMismatch: The existing subscription has an incompatible type.
+        """
         return self._move(topic, subscription, "skip", {"count": count}, preview=preview)
 
     def peek(self, topic: TopicName | str, subscription: str, *, count: int = 10) -> list[Json]:
-        """Give the next messages with the beginnings of their values in base64; nothing is moved."""
+        """Read a subscription's next messages without consuming them.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            count: The maximum number of messages.
+
+        Returns:
+            The messages, with their values truncated and encoded in Base64.
+        """
         params = {"count": count}
         return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
     def get_stats(self, topic: TopicName | str) -> Json:
-        """Give layout, rates, and all subscriptions with backlogs, waits and consumers."""
+        """Return a topic's layout and rates, and the backlog and consumers of each subscription."""
         return self._object("GET", topic_path(topic, "stats"))
 
     def _move(

@@ -20,7 +20,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire.frames import PROTOCOL_VERSION, CheckpointBody, Hello, Register
 from scalable.wire.loads import MAX_TIME_MS
 
-MessageT = TypeVar("MessageKind")
+MessageT = TypeVar("MessageT")
 
 Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
 """A start position. A time is an aware `datetime` or Unix time in milliseconds."""
@@ -47,14 +47,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     @abstractmethod
     async def close(self, timeout_seconds: float = 10.0) -> None:
-        """Flush acknowledgements, leave the subscription and disconnect.
-
-        Unacknowledged messages are redelivered.
-
-        Args:
-            timeout_seconds: How long to wait for pending acknowledgements. Leaving a stream subscription
-                or checkpoint group can take up to 5 seconds more.
-        """
+        """Flush acknowledgements, leave the subscription and disconnect."""
 
     @abstractmethod
     def _next_message(self) -> MessageT | None:

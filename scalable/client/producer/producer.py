@@ -61,23 +61,8 @@ MAX_SUBMITS_WITHOUT_YIELD = 200
 class AsyncProducer:
     """Publishes messages to a topic.
 
-    Messages with the same key are stored in order, even across splits, merges and reconnects (PIP-460).
-    The server deduplicates retries by producer name and sequence id.
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        token: The bearer token.
-        name: The producer name; random by default. If two running producers share a name, one fails with
-            `StreamBroken`.
-        limits: The batch size and linger time.
-        max_pending_bytes: Sending waits while unconfirmed messages use this much memory.
-        max_pending_messages: Sending waits while this many messages are unconfirmed.
-        compression: The codec applied to each batch.
-
-    Raises:
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `Producer`, which documents the arguments. Connect with `async with` or
+    `start()`.
     """
 
     def __init__(
@@ -133,8 +118,7 @@ class AsyncProducer:
     def last_sequence(self) -> int:
         """The highest sequence id stored under this name when the producer started, or -1.
 
-        Lower ids may be missing. After a crash, resend all unconfirmed messages in order; the server
-        ignores those that it already has.
+        See `Producer.last_sequence`.
         """
         return self._last_sequence
 
@@ -178,17 +162,7 @@ class AsyncProducer:
             await self._stop()
 
     async def close(self, timeout_seconds: float = 60.0) -> None:
-        """Flush pending messages and disconnect.
-
-        Closing again has no effect, unless the first call left messages unsent.
-
-        Args:
-            timeout_seconds: How long to wait for pending messages.
-
-        Raises:
-            TimeoutError: Some messages were not confirmed in time. They may still have been stored.
-            ScalableError: The producer has failed, for example with `TopicDeleted`.
-        """
+        """Flush pending messages and disconnect. See `Producer.close`."""
         self._closing = True
         try:
             await self.flush(timeout_seconds)
@@ -219,29 +193,7 @@ class AsyncProducer:
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
     ) -> MessageId:
-        """Publish a message and wait until it is stored durably.
-
-        Args:
-            key: The routing key, at most 65,535 bytes. Messages without one are spread over all segments.
-            value: The payload. With the properties, it must fit the server's limit (5 MiB by default).
-            properties: Application metadata. Each name and value may have up to 65,535 bytes.
-            event_time_ms: When the event occurred, as Unix time in milliseconds.
-            sequence: An increasing id, used to deduplicate across restarts. Set it on all of a producer's
-                messages or on none.
-            deliver_at: Withhold the message from QUEUE subscriptions until this aware `datetime`. Other
-                subscriptions receive it immediately.
-            deliver_after: The same as a delay from now. Cannot be combined with `deliver_at`.
-
-        Returns:
-            The segment and offset of the stored message.
-
-        Raises:
-            BatchInvalid: An argument has an invalid type or value.
-            MessageTooLarge: The message exceeds the server's size limit.
-            BatchTooLarge: The encoded message exceeds the server's batch size limit.
-            ConnectionLost: The producer is closed.
-            ScalableError: The producer has failed, for example with `TopicDeleted`.
-        """
+        """Publish a message and wait until it is stored durably. See `Producer.send`."""
         delivered = await self.submit(
             key,
             value,
@@ -264,14 +216,7 @@ class AsyncProducer:
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
     ) -> asyncio.Future[MessageId]:
-        """Queue a message without waiting for it to be stored.
-
-        The call waits only while `max_pending_bytes` or `max_pending_messages` is reached. The arguments
-        and exceptions are those of `send`.
-
-        Returns:
-            A future that resolves to the message id, or fails with the server's error.
-        """
+        """Queue a message without waiting for it to be stored. See `Producer.submit`."""
         self._require_open()
         self._sequences.check(sequence)
         handle = asyncio.get_running_loop().create_future()
@@ -306,15 +251,7 @@ class AsyncProducer:
             raise RuntimeError("The producer is not open. Send only between start() and close().")
 
     async def flush(self, timeout_seconds: float | None = None) -> None:
-        """Wait until every message submitted so far is stored or rejected.
-
-        Args:
-            timeout_seconds: How long to wait. `None` waits indefinitely.
-
-        Raises:
-            TimeoutError: Some messages were not confirmed in time. They remain pending.
-            ScalableError: The producer has failed, for example with `TopicDeleted`.
-        """
+        """Wait until every message submitted so far is stored or rejected. See `Producer.flush`."""
         last = next(reversed(self._pending), None)
         self._accumulator.flush(_now())
         self._wake.set()

@@ -1,0 +1,1 @@
+"""Watches for topic layouts and namespaces."""

@@ -12,7 +12,7 @@ from scalable.client._utils import time_limit
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger, run_with_retries
 
 State = TypeVar("State")
-Update = TypeVar("News")
+Update = TypeVar("Update")
 CLOSED = 1000
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,30 +11,15 @@ import pytest
 
 from scalable.client import (
     Admin,
-    AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
-    AsyncProducer,
-    AsyncQueueConsumer,
-    AsyncStreamConsumer,
     CheckpointConsumer,
     ConnectionLost,
     KeySharedConsumer,
     Producer,
-    QueueConsumer,
     StreamConsumer,
 )
 from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicNotFound
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
-
-ASKED_BY_CONSUMERS_OF_MANY_TOPICS = {
-    "acknowledge_owned",
-    "failure",
-    "owned_positions",
-    "poll",
-    "segment_count",
-}
-"""What such a consumer, which has a face of its own, asks of the consumer of each topic in its loop."""
 
 
 def test_producer_can_be_shared_by_threads(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -114,27 +100,32 @@ def test_closed_consumer_raises_and_can_be_closed_again(live_node: LiveNode, top
         consumer.receive(timeout_seconds=60)
 
 
-@pytest.mark.parametrize(
-    ("face", "original"),
-    [
-        (Producer, AsyncProducer),
-        (StreamConsumer, AsyncStreamConsumer),
-        (KeySharedConsumer, AsyncKeySharedConsumer),
-        (CheckpointConsumer, AsyncCheckpointConsumer),
-        (QueueConsumer, AsyncQueueConsumer),
-    ],
-)
-def test_a_face_has_the_operations_of_its_type_and_no_others(face: type, original: type) -> None:
-    assert operations(face) == operations(original) - {"start"} - ASKED_BY_CONSUMERS_OF_MANY_TOPICS
-    assert hasattr(face, "skipped") == (original is AsyncCheckpointConsumer)
-
-
-def operations(kind: type) -> set[str]:
-    found = inspect.getmembers(kind, lambda each: inspect.isfunction(each) or isinstance(each, property))
-    return {name for name, _ in found if not name.startswith("_")} - {"name", "skipped"}
-
-
 def test_failed_start_leaks_no_thread(live_node: LiveNode) -> None:
     with pytest.raises(TopicNotFound):
         Producer(live_node.url, "topic://public/default/none", live_node.admin_token)
     assert "scalable-client" not in {thread.name for thread in threading.enumerate()}
+
+
+def test_close_unblocks_receive_in_another_thread(live_node: LiveNode, topic: str) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        with StreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
+            receiving = pool.submit(consumer.receive, 60)
+        assert isinstance(receiving.exception(timeout=30), ConnectionLost)
+
+
+UNCLOSED_CLIENTS = """
+import sys
+from scalable.client import Producer, QueueConsumer
+
+url, topic, token = sys.argv[1:]
+producer = Producer(url, topic, token)
+consumer = QueueConsumer(url, topic, "s", token)
+producer.send("key", b"hello")
+print(consumer.receive().value.decode())
+"""
+
+
+def test_script_exits_without_close(live_node: LiveNode, topic: str) -> None:
+    command = [sys.executable, "-c", UNCLOSED_CLIENTS, live_node.url, topic, live_node.admin_token]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "hello\n", "")

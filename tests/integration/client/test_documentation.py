@@ -1,11 +1,10 @@
-"""Every example of `docs/how-to/python-sdk.md`, run in its order against a real node, prints what the page says."""
+"""Run the examples in the SDK guides and compare their output with the documented output."""
 
 from __future__ import annotations
 
 import io
 import re
 from contextlib import redirect_stdout
-from typing import Any
 
 import pytest
 
@@ -13,28 +12,25 @@ from launch.processes.process import ManagedProcess
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
-PAGE = ROOT / "docs" / "how-to/python-sdk.md"
-BLOCK = re.compile(r"^```(python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+GUIDES = ["python-sdk", "produce", "consume", "work-queues", "manage-topics", "handle-errors"]
+CODE_BLOCK = re.compile(r"^```(python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
-def blocks() -> list[tuple[str, str]]:
-    return [(match[1], match[2]) for match in BLOCK.finditer(PAGE.read_text())]
-
-
-def test_every_example_prints_what_the_page_says(
-    live_node: LiveNode, celery_worker_process: ManagedProcess, monkeypatch: pytest.MonkeyPatch
+def test_examples_print_documented_output(
+    live_node: LiveNode, worker: ManagedProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SCALABLE_URL", live_node.url)
     monkeypatch.setenv("SCALABLE_TOKEN", live_node.admin_token)
-    namespace: dict[str, Any] = {}
-    printed, compared = "", 0
-    for language, text in blocks():
-        if language == "text":
-            assert printed == text
-            compared += 1
-        else:
-            output = io.StringIO()
-            with redirect_stdout(output):
-                exec(compile(text, str(PAGE), "exec"), namespace)
-            printed = output.getvalue()
-    assert compared >= 6
+    for guide in GUIDES:
+        page = ROOT / "docs" / "how-to" / f"{guide}.md"
+        blocks = CODE_BLOCK.findall(page.read_text())
+        assert any(language == "text" for language, _ in blocks), guide
+        namespace = {"URL": live_node.url, "TOKEN": live_node.admin_token}
+        printed = ""
+        for language, text in blocks:
+            if language == "text":
+                assert printed == text, guide
+            else:
+                with redirect_stdout(io.StringIO()) as output:
+                    exec(compile(text, str(page), "exec"), namespace)
+                printed = output.getvalue()

@@ -52,7 +52,7 @@ def serve() -> Iterator[Serve]:
 
 @pytest.mark.parametrize("body", MALFORMED)
 def test_malformed_success_raises_connection_lost(serve: Serve, body: bytes) -> None:
-    with Admin(serve(200, body), "") as admin, pytest.raises(ConnectionLost, match="no JSON"):
+    with Admin(serve(200, body), "") as admin, pytest.raises(ConnectionLost, match="not valid JSON"):
         admin.get_policy(TOPIC)
 
 

@@ -1,0 +1,1 @@
+"""Consumers of all matching topics in a namespace."""

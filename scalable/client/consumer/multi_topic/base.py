@@ -27,7 +27,7 @@ from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import SessionSuperseded, SubscriptionNotFound
 from scalable.domain.names import NamespaceName, TopicName
 
-SupervisedT = TypeVar("ReceiverKind", bound=BaseConsumer[Any])
+SupervisedT = TypeVar("SupervisedT", bound=BaseConsumer[Any])
 
 MIN_RETRY_SECONDS = 0.1
 MAX_RETRY_SECONDS = 30 * 60.0
@@ -35,7 +35,7 @@ STABLE_SECONDS = 10.0
 """The retry backoff is reset once a consumer has run for this long."""
 START_TIMEOUT_SECONDS = 30.0
 
-ConsumerT = TypeVar("ConsumerKind", bound=AsyncStreamConsumer | AsyncQueueConsumer)
+ConsumerT = TypeVar("ConsumerT", bound=AsyncStreamConsumer | AsyncQueueConsumer)
 
 MAX_CONCURRENT_STARTS = 16
 LEAVE_SECONDS = 10.0

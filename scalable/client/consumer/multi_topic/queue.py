@@ -9,7 +9,7 @@ from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.queue.consumer import (
-    DEFAULT_PREFETCH_MESSAGES,
+    DEFAULT_QUEUE_PREFETCH_MESSAGES,
     AsyncQueueConsumer,
     NegativeAckBackoff,
 )
@@ -30,30 +30,8 @@ class MultiTopicQueueMessage(QueueMessage):
 class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage, AsyncQueueConsumer]):
     """Consumes a QUEUE subscription on every matching topic in a namespace.
 
-    Topics are added and removed as they start or stop matching. The subscription's own dead-letter topics
-    are excluded. A failing topic is retried with a backoff of 100 ms to 30 minutes.
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        namespace: The namespace, such as `public/default`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
-        properties: Include only topics that have all of these properties. The default is every topic.
-        name: The consumer name; random by default.
-        start: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
-            topics that appear later, `"latest"` means `"earliest"`.
-        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
-            seconds to 12 hours. Defaults to the server's setting.
-        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
-            default.
-        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
-        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
-            `NegativeAckBackoff`.
-        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
-
-    Raises:
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `MultiTopicQueueConsumer`, which documents the arguments. Connect with
+    `async with` or `start()`.
     """
 
     def __init__(
@@ -70,7 +48,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
-        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
     ) -> None:
         super().__init__(
             url,
@@ -93,15 +71,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         )
 
     def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
-        """Acknowledge a single message.
-
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the consumer has since left the topic or did not receive this message. The message
-                may then be redelivered.
-        """
+        """Acknowledge a single message. See `MultiTopicQueueConsumer.acknowledge`."""
         consumer = self._consumers.get(message.consumer)
         if consumer is not None:
             consumer.acknowledge(message)
@@ -110,11 +80,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
 
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the consumer has since left the topic or did not receive this message.
+        See `MultiTopicQueueConsumer.negative_acknowledge`.
         """
         consumer = self._consumers.get(message.consumer)
         if consumer is not None:

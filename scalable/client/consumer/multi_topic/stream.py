@@ -114,25 +114,8 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, AsyncStreamConsumer]):
     """Consumes a STREAM subscription on every matching topic in a namespace.
 
-    Messages are ordered per key within each topic. Topics are added and removed as they start or stop
-    matching. A failing topic is retried with a backoff of 100 ms to 30 minutes.
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        namespace: The namespace, such as `public/default`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
-        properties: Include only topics that have all of these properties. The default is every topic.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
-            Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
-        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
-
-    Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `MultiTopicStreamConsumer`, which documents the arguments. Connect with
+    `async with` or `start()`.
     """
 
     def __init__(
@@ -171,12 +154,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
     def acknowledge(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the consumer no longer owns the segment or did not receive this message. The message
-                is then redelivered.
+        See `MultiTopicStreamConsumer.acknowledge`.
         """
         ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
         self._tracker.acknowledge({ownership: message.message_id.offset + 1})
@@ -186,12 +164,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
 
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the consumer no longer owns the message's segment. For another consumer's message,
-                the result is `False` and nothing is acknowledged.
+        See `MultiTopicStreamConsumer.acknowledge_cumulative`.
         """
         if self._is_own(message.consumer):
             self._acknowledge_segments(self._tracker.up_to(message.number))
@@ -210,8 +183,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
     def acknowledge_positions(self, positions: PositionVector) -> None:
         """Acknowledge all messages before the positions, skipping segments that were reassigned.
 
-        Args:
-            positions: An earlier result of `positions()`.
+        See `MultiTopicStreamConsumer.acknowledge_positions`.
         """
         self._acknowledge_segments(
             {

@@ -1,0 +1,1 @@
+"""The consumer of QUEUE subscriptions."""

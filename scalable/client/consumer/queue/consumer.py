@@ -19,7 +19,7 @@ from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotF
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 
-DEFAULT_PREFETCH_MESSAGES = 200
+DEFAULT_QUEUE_PREFETCH_MESSAGES = 200
 MIN_ACK_TIMEOUT_SECONDS = 0.1
 MAX_ACK_TIMEOUT_SECONDS = 12 * 3_600.0
 MAX_DELAY_SECONDS = 7 * 24 * 3_600.0
@@ -48,29 +48,8 @@ class NegativeAckBackoff(NamedTuple):
 class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
     """Consumes a QUEUE subscription, sharing its messages with any number of other consumers.
 
-    Delivery is unordered and at least once. A message that is not acknowledged in time is redelivered to
-    any consumer (PIP-460, QueueConsumer).
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
-        name: The consumer name; random by default.
-        start: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
-            `Checkpoint`.
-        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
-            seconds to 12 hours. Defaults to the server's setting.
-        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
-            default.
-        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
-        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
-            `NegativeAckBackoff`.
-        prefetch_messages: How many messages to buffer per segment.
-
-    Raises:
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `QueueConsumer`, which documents the arguments. Connect with `async with`
+    or `start()`.
     """
 
     def __init__(
@@ -86,7 +65,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
-        prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
+        prefetch_messages: int | Prefetch = DEFAULT_QUEUE_PREFETCH_MESSAGES,
     ) -> None:
         super().__init__()
         _validate_options(ack_timeout_seconds, max_deliveries)
@@ -230,25 +209,14 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         return message
 
     def acknowledge(self, message: QueueMessage) -> None:
-        """Acknowledge a single message.
-
-        The acknowledgement is sent in the background; `flush()` waits for it. Messages from another topic
-        or subscription are ignored.
-
-        Args:
-            message: A message received from this consumer.
-        """
+        """Acknowledge a single message. See `QueueConsumer.acknowledge`."""
         self._receive_queue.acknowledge(message)
         self._wake_fetcher(message)
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
 
-        Any consumer may receive it. If it has reached `max_deliveries`, it moves to the dead-letter topic
-        without delay.
-
-        Args:
-            message: A message received from this consumer.
+        See `QueueConsumer.negative_acknowledge`.
         """
         last = self._max_deliveries is not None and message.deliveries >= self._max_deliveries
         delay_seconds = 0.0 if last else self._negative_ack_backoff.delay_seconds(message.deliveries)
@@ -261,11 +229,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             self._fetchers[segment.socket].wake()
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are stored durably.
-
-        Raises:
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
-        """
+        """Wait until all acknowledgements are stored durably. See `QueueConsumer.flush`."""
         self._wake_fetchers()
         while self._receive_queue.has_pending_acks:
             self._raise_failure()

@@ -1,0 +1,1 @@
+"""Ordered consumers: stream, key-shared and checkpoint."""

@@ -78,26 +78,8 @@ class CheckpointSegment(OwnedSegment):
 class AsyncCheckpointConsumer(GroupMember):
     """Reads a topic in key order from positions that the application stores itself.
 
-    Consumers in a group divide the segments among themselves. Instead of acknowledging messages, save
-    `checkpoint()` together with your state. If an exception leaves the `with` block, the next owner
-    resumes from the last commit.
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        token: The bearer token.
-        group: The group name. It is created if it does not exist.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        start: Where a new group starts: `"earliest"`, `"latest"`, an aware `datetime`, Unix time in
-            milliseconds or a `Checkpoint`. A checkpoint also restores an existing group that has no other
-            members.
-        prefetch_messages: How many messages to buffer per segment.
-
-    Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `CheckpointConsumer`, which documents the arguments. Connect with `async
+    with` or `start()`.
     """
 
     def __init__(
@@ -127,7 +109,7 @@ class AsyncCheckpointConsumer(GroupMember):
     def checkpoint(self) -> Checkpoint:
         """Return the position after the last message that this consumer received from each segment.
 
-        Use `merge_checkpoints` to combine the checkpoints of a group's consumers.
+        See `CheckpointConsumer.checkpoint`.
         """
         if self._membership.incarnation is None:
             raise ConnectionLost(1000, "the consumer was not started")
@@ -138,16 +120,7 @@ class AsyncCheckpointConsumer(GroupMember):
     async def commit(self, checkpoint: Checkpoint) -> Checkpoint:
         """Commit a checkpoint, allowing the server to delete the messages before it.
 
-        Args:
-            checkpoint: A result of `checkpoint()` or `merge_checkpoints`.
-
-        Returns:
-            The committed checkpoint of the whole group.
-
-        Raises:
-            CheckpointSuperseded: The checkpoint was taken before the last restore.
-            InvalidParameter: The checkpoint is not valid for this topic.
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        See `CheckpointConsumer.commit`.
         """
         frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
         return parse_checkpoint_body((await self._request(frame)).checkpoint)
@@ -155,15 +128,7 @@ class AsyncCheckpointConsumer(GroupMember):
     async def restore(self, checkpoint: Checkpoint) -> Checkpoint:
         """Move the whole group to a checkpoint and discard prefetched messages.
 
-        Args:
-            checkpoint: The checkpoint to resume from.
-
-        Returns:
-            The positions at which the group resumes.
-
-        Raises:
-            InvalidParameter: The checkpoint is not valid for this topic.
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        See `CheckpointConsumer.restore`.
         """
         self._restoring = True
         try:

@@ -31,10 +31,10 @@ class Positions(dict[int, int]):
         super().__setitem__(segment_id, position)
         self.generations.pop(segment_id, None)
 
-    def update(self, *others: Any, **target_field: Any) -> None:
+    def update(self, *others: Any, **kwargs: Any) -> None:
         """Like `dict.update`, but also copy the generations of another `Positions`."""
         copied = [dict(getattr(other, "generations", {})) for other in others]
-        for segment_id, position in dict(*others, **target_field).items():
+        for segment_id, position in dict(*others, **kwargs).items():
             self[segment_id] = position
         for generations in copied:
             self.generations.update(generations)
@@ -58,24 +58,8 @@ def _restore_positions(positions: dict[int, int], generations: dict[int, int]) -
 class AsyncStreamConsumer(GroupMember):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
-    Each segment is assigned to one consumer. After a split or merge, the child segments are delivered once
-    all messages of their parents are acknowledged.
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
-            Unix time in milliseconds or a `Checkpoint`.
-        prefetch_messages: How many messages to buffer per segment.
-
-    Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `StreamConsumer`, which documents the arguments. Connect with `async with`
+    or `start()`.
     """
 
     def __init__(
@@ -95,14 +79,7 @@ class AsyncStreamConsumer(GroupMember):
     def acknowledge(self, message: Message) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
-        The acknowledgement is sent in the background; `flush()` waits for it.
-
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the segment was reassigned or its cursor was reset since the delivery. The
-                acknowledgement is then ignored.
+        See `StreamConsumer.acknowledge`.
         """
         message_id = message.message_id
         accepted = self._receive_queue.acknowledge(
@@ -118,9 +95,7 @@ class AsyncStreamConsumer(GroupMember):
     def acknowledge_positions(self, positions: Mapping[int, int]) -> None:
         """Acknowledge all messages before the positions, skipping segments that were reassigned.
 
-        Args:
-            positions: Offsets by segment id. Pass a result of `positions()` to also skip segments whose
-                cursor has been reset since.
+        See `StreamConsumer.acknowledge_positions`.
         """
         generations = positions.generations if isinstance(positions, Positions) else {}
         for segment_id, position in positions.items():
@@ -145,11 +120,7 @@ class AsyncStreamConsumer(GroupMember):
         self.acknowledge_positions(self.positions())
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are stored durably.
-
-        Raises:
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
-        """
+        """Wait until all acknowledgements are stored durably. See `StreamConsumer.flush`."""
         await self._wait_until_durable()
 
     def _registration(self) -> Register:

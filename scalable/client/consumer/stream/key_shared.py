@@ -16,24 +16,8 @@ from scalable.wire.frames import Register, Released
 class AsyncKeySharedConsumer(GroupMember):
     """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
 
-    Each entry bucket of a segment is assigned to one consumer (PIP-460, Scaling reads beyond the segment
-    count). All consumers of the subscription must be key-shared.
-
-    Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
-        name: The consumer name; random by default. A consumer that reconnects under the same name within
-            the session grace period keeps its assignment.
-        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
-            Unix time in milliseconds or a `Checkpoint`.
-        prefetch_messages: How many messages to buffer per entry bucket.
-
-    Raises:
-        InvalidParameter: The start position is invalid.
-        InvalidName: A name is malformed.
-        ValueError: The URL, the token or an option is invalid.
+    This is the asyncio version of `KeySharedConsumer`, which documents the arguments. Connect with `async
+    with` or `start()`.
     """
 
     def __init__(
@@ -53,11 +37,7 @@ class AsyncKeySharedConsumer(GroupMember):
     def acknowledge(self, message: Message) -> bool:
         """Acknowledge a message and all earlier messages in its entry bucket.
 
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the bucket was reassigned. Its new owner receives the message again.
+        See `KeySharedConsumer.acknowledge`.
         """
         message_id = message.message_id
         accepted = self._receive_queue.acknowledge(
@@ -67,14 +47,7 @@ class AsyncKeySharedConsumer(GroupMember):
         return accepted
 
     def acknowledge_individually(self, message: Message) -> bool:
-        """Acknowledge a single message.
-
-        Args:
-            message: A message received from this consumer.
-
-        Returns:
-            `False` if the bucket was reassigned. Its new owner receives the message again.
-        """
+        """Acknowledge a single message. See `KeySharedConsumer.acknowledge_individually`."""
         message_id = message.message_id
         segment = self._receive_queue.owned.get(BucketKey(message_id.segment_id, message.bucket))
         if not isinstance(segment, OwnedBucket) or segment.generation != message.generation:
@@ -89,11 +62,7 @@ class AsyncKeySharedConsumer(GroupMember):
         return tuple(sorted(self._receive_queue.owned))
 
     async def flush(self) -> None:
-        """Wait until all acknowledgements are stored durably.
-
-        Raises:
-            ScalableError: The consumer has failed, for example with `TopicDeleted`.
-        """
+        """Wait until all acknowledgements are stored durably. See `KeySharedConsumer.flush`."""
         await self._wait_until_durable()
 
     def _make_receive_queue(self) -> StreamReceiveQueue:

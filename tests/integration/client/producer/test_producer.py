@@ -128,16 +128,16 @@ async def test_keys_and_properties_of_extreme_sizes_are_stored(
 
 
 async def test_properties_are_copied_on_submit(live_node: LiveNode, admin: Admin, topic: str) -> None:
-    properties: dict[str, Any] = {"place": "0"}
+    properties: dict[str, Any] = {"index": "0"}
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         sent = []
         for number in range(3):
-            properties["place"] = str(number)
+            properties["index"] = str(number)
             sent.append(await producer.submit("k", b"v", properties=properties))
-        properties["place"] = None
+        properties["index"] = None
         await asyncio.gather(*sent)
     records = await asyncio.to_thread(stored_records, admin, topic)
-    assert [record.properties for record in records] == [{"place": str(number)} for number in range(3)]
+    assert [record.properties for record in records] == [{"index": str(number)} for number in range(3)]
 
 
 async def test_topic_deletion_stops_producer(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -294,11 +294,11 @@ async def test_keyless_messages_reach_every_active_segment(
 async def test_restarted_producer_resumes_above_last_sequence(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    for value in (b"first life", b"second life"):
+    for value in (b"first run", b"second run"):
         async with AsyncProducer(live_node.url, topic, live_node.admin_token, name="meter-7") as producer:
             await producer.send("k", value)
     first, second = await asyncio.to_thread(stored_records, admin, topic)
-    assert (first.value, second.value) == (b"first life", b"second life")
+    assert (first.value, second.value) == (b"first run", b"second run")
     assert second.sequence > first.sequence + 64 * 65_535, (
         "ids must not collide with earlier in-flight batches"
     )

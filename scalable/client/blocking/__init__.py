@@ -1,0 +1,1 @@
+"""Thread-safe blocking wrappers around the asyncio producer and consumers."""

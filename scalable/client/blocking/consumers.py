@@ -1,0 +1,713 @@
+"""The blocking consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from types import TracebackType
+from typing import Any, Generic, Literal, Self
+
+from scalable.client.admin.subscriptions import Edge
+from scalable.client.blocking.portal import Portal, start_client
+from scalable.client.connection import Urls
+from scalable.client.consumer.base import BaseConsumer, MessageT, Start
+from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
+from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
+from scalable.client.consumer.multi_topic.stream import (
+    AsyncMultiTopicStreamConsumer,
+    MultiTopicMessage,
+    PositionVector,
+)
+from scalable.client.consumer.queue.consumer import (
+    DEFAULT_QUEUE_PREFETCH_MESSAGES,
+    AsyncQueueConsumer,
+    NegativeAckBackoff,
+)
+from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
+from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
+from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
+from scalable.client.consumer.stream.receive_queue import Message
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.subscriptions.assignment import BucketKey
+from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+
+
+class BlockingConsumer(Generic[MessageT]):
+    """Base class of the blocking consumers. Iterating over one yields its messages."""
+
+    _portal: Portal
+    _consumer: BaseConsumer[MessageT]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._portal.close(lambda: self._consumer.__aexit__(kind, error, traceback))
+
+    def __iter__(self) -> Iterator[MessageT]:
+        while True:
+            yield self.receive()
+
+    def receive(self, timeout_seconds: float | None = None) -> MessageT:
+        """Wait for the next message.
+
+        Args:
+            timeout_seconds: How long to wait. `None` waits indefinitely.
+
+        Returns:
+            The next message.
+
+        Raises:
+            TimeoutError: No message arrived in time.
+            ConnectionLost: The consumer is closed.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        return self._portal.run(self._consumer.receive, timeout_seconds)
+
+    def close(self, timeout_seconds: float = 10.0) -> None:
+        """Flush acknowledgements, leave the subscription and disconnect.
+
+        Unacknowledged messages are redelivered.
+
+        Args:
+            timeout_seconds: How long to wait for pending acknowledgements. Leaving a stream subscription
+                or checkpoint group can take up to 5 seconds more.
+        """
+        self._portal.close(lambda: self._consumer.close(timeout_seconds))
+
+
+class _BlockingGroupMember(BlockingConsumer[Message]):
+    _consumer: GroupMember
+
+    @property
+    def name(self) -> str:
+        """The name under which the consumer is registered."""
+        return self._consumer.name
+
+    @property
+    def owned_segments(self) -> tuple[int, ...]:
+        """The ids of the assigned segments. A key-shared consumer lists a segment once per bucket."""
+        return self._portal.call(lambda: self._consumer.owned_segments)
+
+    @property
+    def standby(self) -> bool:
+        """Whether this consumer is idle because there are more consumers than segments or buckets."""
+        return self._portal.call(lambda: self._consumer.standby)
+
+
+class StreamConsumer(_BlockingGroupMember):
+    """Consumes a STREAM subscription in key order, with at-least-once delivery.
+
+    Each segment is assigned to one consumer. After a split or merge, the child segments are delivered once
+    all messages of their parents are acknowledged.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
+            Unix time in milliseconds or a `Checkpoint`.
+        prefetch_messages: How many messages to buffer per segment.
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
+        TopicNotFound: The topic does not exist.
+        SubscriptionTypeMismatch: The subscription exists with a different type.
+        Unauthenticated: The token was rejected.
+        Forbidden: The token's role lacks the required permission.
+        ConnectionLost: No node could be reached within 30 seconds.
+    """
+
+    _consumer: AsyncStreamConsumer
+
+    def __init__(
+        self,
+        url: Urls,
+        topic: TopicName | str,
+        subscription: str,
+        token: str,
+        *,
+        name: str | None = None,
+        initial_position: Start = "earliest",
+        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+    ) -> None:
+        self._portal, self._consumer = start_client(
+            AsyncStreamConsumer,
+            url,
+            topic,
+            subscription,
+            token,
+            name=name,
+            initial_position=initial_position,
+            prefetch_messages=prefetch_messages,
+        )
+
+    def acknowledge(self, message: Message) -> bool:
+        """Acknowledge a message and all earlier messages in its segment.
+
+        The acknowledgement is sent in the background; `flush()` waits for it.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the segment was reassigned or its cursor was reset since the delivery. The
+                acknowledgement is then ignored.
+        """
+        return self._portal.call(self._consumer.acknowledge, message)
+
+    def positions(self) -> Positions:
+        """Return the position after the last received message of each assigned segment."""
+        return self._portal.call(self._consumer.positions)
+
+    def acknowledge_positions(self, positions: Mapping[int, int]) -> None:
+        """Acknowledge all messages before the positions, skipping segments that were reassigned.
+
+        Args:
+            positions: Offsets by segment id. Pass a result of `positions()` to also skip segments whose
+                cursor has been reset since.
+        """
+        self._portal.call(self._consumer.acknowledge_positions, positions)
+
+    def acknowledge_all(self) -> None:
+        """Acknowledge every message received so far."""
+        self._portal.call(self._consumer.acknowledge_all)
+
+    def flush(self) -> None:
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        self._portal.run(self._consumer.flush)
+
+
+class KeySharedConsumer(_BlockingGroupMember):
+    """Consumes a STREAM subscription in key order, sharing each segment with other consumers.
+
+    Each entry bucket of a segment is assigned to one consumer (PIP-460, Scaling reads beyond the segment
+    count). All consumers of the subscription must be key-shared.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
+            Unix time in milliseconds or a `Checkpoint`.
+        prefetch_messages: How many messages to buffer per entry bucket.
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
+        TopicNotFound: The topic does not exist.
+        SubscriptionTypeMismatch: The subscription exists with a different type.
+        Unauthenticated: The token was rejected.
+        Forbidden: The token's role lacks the required permission.
+        ConnectionLost: No node could be reached within 30 seconds.
+    """
+
+    _consumer: AsyncKeySharedConsumer
+
+    def __init__(
+        self,
+        url: Urls,
+        topic: TopicName | str,
+        subscription: str,
+        token: str,
+        *,
+        name: str | None = None,
+        initial_position: Start = "earliest",
+        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+    ) -> None:
+        self._portal, self._consumer = start_client(
+            AsyncKeySharedConsumer,
+            url,
+            topic,
+            subscription,
+            token,
+            name=name,
+            initial_position=initial_position,
+            prefetch_messages=prefetch_messages,
+        )
+
+    def acknowledge(self, message: Message) -> bool:
+        """Acknowledge a message and all earlier messages in its entry bucket.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the bucket was reassigned. Its new owner receives the message again.
+        """
+        return self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_individually(self, message: Message) -> bool:
+        """Acknowledge a single message.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the bucket was reassigned. Its new owner receives the message again.
+        """
+        return self._portal.call(self._consumer.acknowledge_individually, message)
+
+    @property
+    def owned_buckets(self) -> tuple[BucketKey, ...]:
+        """The assigned entry buckets, as (segment id, bucket index) pairs."""
+        return self._portal.call(lambda: self._consumer.owned_buckets)
+
+    def flush(self) -> None:
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        self._portal.run(self._consumer.flush)
+
+
+class CheckpointConsumer(_BlockingGroupMember):
+    """Reads a topic in key order from positions that the application stores itself.
+
+    Consumers in a group divide the segments among themselves. Instead of acknowledging messages, save
+    `checkpoint()` together with your state. If an exception leaves the `with` block, the next owner
+    resumes from the last commit.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        token: The bearer token.
+        group: The group name. It is created if it does not exist.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        start: Where a new group starts: `"earliest"`, `"latest"`, an aware `datetime`, Unix time in
+            milliseconds or a `Checkpoint`. A checkpoint also restores an existing group that has no other
+            members.
+        prefetch_messages: How many messages to buffer per segment.
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
+        TopicNotFound: The topic does not exist.
+        SubscriptionTypeMismatch: The subscription exists with a different type.
+        Unauthenticated: The token was rejected.
+        Forbidden: The token's role lacks the required permission.
+        ConnectionLost: No node could be reached within 30 seconds.
+    """
+
+    _consumer: AsyncCheckpointConsumer
+
+    def __init__(
+        self,
+        url: Urls,
+        topic: TopicName | str,
+        token: str,
+        *,
+        group: str,
+        name: str | None = None,
+        start: Start = "earliest",
+        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+    ) -> None:
+        self._portal, self._consumer = start_client(
+            AsyncCheckpointConsumer,
+            url,
+            topic,
+            token,
+            group=group,
+            name=name,
+            start=start,
+            prefetch_messages=prefetch_messages,
+        )
+
+    def checkpoint(self) -> Checkpoint:
+        """Return the position after the last message that this consumer received from each segment.
+
+        Use `merge_checkpoints` to combine the checkpoints of a group's consumers.
+        """
+        return self._portal.call(self._consumer.checkpoint)
+
+    def commit(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Commit a checkpoint, allowing the server to delete the messages before it.
+
+        Args:
+            checkpoint: A result of `checkpoint()` or `merge_checkpoints`.
+
+        Returns:
+            The committed checkpoint of the whole group.
+
+        Raises:
+            CheckpointSuperseded: The checkpoint was taken before the last restore.
+            InvalidParameter: The checkpoint is not valid for this topic.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        return self._portal.run(self._consumer.commit, checkpoint)
+
+    def restore(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Move the whole group to a checkpoint and discard prefetched messages.
+
+        Args:
+            checkpoint: The checkpoint to resume from.
+
+        Returns:
+            The positions at which the group resumes.
+
+        Raises:
+            InvalidParameter: The checkpoint is not valid for this topic.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        return self._portal.run(self._consumer.restore, checkpoint)
+
+    @property
+    def skipped(self) -> tuple[Skipped, ...]:
+        """The segments whose unread messages were deleted, each with the segments where reading resumed."""
+        return self._portal.call(lambda: tuple(self._consumer.skipped))
+
+
+class QueueConsumer(BlockingConsumer[QueueMessage]):
+    """Consumes a QUEUE subscription, sharing its messages with any number of other consumers.
+
+    Delivery is unordered and at least once. A message that is not acknowledged in time is redelivered to
+    any consumer (PIP-460, QueueConsumer).
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        topic: The topic, such as `topic://public/default/orders`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        name: The consumer name; random by default.
+        start: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
+            `Checkpoint`.
+        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
+            seconds to 12 hours. Defaults to the server's setting.
+        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
+            default.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
+        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
+            `NegativeAckBackoff`.
+        prefetch_messages: How many messages to buffer per segment.
+
+    Raises:
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
+        TopicNotFound: The topic does not exist.
+        SubscriptionTypeMismatch: The subscription exists with a different type.
+        Unauthenticated: The token was rejected.
+        Forbidden: The token's role lacks the required permission.
+        ConnectionLost: No node could be reached within 30 seconds.
+    """
+
+    _consumer: AsyncQueueConsumer
+
+    def __init__(
+        self,
+        url: Urls,
+        topic: TopicName | str,
+        subscription: str,
+        token: str,
+        *,
+        name: str | None = None,
+        start: Edge | int | Checkpoint = "earliest",
+        ack_timeout_seconds: float | None = None,
+        max_deliveries: int | None = None,
+        dead_letter_topic: TopicName | str | None = None,
+        negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
+        prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
+    ) -> None:
+        self._portal, self._consumer = start_client(
+            AsyncQueueConsumer,
+            url,
+            topic,
+            subscription,
+            token,
+            name=name,
+            start=start,
+            ack_timeout_seconds=ack_timeout_seconds,
+            max_deliveries=max_deliveries,
+            dead_letter_topic=dead_letter_topic,
+            negative_ack_backoff=negative_ack_backoff,
+            prefetch_messages=prefetch_messages,
+        )
+
+    def acknowledge(self, message: QueueMessage) -> None:
+        """Acknowledge a single message.
+
+        The acknowledgement is sent in the background; `flush()` waits for it. Messages from another topic
+        or subscription are ignored.
+
+        Args:
+            message: A message received from this consumer.
+        """
+        self._portal.call(self._consumer.acknowledge, message)
+
+    def negative_acknowledge(self, message: QueueMessage) -> None:
+        """Request redelivery of a message after the `negative_ack_backoff` delay.
+
+        Any consumer may receive it. If it has reached `max_deliveries`, it moves to the dead-letter topic
+        without delay.
+
+        Args:
+            message: A message received from this consumer.
+        """
+        self._portal.call(self._consumer.negative_acknowledge, message)
+
+    def flush(self) -> None:
+        """Wait until all acknowledgements are stored durably.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        self._portal.run(self._consumer.flush)
+
+    @property
+    def interruptions(self) -> int:
+        """How many times a disconnect or server error released this consumer's messages for redelivery."""
+        return self._consumer.interruptions
+
+    @property
+    def dead_letter_topic(self) -> TopicName | None:
+        """The dead-letter topic, or `None` if `max_deliveries` is not set."""
+        return self._consumer.dead_letter_topic
+
+    @property
+    def segments(self) -> tuple[int, ...]:
+        """The ids of the segments that may still have messages for this subscription."""
+        return self._portal.call(lambda: self._consumer.segments)
+
+
+class _BlockingMultiTopicConsumer(BlockingConsumer[MessageT]):
+    _consumer: BaseMultiTopicConsumer[MessageT, Any]
+
+    @property
+    def namespace(self) -> NamespaceName:
+        """The namespace whose topics are consumed."""
+        return self._consumer.namespace
+
+    @property
+    def topics(self) -> frozenset[TopicName]:
+        """The matching topics, including those in `topic_errors`."""
+        return self._portal.call(lambda: self._consumer.topics)
+
+    @property
+    def closing_topics(self) -> frozenset[TopicName]:
+        """The topics that no longer match and whose consumers are still closing."""
+        return self._portal.call(lambda: self._consumer.closing_topics)
+
+    @property
+    def topic_errors(self) -> Mapping[TopicName, Exception]:
+        """The last error of each topic that cannot currently be consumed."""
+        return self._portal.call(lambda: self._consumer.topic_errors)
+
+    def flush(self) -> None:
+        """Wait until all acknowledgements are stored durably.
+
+        Topics whose consumer stops in the meantime are skipped.
+
+        Raises:
+            ScalableError: The consumer has failed, for example with `NamespaceNotFound`.
+        """
+        self._portal.run(self._consumer.flush)
+
+
+class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
+    """Consumes a STREAM subscription on every matching topic in a namespace.
+
+    Messages are ordered per key within each topic. Topics are added and removed as they start or stop
+    matching. A failing topic is retried with a backoff of 100 ms to 30 minutes.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        namespace: The namespace, such as `public/default`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        properties: Include only topics that have all of these properties. The default is every topic.
+        name: The consumer name; random by default. A consumer that reconnects under the same name within
+            the session grace period keeps its assignment.
+        initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
+            Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
+        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
+
+    Raises:
+        InvalidParameter: The start position is invalid.
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
+        NamespaceNotFound: The namespace does not exist.
+        Unauthenticated: The token was rejected.
+        Forbidden: The token's role lacks the required permission.
+        ConnectionLost: No node could be reached within 30 seconds.
+    """
+
+    _consumer: AsyncMultiTopicStreamConsumer
+
+    def __init__(
+        self,
+        url: Urls,
+        namespace: NamespaceName | str,
+        subscription: str,
+        token: str,
+        *,
+        properties: Mapping[str, str] | None = None,
+        name: str | None = None,
+        initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
+        prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+    ) -> None:
+        self._portal, self._consumer = start_client(
+            AsyncMultiTopicStreamConsumer,
+            url,
+            namespace,
+            subscription,
+            token,
+            properties=properties,
+            name=name,
+            initial_position=initial_position,
+            prefetch_messages=prefetch_messages,
+        )
+
+    def acknowledge(self, message: MultiTopicMessage) -> bool:
+        """Acknowledge a message and all earlier messages in its segment.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer no longer owns the segment or did not receive this message. The message
+                is then redelivered.
+        """
+        return self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
+        """Acknowledge a message and all messages received before it, across all topics.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer no longer owns the message's segment. For another consumer's message,
+                the result is `False` and nothing is acknowledged.
+        """
+        return self._portal.call(self._consumer.acknowledge_cumulative, message)
+
+    def positions(self) -> PositionVector:
+        """Return the position after the last received message, by topic and segment id."""
+        return self._portal.call(self._consumer.positions)
+
+    def acknowledge_positions(self, positions: PositionVector) -> None:
+        """Acknowledge all messages before the positions, skipping segments that were reassigned.
+
+        Args:
+            positions: An earlier result of `positions()`.
+        """
+        self._portal.call(self._consumer.acknowledge_positions, positions)
+
+    def acknowledge_all(self) -> None:
+        """Acknowledge every message received so far."""
+        self._portal.call(self._consumer.acknowledge_all)
+
+    @property
+    def owned_segments(self) -> dict[TopicName, tuple[int, ...]]:
+        """The ids of the segments assigned to this consumer, by topic."""
+        return self._portal.call(lambda: self._consumer.owned_segments)
+
+
+class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage]):
+    """Consumes a QUEUE subscription on every matching topic in a namespace.
+
+    Topics are added and removed as they start or stop matching. The subscription's own dead-letter topics
+    are excluded. A failing topic is retried with a backoff of 100 ms to 30 minutes.
+
+    Args:
+        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        namespace: The namespace, such as `public/default`.
+        subscription: The subscription name. It is created if it does not exist.
+        token: The bearer token.
+        properties: Include only topics that have all of these properties. The default is every topic.
+        name: The consumer name; random by default.
+        start: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
+            topics that appear later, `"latest"` means `"earliest"`.
+        ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
+            seconds to 12 hours. Defaults to the server's setting.
+        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
+            default.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
+        negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
+            `NegativeAckBackoff`.
+        prefetch_messages: How many messages to buffer across all topics (at least one per segment).
+
+    Raises:
+        InvalidName: A name is malformed.
+        ValueError: The URL, the token or an option is invalid.
+        NamespaceNotFound: The namespace does not exist.
+        Unauthenticated: The token was rejected.
+        Forbidden: The token's role lacks the required permission.
+        ConnectionLost: No node could be reached within 30 seconds.
+    """
+
+    _consumer: AsyncMultiTopicQueueConsumer
+
+    def __init__(
+        self,
+        url: Urls,
+        namespace: NamespaceName | str,
+        subscription: str,
+        token: str,
+        *,
+        properties: Mapping[str, str] | None = None,
+        name: str | None = None,
+        start: Edge | int = "earliest",
+        ack_timeout_seconds: float | None = None,
+        max_deliveries: int | None = None,
+        dead_letter_topic: TopicName | str | None = None,
+        negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
+        prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
+    ) -> None:
+        self._portal, self._consumer = start_client(
+            AsyncMultiTopicQueueConsumer,
+            url,
+            namespace,
+            subscription,
+            token,
+            properties=properties,
+            name=name,
+            start=start,
+            ack_timeout_seconds=ack_timeout_seconds,
+            max_deliveries=max_deliveries,
+            dead_letter_topic=dead_letter_topic,
+            negative_ack_backoff=negative_ack_backoff,
+            prefetch_messages=prefetch_messages,
+        )
+
+    def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
+        """Acknowledge a single message.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer has since left the topic or did not receive this message. The message
+                may then be redelivered.
+        """
+        return self._portal.call(self._consumer.acknowledge, message)
+
+    def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
+        """Request redelivery of a message after the `negative_ack_backoff` delay.
+
+        Args:
+            message: A message received from this consumer.
+
+        Returns:
+            `False` if the consumer has since left the topic or did not receive this message.
+        """
+        return self._portal.call(self._consumer.negative_acknowledge, message)

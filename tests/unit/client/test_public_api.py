@@ -1,0 +1,47 @@
+"""The blocking and asyncio clients offer the same API."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+
+import pytest
+
+from scalable import client
+
+CLIENTS = [name for name in client.__all__ if f"Async{name}" in client.__all__]
+ASYNC_ONLY = {"start", "segment_count"}
+ASYNC_INSTANCE_ATTRIBUTES = {"name", "skipped"}
+
+
+def public_members(cls: type) -> dict[str, Callable[..., object]]:
+    members = inspect.getmembers(cls, lambda member: callable(member) or isinstance(member, property))
+    return {
+        name: getattr(member, "fget", member)
+        for name, member in members
+        if name == "__init__" or not name.startswith("_")
+    }
+
+
+def signature(function: Callable[..., object]) -> str:
+    """Format a signature, ignoring the future's type and the internal `Prefetch` argument type."""
+    return str(inspect.signature(function)).replace("asyncio.Future", "Future").replace(" | Prefetch", "")
+
+
+@pytest.mark.parametrize("name", CLIENTS)
+def test_blocking_and_async_signatures_agree(name: str) -> None:
+    blocking_class, async_class = getattr(client, name), getattr(client, f"Async{name}")
+    blocking, asynchronous = public_members(blocking_class), public_members(async_class)
+    assert blocking.keys() - ASYNC_INSTANCE_ATTRIBUTES == asynchronous.keys() - ASYNC_ONLY
+    assert ("skipped" in blocking) == (name == "CheckpointConsumer")
+    for member in blocking.keys() & asynchronous.keys():
+        assert signature(blocking[member]) == signature(asynchronous[member]), member
+        assert callable(getattr(blocking_class, member)) == callable(getattr(async_class, member)), member
+        assert "**" not in signature(blocking[member]), member
+
+
+def test_async_admin_methods_are_documented_coroutines() -> None:
+    for name in public_members(client.Admin).keys() - {"__init__", "close"}:
+        method = getattr(client.AsyncAdmin, name)
+        assert inspect.iscoroutinefunction(method)
+        assert method.__doc__ == getattr(client.Admin, name).__doc__
