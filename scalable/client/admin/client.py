@@ -58,6 +58,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         token: The bearer token.
         timeout_seconds: The HTTP timeout. Keep it above the 30 seconds for which the server waits for a
             split or merge.
+        retry_timeout_seconds: How long to retry reads and load reports after transient failures.
 
     Raises:
         ValueError: A URL or the token is malformed.
