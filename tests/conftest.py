@@ -92,7 +92,7 @@ def clear_acl_cache() -> None:
     """Keep cached grants from leaking between tests."""
     from scalable.services.access.acl_cache import rules  # needs Django to be set up
 
-    rules.forget()
+    rules.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -119,7 +119,7 @@ class LoadState(msgspec.Struct, kw_only=True):
         update.loads = list(self._loads(watermark_ms, change_threshold))
         for each in self._tiles(watermark_ms):
             update.tiles.append({**_tile(*each), "observedMs": each[0].observed_ms(each[1])})
-            if each[1] < minute_of(each[0].told_ms):
+            if each[1] < minute_of(each[0].complete_ms):
                 update.minutes.append(_minute(*each))
         self._forget(watermark_ms)
         return update
@@ -172,9 +172,9 @@ class LoadState(msgspec.Struct, kw_only=True):
         """
         marks = [(min(mark.at_ms, now_ms), mark.silent_after_ms) for mark in self.nodes.values()]
         newest_ms = max(at_ms for at_ms, _ in marks)
-        told_ms = min(at_ms for at_ms, silent_after_ms in marks if newest_ms - at_ms <= silent_after_ms)
+        complete_ms = min(at_ms for at_ms, silent_after_ms in marks if newest_ms - at_ms <= silent_after_ms)
         if self.watermark_ms is None or not self.ahead:
-            self.watermark_ms = max(told_ms, self.watermark_ms or 0)
+            self.watermark_ms = max(complete_ms, self.watermark_ms or 0)
         return self.watermark_ms
 
     def _loads(self, watermark_ms: int, change_threshold: float) -> Iterator[dict[str, Any]]:
@@ -201,7 +201,7 @@ class LoadState(msgspec.Struct, kw_only=True):
         for series in self.series.values():
             minutes = series.close()
             if with_open:
-                minutes.append(minute_of(series.told_ms))
+                minutes.append(minute_of(series.complete_ms))
             for minute_ms in minutes:
                 tile = series.tile(minute_ms)
                 if tile is not None:

@@ -54,7 +54,7 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 class Series(msgspec.Struct, kw_only=True):
     """A segment's recent samples of all nodes; `born_ms` is the start of the first one ever seen.
 
-    It is complete up to `told_ms`. Minutes before `closed_ms` were told as ended, and those from `kept_ms` on
+    It is complete up to `complete_ms`. Minutes before `closed_ms` were told as ended, and those from `kept_ms` on
     can be told anew: all their samples are there. `late` are the ended ones that more samples came for.
     """
 
@@ -67,7 +67,7 @@ class Series(msgspec.Struct, kw_only=True):
     interval_ms: int
     samples: list[Sample] = []
     reported: SegmentRates | None = None
-    told_ms: int = 0
+    complete_ms: int = 0
     closed_ms: int = 0
     kept_ms: int = 0
     late: set[int] = set()
@@ -88,11 +88,11 @@ class Series(msgspec.Struct, kw_only=True):
 
     def advance(self, watermark_ms: int) -> None:
         """Go on to the last end of an interval that nodes have told everything up to; never back."""
-        self.told_ms = max(self.told_ms, watermark_ms - watermark_ms % self.interval_ms)
+        self.complete_ms = max(self.complete_ms, watermark_ms - watermark_ms % self.interval_ms)
 
     def close(self) -> list[int]:
         """Give the minutes with samples to tell as ended: each once, and again when more came for it."""
-        open_ms = minute_of(self.told_ms)
+        open_ms = minute_of(self.complete_ms)
         if open_ms == self.closed_ms and not self.late:
             return []
         ended = {minute for minute in self.minutes() if self.closed_ms <= minute < open_ms} | self.late
@@ -104,21 +104,21 @@ class Series(msgspec.Struct, kw_only=True):
 
         Nobody will tell of a time before `heard_ms`.
         """
-        horizon_ms = minute_of(min(self.told_ms, heard_ms))
+        horizon_ms = minute_of(min(self.complete_ms, heard_ms))
         self.kept_ms = max(self.kept_ms, horizon_ms)
-        needed_ms = min(horizon_ms, self.told_ms - self.window_ms)
+        needed_ms = min(horizon_ms, self.complete_ms - self.window_ms)
         self.samples = [sample for sample in self.samples if sample.end_ms > needed_ms]
 
     def rates(self) -> SegmentRates | None:
-        """Rates per second over the window that ends at `told_ms`, or over the segment's life if shorter.
+        """Rates per second over the window that ends at `complete_ms`, or over the segment's life if shorter.
 
         None while the segment was observed for less than half of its window: a moment is no rate.
         """
-        start_ms = max(self.told_ms - self.window_ms, self.born_ms)
-        span_ms = self.told_ms - start_ms
+        start_ms = max(self.complete_ms - self.window_ms, self.born_ms)
+        span_ms = self.complete_ms - start_ms
         if span_ms <= 0 or span_ms < self.window_ms * KNOWN_AFTER:
             return None
-        return self._mean_rates(start_ms, self.told_ms)
+        return self._mean_rates(start_ms, self.complete_ms)
 
     def minute_rates(self, minute_ms: int) -> tuple[SegmentRates, int]:
         """Rates per second over an ended minute, and for how many ms of it the segment was observed.
@@ -134,7 +134,7 @@ class Series(msgspec.Struct, kw_only=True):
         return end_ms - start_ms
 
     def _observed(self, minute_ms: int) -> tuple[int, int]:
-        return max(minute_ms, self.born_ms), min(minute_ms + MINUTE_MS, self.told_ms)
+        return max(minute_ms, self.born_ms), min(minute_ms + MINUTE_MS, self.complete_ms)
 
     def minute_keys(self, minute_ms: int) -> HotKeys:
         """Give the hot keys of the samples that ended in a minute."""

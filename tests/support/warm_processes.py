@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from launch.processes.logs import RotatingLog
-from launch.processes.process import ROOT, Guard, ManagedProcess, ProcessSpec
+from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
 from launch.sandbox import Sandbox
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -114,12 +114,12 @@ class WarmProcess(ManagedProcess):
     """A node, worker or beat process that the fork server starts."""
 
     def __init__(
-        self, spec: ProcessSpec, *, log: RotatingLog, starter: WarmStarter, guard: Guard | None = None
+        self, spec: ProcessSpec, *, log: RotatingLog, starter: WarmStarter, watchdog: Watchdog | None = None
     ) -> None:
-        super().__init__(spec, log=log, guard=guard)
+        super().__init__(spec, log=log, watchdog=watchdog)
         self._starter = starter
 
-    def _begin(self) -> WarmChild:
+    def _create_child(self) -> WarmChild:
         reader, writer = os.pipe()
         try:
             pid = self._starter.start(
@@ -143,7 +143,7 @@ class WarmSandbox(Sandbox):
     def _managed(self, spec: ProcessSpec, log: RotatingLog) -> ManagedProcess:
         if not _can_be_warm(spec):
             return super()._managed(spec, log)
-        return WarmProcess(spec, log=log, guard=self._guard, starter=self._starter)
+        return WarmProcess(spec, log=log, watchdog=self._watchdog, starter=self._starter)
 
     def stop(self) -> None:
         super().stop()

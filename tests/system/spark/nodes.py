@@ -61,8 +61,8 @@ class Node:
         """Run one iteration of the sampler loop and return the published messages."""
         call = self.call
         with notifier.watch() as watch:
-            await self._sampler._learn(call, watch)
-        await self._sampler._look_for_new_segments(call)
+            await self._sampler._sync_topics(call, watch)
+        await self._sampler._poll_new_segments(call)
         if self._sampler.take(self._feed):
             await self._feed.publish(call)
         return self._take_stored()
@@ -70,7 +70,7 @@ class Node:
     async def topic_changed(self, incarnation: int) -> None:
         """Notify the sampler that a topic changed."""
         with notifier.watch() as watch:
-            await self._sampler._ask(self.call, watch, incarnation)
+            await self._sampler._refresh_topic(self.call, watch, incarnation)
 
     async def finish(self) -> list[Message]:
         """Shut down the sampler and return its final messages."""

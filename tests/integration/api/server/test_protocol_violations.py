@@ -148,10 +148,10 @@ def test_flooding_client_is_disconnected(live_node: LiveNode, flood: str) -> Non
             FLOODS[flood][0] if flood == "chunks" else handshake(live_node, TOPICS, live_node.headers)
         )
         with pytest.raises((BrokenPipeError, ConnectionResetError)):
-            _send_for_ever(sock, FLOODS[flood][1])
+            _send_forever(sock, FLOODS[flood][1])
     assert httpx.get(f"{live_node.url}/livez").status_code == 200
 
 
-def _send_for_ever(sock: socket.socket, data: bytes) -> None:
+def _send_forever(sock: socket.socket, data: bytes) -> None:
     while True:
         sock.sendall(data)

@@ -194,7 +194,7 @@ class TestLateNodes:
             pipeline.count()
             await pipeline.tick()
         for series in pipeline.state.series.values():
-            assert min(sample.end_ms for sample in series.samples) >= minute_of(series.told_ms)
+            assert min(sample.end_ms for sample in series.samples) >= minute_of(series.complete_ms)
 
 
 class TestClocks:

@@ -8,7 +8,7 @@ from pyspark.sql import SparkSession
 
 from spark.streaming.samples import sample_rows
 
-pytestmark = pytest.header.spark
+pytestmark = pytest.mark.spark
 
 GOOD: dict[str, Any] = {
     "topic": "topic://public/default/flights",

@@ -209,7 +209,7 @@ class TestBounds:
         ]
         assert [later - earlier for earlier, later in pairwise(reported[1:])] == [30_000] * 2
 
-    @pytest.feed_heartbeat.parametrize("seed", range(20))
+    @pytest.mark.parametrize("seed", range(20))
     def test_stored_rates_stay_within_threshold(self, seed: int) -> None:
         """The server stores only material changes, so a periodic resend must not reset the baseline."""
         random, state, load = Random(seed), LoadState(), 1_000.0
@@ -266,12 +266,12 @@ class TestRollups:
         assert tiles == [start_ms]
 
 
-@pytest.feed_heartbeat.parametrize("damaged", [b"", b"\x00", b"not a state", encode_state(LoadState())[:-1]])
+@pytest.mark.parametrize("damaged", [b"", b"\x00", b"not a state", encode_state(LoadState())[:-1]])
 def test_corrupt_state_is_discarded(damaged: bytes) -> None:
     assert decode_state(damaged) is None
 
 
-@pytest.feed_heartbeat.parametrize("version", [VERSION - 1, VERSION + 1])
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
 def test_state_of_other_version_is_discarded(version: int) -> None:
     assert decode_state(encode_state(LoadState(version=version))) is None
 

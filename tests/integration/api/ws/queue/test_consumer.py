@@ -168,7 +168,7 @@ async def test_detach_and_close_return_claims(live_node: LiveNode, topic: TopicR
             assert sorted(offsets(await b.take(2))) == [1, 2]
 
 
-@pytest.mark.parametrize("replaced", [False, True], ids=["detached", "attached-anew"])
+@pytest.mark.parametrize("replaced", [False, True], ids=["detached", "reattached"])
 async def test_pending_acks_are_written_before_detach(
     live_node: LiveNode, topic: TopicRecord, replaced: bool
 ) -> None:

@@ -1,0 +1,98 @@
+site_name: Scalable Topics
+site_description: Topics that split and merge while producers and consumers run
+use_directory_urls: false # Lets a browser open the built site without a server.
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.tabs]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - admonition
+  - attr_list
+  - mkdocs-click
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Home: index.md
+  - tutorial.md
+  - How-to guides:
+      - how-to/install.md
+      - how-to/run-locally.md
+      - how-to/python-sdk.md
+      - how-to/produce.md
+      - how-to/consume.md
+      - how-to/work-queues.md
+      - how-to/manage-topics.md
+      - how-to/handle-errors.md
+      - how-to/cli.md
+      - how-to/autoscaling.md
+      - how-to/spark-connector.md
+      - how-to/spark-jobs.md
+      - how-to/deployment.md
+      - how-to/access-control.md
+      - how-to/audit.md
+  - Concepts:
+      - concepts/topics.md
+      - concepts/subscriptions.md
+      - concepts/delivery-guarantees.md
+      - concepts/autoscaling.md
+      - concepts/load-pipeline.md
+  - Reference:
+      - reference/sdk.md
+      - reference/cli.md
+      - reference/rest.md
+      - reference/settings.md
+      - reference/autoscaling-policy.md
+      - reference/metrics.md
+      - reference/spark.md
+      - reference/protocol.md
+      - reference/websocket.md
+      - reference/batch-format.md
+      - reference/pulsar-compatibility.md
+      - reference/benchmarks.md
+  - Design:
+      - design/segment-dag.md
+      - design/operations.md
+      - design/storage.md
+      - design/producers.md
+      - design/subscriptions.md
+      - design/queues.md
+      - design/controller.md
+      - design/websockets.md
+      - design/rest-api.md
+      - design/access-control.md
+      - design/retention.md
+      - design/autoscaling.md
+      - design/load-pipeline.md
+      - design/launcher.md
+      - design/testing.md
+  - Development:
+      - development/soak.md
+      - development/known-faults.md
+      - development/hot-tables.md
