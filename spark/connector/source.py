@@ -101,11 +101,11 @@ class ScalableTopicSource(DataSource):
 
     def writer(self, schema: StructType, overwrite: bool) -> TopicWriter:
         options = sink_options(self.options, named_by_query=False)
-        return TopicWriter(options, schema, overwrite=overwrite, repeats="producer" in self.options)
+        return TopicWriter(options, schema, overwrite=overwrite, repeatable="producer" in self.options)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> TopicStreamWriter:
         options = sink_options(self.options, named_by_query=True)
-        return TopicStreamWriter(options, schema, overwrite=overwrite, repeats=True)
+        return TopicStreamWriter(options, schema, overwrite=overwrite, repeatable=True)
 
 
 class TopicReader(DataSourceReader):

@@ -137,7 +137,9 @@ def skip(
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("-t", "--time", "moment", type=TIMESTAMP, help="Publish time: ISO 8601 or an age such as 1h.")
+@click.option(
+    "-t", "--time", "timestamp_ms", type=TIMESTAMP, help="Publish time: ISO 8601 or an age such as 1h."
+)
 @click.option("--checkpoint", type=START, help="Serialized checkpoint.")
 @preview_option
 @with_admin

@@ -86,3 +86,11 @@ def test_pulsar_command_names_are_available() -> None:
         "subscriptions": ("seek", "clear-backlog"),
     }
     assert {f"{group} {name}" for group in names for name in names[group]} <= LEAVES.keys()
+
+
+def test_parameters_match_callback_signatures() -> None:
+    for name, command in LEAVES.items():
+        assert command.callback, name
+        signature = inspect.signature(command.callback)
+        injected = [None for argument in ("session", "admin") if argument in signature.parameters]
+        signature.bind(*injected, **{str(parameter.name): None for parameter in command.params})
