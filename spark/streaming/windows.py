@@ -54,7 +54,7 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 class Series(msgspec.Struct, kw_only=True):
     """A segment's recent samples of all nodes; `born_ms` is the start of the first one ever seen.
 
-    It is complete up to `complete_ms`. Minutes before `closed_ms` were told as ended, and those from `kept_ms` on
+    It is complete up to `complete_ms`. Minutes before `closed_ms` are closed, and those from `kept_ms` on
     can be told anew: all their samples are there. `late` are the ended ones that more samples came for.
     """
 

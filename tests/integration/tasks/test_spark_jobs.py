@@ -71,7 +71,8 @@ def flaky_database(transactional_db: None) -> Iterator[None]:
         cursor.execute("CREATE SEQUENCE ends_written")
         cursor.execute(
             "CREATE FUNCTION cut_off() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
-            f" IF nextval('ends_written') <= {DISCONNECTS} THEN PERFORM pg_terminate_backend(pg_backend_pid());"
+            f" IF nextval('ends_written') <= {DISCONNECTS}"
+            " THEN PERFORM pg_terminate_backend(pg_backend_pid());"
             " END IF; RETURN NEW; END $$"
         )
         cursor.execute(
