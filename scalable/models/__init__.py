@@ -11,6 +11,7 @@ from scalable.models.controller import ControllerLease, Node
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadRollup, LoadWatermark, SegmentLoad
 from scalable.models.operations import Operation, OperationClaim
+from scalable.models.presence import ClientConnection
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic
 
@@ -18,6 +19,7 @@ __all__ = [
     "AccessStamp",
     "Assignment",
     "AuditEvent",
+    "ClientConnection",
     "ConsumerRegistration",
     "ControllerLease",
     "Decision",

@@ -15,6 +15,7 @@ from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import connection_registry
 from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionTracker
+from scalable.node.presence import RECONCILE_SECONDS, PresenceTracker
 from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import sampler
 from scalable.services.controller import sessions as controller
@@ -36,6 +37,7 @@ class Node:
         self.id = uuid.uuid4()
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
+        self.presence = PresenceTracker(self.id, self.call)
         self._executor: ServiceExecutor | None = None
         self._sample_publisher: SamplePublisher | None = None
         self._reconciled_up_to = 0
@@ -75,6 +77,7 @@ class Node:
         self.id = uuid.uuid4()
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
+        self.presence = PresenceTracker(self.id, self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         await self.call(controller.register_node, node_id=self.id, url=self.url)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
@@ -85,6 +88,7 @@ class Node:
             self._start_topic_tasks()
 
     def _start_topic_tasks(self) -> None:
+        self._start_task("presence", self.presence.reconcile, every_seconds=RECONCILE_SECONDS)
         self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
         self._start_task(
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS

@@ -122,6 +122,7 @@ class ProduceSocket(TopicSocket):
         if hello.incarnation not in {None, state.incarnation}:
             raise TopicDeleted(topic=str(self.topic))
         self.producer = hello.producer or f"producer-{uuid.uuid4().hex}"
+        await node.presence.add(self, name=self.producer, incarnation=state.incarnation)
         self.follow(state.incarnation)
         self.welcome(
             permits=self._permits,

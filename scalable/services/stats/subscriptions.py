@@ -1,14 +1,16 @@
 """Topic and subscription stats: backlogs, blocked segments and assignments."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from django.conf import settings
 
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
+from scalable.metadata import presence
 from scalable.metadata.controller import leases
 from scalable.metadata.controller.leases import ControllerLeaseRecord
+from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import assignments as assignment_rows
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.assignments import AssignedConsumer
@@ -32,12 +34,13 @@ PRODUCERS_LIMIT = 1_000
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
-    """A subscription's backlog and registered consumers. Only the leader knows which are connected."""
+    """A subscription's backlog and consumers. Only the leader knows which `consumers` are connected."""
 
     subscription: SubscriptionRecord
     backlog: Backlog
     usage: Mapping[int, SegmentUsage]
     consumers: tuple[AssignedConsumer, ...]
+    queue_consumers: Sequence[ConnectedClient]
     leader_url: str | None
 
 
@@ -51,7 +54,7 @@ class Assignments:
 class TopicStats:
     """A topic's leader, segment rates and sizes, and subscriptions.
 
-    `last_sequences` covers the first 1,000 producers by name.
+    `last_sequences` and `connected_producers` cover the first 1,000 producers by name.
     """
 
     topic: TopicRecord
@@ -60,6 +63,7 @@ class TopicStats:
     rates: Mapping[int, Mapping[str, float]]
     sizes: Mapping[int, int]
     last_sequences: Mapping[str, int]
+    connected_producers: Sequence[ConnectedClient]
     subscriptions: tuple[SubscriptionStats, ...]
 
 
@@ -68,6 +72,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
     topic = topics.read(name)
     found = metadata.list_for_topic(topic.incarnation)
     consumers = assignment_rows.list_consumers(topic.incarnation)
+    queue_consumers = presence.list_queue_consumers(topic.incarnation)
     lease = _lease(topic)
     storage = get_storage()
     usages = by_cursor(storage.usage(incarnation=topic.incarnation))
@@ -78,12 +83,14 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         rates={key: record.rates.by_metric() for key, record in topic_loads(name=name).loads.items()},
         sizes=storage.sizes(incarnation=topic.incarnation),
         last_sequences=storage.last_sequences(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT),
+        connected_producers=presence.list_producers(topic.incarnation),
         subscriptions=tuple(
             SubscriptionStats(
                 subscription,
                 backlog,
                 compute_usage(subscription, backlog, usages),
                 consumers.get(subscription.subscription_id, ()),
+                queue_consumers.get(subscription.subscription_id, ()),
                 _url(lease),
             )
             for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
@@ -95,6 +102,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     """Return a subscription's stats. Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
     topic, found = _find(name, subscription)
     consumers = assignment_rows.list_consumers(topic.incarnation)
+    queue_consumers = presence.list_queue_consumers(topic.incarnation, subscription_id=found.subscription_id)
     backlog = read_backlog(found, topic.layout)
     usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
     return SubscriptionStats(
@@ -102,6 +110,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
         backlog,
         compute_usage(found, backlog, by_cursor(usages)),
         consumers.get(found.subscription_id, ()),
+        queue_consumers.get(found.subscription_id, ()),
         _url(_lease(topic)),
     )
 

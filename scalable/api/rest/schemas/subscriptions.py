@@ -113,7 +113,7 @@ class SubscriptionSegmentBody(Body):
 
 
 class ConsumerBody(Body):
-    """A registered consumer.
+    """A registered consumer, or a connected queue consumer, which has no assigned segments.
 
     `connected` is null if the topic's leader could not be reached. A `standby` consumer has no current or
     pending assignment. For key-shared subscriptions, `entryBuckets` lists the buckets that the consumer
@@ -180,10 +180,18 @@ class ProducerBody(Body):
     last_sequence: int
 
 
+class ConnectedProducerBody(Body):
+    """A producer that is connected to any node."""
+
+    producer_name: str
+    connected_at_ms: int
+
+
 class TopicStatsBody(Body):
     """A topic's layout, rates, sizes in bytes and subscriptions (PIP-483, ScalableTopicStats).
 
-    `backlogSize` is the sum of each segment's largest backlog. `producers` has the first 1,000 by name.
+    `backlogSize` is the sum of each segment's largest backlog. `producers`, `connectedProducers` and the
+    queue consumers are each limited to the first 1,000 by name.
     """
 
     layout: LayoutBody
@@ -196,6 +204,7 @@ class TopicStatsBody(Body):
     storage_size: int
     backlog_size: int
     producers: list[ProducerBody]
+    connected_producers: list[ConnectedProducerBody]
     subscriptions: dict[str, SubscriptionStatsBody]
 
 
@@ -302,6 +311,11 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
                 "entryBuckets": _entry_buckets(stats, each, ranges),
             }
             for each in stats.consumers
+        ]
+        + [
+            _serialize_consumer(each.name, SessionState.CONNECTED, each.connected_at_ms)
+            | {"standby": False, "segmentIds": [], "entryBuckets": None}
+            for each in stats.queue_consumers
         ],
     }
 
@@ -341,7 +355,7 @@ def _serialize_segments(stats: SubscriptionStats) -> dict[str, Any]:
             "unackedMessages": stats.usage[key].claimed,
             "position": backlog.position,
             "endOffset": backlog.end_offset,
-            "consumerCount": consumers[key],
+            "consumerCount": consumers[key] + len(stats.queue_consumers),
             "waitsFor": [
                 {"segmentId": wait.segment_id, "unackedMessages": wait.unacknowledged}
                 for wait in stats.backlog.waits.get(key, ())
@@ -389,6 +403,10 @@ def serialize_topic_stats(
         "backlogSize": _backlog_bytes(stats),
         "producers": [
             {"producerName": name, "lastSequence": last} for name, last in stats.last_sequences.items()
+        ],
+        "connectedProducers": [
+            {"producerName": each.name, "connectedAtMs": each.connected_at_ms}
+            for each in stats.connected_producers
         ],
         "subscriptions": {
             each.subscription.name: serialize_subscription_stats(each, sessions(each.subscription))

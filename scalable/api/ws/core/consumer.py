@@ -355,7 +355,7 @@ class Socket(AsyncWebsocketConsumer):
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:
             connection_registry.remove(self)
-            await self.closed()
+            await asyncio.gather(node.presence.remove(self), self.closed())
 
 
 def _message(frame: str | bytes | CloseRequest) -> Message:

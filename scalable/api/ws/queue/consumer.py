@@ -102,6 +102,12 @@ class QueueSocket(TopicSocket):
             pages=PageLimiter(MAX_PAGES),
             deliver=self.push_when_ready,
         )
+        await node.presence.add(
+            self,
+            name=consumer,
+            incarnation=self.subscription.incarnation,
+            subscription_id=self.subscription.subscription_id,
+        )
         self.follow(self.subscription.incarnation)
         self.spawn(self._watch_subscription())
         self._writer = self.spawn_detached(self._flush_loop())

@@ -1,0 +1,94 @@
+"""Queries for the producers and queue consumers that are connected to any node.
+
+Connections with the same name count as one client, because a client can have several sockets.
+"""
+
+import uuid
+from collections.abc import Collection
+from dataclasses import asdict, dataclass
+from typing import NamedTuple
+
+from django.conf import settings
+from django.db.models import Count, Min, Q, QuerySet
+
+from scalable.metadata.controller import nodes
+from scalable.models import ClientConnection
+
+MAX_LISTED = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionRecord:
+    """An open connection. `subscription_id` is None for a producer."""
+
+    id: uuid.UUID
+    incarnation: int
+    subscription_id: int | None
+    name: str
+    connected_at_ms: int
+
+
+class ConnectedClient(NamedTuple):
+    name: str
+    connected_at_ms: int
+
+
+class ClientCounts(NamedTuple):
+    producers: int
+    queue_consumers: int
+
+
+def insert(node_id: uuid.UUID, connections: Collection[ConnectionRecord]) -> None:
+    """Record connections, unless they are recorded already or the node is not registered."""
+    if nodes.exists(node_id):
+        rows = [ClientConnection(node_id=node_id, **asdict(each)) for each in connections]
+        ClientConnection.objects.bulk_create(rows, ignore_conflicts=True, batch_size=1_000)
+
+
+def delete(connection_ids: Collection[uuid.UUID]) -> None:
+    ClientConnection.objects.filter(pk__in=connection_ids).delete()
+
+
+def list_connection_ids(node_id: uuid.UUID) -> set[uuid.UUID]:
+    return set(ClientConnection.objects.filter(node_id=node_id).values_list("pk", flat=True))
+
+
+def live_connections() -> QuerySet[ClientConnection]:
+    """Return the connections to nodes whose heartbeat has not timed out."""
+    cutoff = nodes.heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return ClientConnection.objects.filter(node__heartbeat_at__gte=cutoff)
+
+
+def count_clients(incarnation: int, *, subscription_id: int | None = None) -> ClientCounts:
+    """Count the clients that are connected to a topic, or only to one of its subscriptions."""
+    counts = _select(incarnation, subscription_id).aggregate(
+        producers=Count("name", distinct=True, filter=Q(subscription_id=None)),
+        queue_consumers=Count("name", distinct=True, filter=~Q(subscription_id=None)),
+    )
+    return ClientCounts(**counts)
+
+
+def list_producers(incarnation: int) -> list[ConnectedClient]:
+    """Return a topic's first `MAX_LISTED` connected producers by name."""
+    rows = _select(incarnation).filter(subscription_id=None).values_list("name")
+    return [
+        ConnectedClient(*row) for row in rows.annotate(Min("connected_at_ms")).order_by("name")[:MAX_LISTED]
+    ]
+
+
+def list_queue_consumers(
+    incarnation: int, *, subscription_id: int | None = None
+) -> dict[int, list[ConnectedClient]]:
+    """Return the first `MAX_LISTED` connected queue consumers by name, grouped by subscription id."""
+    rows = (
+        _select(incarnation, subscription_id).exclude(subscription_id=None).values("subscription_id", "name")
+    )
+    consumers: dict[int, list[ConnectedClient]] = {}
+    for row in rows.annotate(since=Min("connected_at_ms")).order_by("name")[:MAX_LISTED]:
+        consumers.setdefault(row["subscription_id"], []).append(ConnectedClient(row["name"], row["since"]))
+    return consumers
+
+
+def _select(incarnation: int, subscription_id: int | None = None) -> QuerySet[ClientConnection]:
+    rows = live_connections().filter(incarnation=incarnation)
+    return rows if subscription_id is None else rows.filter(subscription_id=subscription_id)
