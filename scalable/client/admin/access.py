@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal
 
+from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, join_path, page_items, topic_path
 from scalable.domain.names import TopicName
 
 Action = Literal["produce", "consume", "lookup", "admin"]
-Permissions = dict[str, list[str]]
+Permissions = dict[str, list[Action]]
 
 TENANT_ROOT = "/admin/v2/tenants"
 NAMESPACE_ROOT = "/admin/v2/namespaces"
@@ -109,7 +110,7 @@ class AccessAdmin(RestClient):
         """
         self._call("DELETE", topic_path(topic, "permissions", role))
 
-    def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> Json:
+    def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> results.IssuedToken:
         """Create a token. Unlike other writes, this is not retried if the response is lost.
 
         Args:
@@ -119,9 +120,11 @@ class AccessAdmin(RestClient):
         Returns:
             An object with `id`, `token` and `expiresAtMs`.
         """
-        return self._object("POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds})
+        return self._result(
+            results.IssuedToken, "POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds}
+        )
 
-    def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[results.TokenInfo]:
         """Return the metadata of minted tokens, newest first.
 
         Args:
@@ -155,7 +158,7 @@ class AccessAdmin(RestClient):
         before_id: int | None = None,
         limit: int = 100,
         offset: int = 0,
-    ) -> list[Json]:
+    ) -> list[results.AuditEvent]:
         """Return audit events, newest first. Requires a superuser.
 
         Args:

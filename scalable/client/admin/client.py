@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from scalable.client.admin import results
 from scalable.client.admin.access import AccessAdmin
 from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_path, page_items, topic_path
 from scalable.client.admin.jobs import JobAdmin
@@ -47,8 +48,8 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     """A thread-safe, blocking client for the REST API.
 
     Topics are named `topic://tenant/namespace/name` and namespaces `tenant/namespace`. Results are the
-    decoded JSON responses. Requests fail over between nodes. Writes carry an idempotency key, so a retry
-    is applied only once.
+    decoded JSON responses, with the types in `scalable.client.admin.results`. Requests fail over between
+    nodes. Writes carry an idempotency key, so a retry is applied only once.
 
     In addition to the errors that it lists, any method can raise `Unauthenticated`, `Forbidden`,
     `InvalidName` or `ConnectionLost`. Methods that need an existing topic raise `TopicNotFound`.
@@ -88,9 +89,9 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         params = {"numInitialSegments": initial_segments}
         self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)
 
-    def get_topic(self, topic: TopicName | str) -> Json:
+    def get_topic(self, topic: TopicName | str) -> results.Topic:
         """Return a topic's epoch, segments, properties and policy."""
-        return self._object("GET", topic_path(topic))
+        return self._result(results.Topic, "GET", topic_path(topic))
 
     def set_properties(
         self, topic: TopicName | str, properties: Mapping[str, str], *, expected_epoch: int | None = None
@@ -183,7 +184,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         params = {"force": str(force).lower()}
         return self._call("DELETE", _namespace_path(namespace), params=params).status_code == 204
 
-    def get_retention(self, topic: TopicName | str) -> Json:
+    def get_retention(self, topic: TopicName | str) -> results.RetentionSetting:
         """Return the retention of a topic.
 
         Returns:
@@ -192,7 +193,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         Raises:
             TopicNotFound: The topic does not exist.
         """
-        return self._object("GET", topic_path(topic, "retentionPolicy"))
+        return self._result(results.RetentionSetting, "GET", topic_path(topic, "retentionPolicy"))
 
     def set_retention(self, topic: TopicName | str, seconds: int) -> None:
         """Set the retention of a topic.
@@ -214,7 +215,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         """
         self._call("DELETE", topic_path(topic, "retentionPolicy"))
 
-    def get_session_grace(self, topic: TopicName | str) -> Json:
+    def get_session_grace(self, topic: TopicName | str) -> results.SessionGraceSetting:
         """Return the session grace of a topic.
 
         Returns:
@@ -223,7 +224,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         Raises:
             TopicNotFound: The topic does not exist.
         """
-        return self._object("GET", topic_path(topic, "sessionGrace"))
+        return self._result(results.SessionGraceSetting, "GET", topic_path(topic, "sessionGrace"))
 
     def set_session_grace(self, topic: TopicName | str, seconds: float) -> None:
         """Set the session grace of a topic.
@@ -255,7 +256,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         boundaries: Sequence[int] | None = None,
         expected_epoch: int | None = None,
         wait: bool = True,
-    ) -> Json | None:
+    ) -> results.Operation | None:
         """Split an active segment into two or more children.
 
         Args:
@@ -288,7 +289,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         *,
         expected_epoch: int | None = None,
         wait: bool = True,
-    ) -> Json | None:
+    ) -> results.Operation | None:
         """Merge adjacent segments into one.
 
         Args:
@@ -320,7 +321,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         *,
         expected_epoch: int | None = None,
         wait: bool = True,
-    ) -> Json | None:
+    ) -> results.Operation | None:
         """Replace a segment with one that has the same range and a different number of entry buckets.
 
         Args:
@@ -348,20 +349,20 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
 
     def _change_layout(
         self, path: str, body: Json | None, expected_epoch: int | None, wait: bool, **params: int
-    ) -> Json | None:
+    ) -> results.Operation | None:
         params |= _epoch_params(expected_epoch)
         headers = {} if wait else {"Prefer": "respond-async"}
         response = self._call("POST", path, params=params, json=body, headers=headers)
         if response.status_code != 202:
             return None
-        operation: Json = decode_body(response)
+        operation: results.Operation = decode_body(response)
         if wait:
             raise OperationWaitLimit(operation_id=str(operation["operationId"]), wait_seconds=30.0)
         return operation
 
     def list_operations(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, unfinished: bool = False
-    ) -> list[Json]:
+    ) -> list[results.Operation]:
         """Return a topic's splits, merges and rebuckets, newest first.
 
         Args:
@@ -373,21 +374,21 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         params: Json = {"limit": limit, "offset": offset, **({"unfinished": "true"} if unfinished else {})}
         return page_items(self._json("GET", topic_path(topic, "operations"), params=params), "operations")
 
-    def get_operation(self, topic: TopicName | str, operation_id: str) -> Json:
+    def get_operation(self, topic: TopicName | str, operation_id: str) -> results.Operation:
         """Return an operation's kind, phase, outcome, actor, reason and timings.
 
         Raises:
             OperationNotFound: The operation does not exist.
         """
-        return self._object("GET", topic_path(topic, "operations", operation_id))
+        return self._result(results.Operation, "GET", topic_path(topic, "operations", operation_id))
 
-    def abort_operation(self, topic: TopicName | str, operation_id: str) -> Json:
+    def abort_operation(self, topic: TopicName | str, operation_id: str) -> results.Operation:
         """Abort an operation that has not sealed its segments yet, and return it.
 
         Raises:
             OperationNotAbortable: It is too late to abort the operation.
         """
-        return self._object("POST", topic_path(topic, "operations", operation_id, "abort"))
+        return self._result(results.Operation, "POST", topic_path(topic, "operations", operation_id, "abort"))
 
     # Autoscaler
 
@@ -427,13 +428,13 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         """
         self._call("DELETE", topic_path(topic, "autoScalePolicy"), params=_epoch_params(expected_epoch))
 
-    def get_effective_policy(self, topic: TopicName | str) -> Json:
+    def get_effective_policy(self, topic: TopicName | str) -> results.EffectivePolicy:
         """Return a topic's resolved autoscale policy and the source of each field."""
-        return self._object("GET", topic_path(topic, "autoScalePolicy", "effective"))
+        return self._result(results.EffectivePolicy, "GET", topic_path(topic, "autoScalePolicy", "effective"))
 
     def list_decisions(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0, before_id: int | None = None
-    ) -> list[Json]:
+    ) -> list[results.Decision]:
         """Return the autoscaler's decisions for a topic, newest first.
 
         Args:
@@ -445,7 +446,9 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         params = {"limit": limit, "offset": offset} | ({} if before_id is None else {"beforeId": before_id})
         return page_items(self._json("GET", topic_path(topic, "decisions"), params=params), "decisions")
 
-    def preview_decision(self, topic: TopicName | str, policy: Mapping[str, Any] | None = None) -> Json:
+    def preview_decision(
+        self, topic: TopicName | str, policy: Mapping[str, Any] | None = None
+    ) -> results.DecisionPreview:
         """Return the decision that the autoscaler would make now, without applying it.
 
         Args:
@@ -459,13 +462,17 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
             SegmentsProtected: The topic's layout cannot be changed.
         """
         body = None if policy is None else dict(policy)
-        return self._object("POST", topic_path(topic, "decisions", "preview"), json=body)
+        return self._result(
+            results.DecisionPreview, "POST", topic_path(topic, "decisions", "preview"), json=body
+        )
 
-    def get_loads(self, topic: TopicName | str) -> Json:
+    def get_loads(self, topic: TopicName | str) -> results.Loads:
         """Return each segment's rates, the load pipeline's watermark and whether load data is available."""
-        return self._object("GET", topic_path(topic, "loads"))
+        return self._result(results.Loads, "GET", topic_path(topic, "loads"))
 
-    def get_load_history(self, topic: TopicName | str, *, from_ms: int, to_ms: int) -> list[Json]:
+    def get_load_history(
+        self, topic: TopicName | str, *, from_ms: int, to_ms: int
+    ) -> list[results.LoadRollup]:
         """Return load rollups. Their resolution falls with age from 1 minute to 10 minutes to 1 hour.
 
         Args:
@@ -478,9 +485,9 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
 
     # Messages
 
-    def get_positions(self, topic: TopicName | str) -> Json:
+    def get_positions(self, topic: TopicName | str) -> results.TopicPositions:
         """Return a topic's incarnation and epoch, and each segment's offsets, state and lineage."""
-        return self._object("GET", topic_path(topic, "positions"))
+        return self._result(results.TopicPositions, "GET", topic_path(topic, "positions"))
 
     def read_batches(
         self,
@@ -519,7 +526,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
 
     # Load pipeline (system role)
 
-    def report_loads(self, report: Mapping[str, Any]) -> Json:
+    def report_loads(self, report: Mapping[str, Any]) -> results.ReportOutcome:
         """Store segment rates. Requires the system role.
 
         Args:
@@ -528,7 +535,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         Returns:
             The numbers of written, unchanged and unknown entries.
         """
-        return self._object("POST", f"{LOAD_ROOT}/reports", json=dict(report))
+        return self._result(results.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", json=dict(report))
 
     def report_load_history(self, rollups: Sequence[Mapping[str, Any]]) -> None:
         """Store or replace one-minute load rollups. Requires the system role.

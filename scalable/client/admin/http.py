@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 import uuid
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
 import httpx
@@ -31,6 +31,7 @@ MIN_BACKOFF_SECONDS = 0.1
 MAX_BACKOFF_SECONDS = 5.0
 
 Json = dict[str, Any]
+ResultT = TypeVar("ResultT")
 
 
 class RestClient:
@@ -59,6 +60,10 @@ class RestClient:
     def close(self) -> None:
         """Close the connections."""
         self._http.close()
+
+    def _result(self, result_type: type[ResultT], method: str, path: str, **request: Any) -> ResultT:
+        """Return the response as one of the types in `results`."""
+        return result_type(**self._object(method, path, **request))
 
     def _object(self, method: str, path: str, **request: Any) -> Json:
         return dict(self._json(method, path, **request))
@@ -179,7 +184,7 @@ def topic_path(topic: TopicName | str, *suffix: object) -> str:
     return f"{ROOT}/{join_path(name.tenant, name.namespace, name.name, *suffix)}"
 
 
-def page_items(body: Any, key: str) -> list[Json]:
+def page_items(body: Any, key: str) -> list[Any]:
     """Extract the items from a list response, which may be wrapped in a page object."""
     items = body[key] if isinstance(body, dict) else body
     return list(items)

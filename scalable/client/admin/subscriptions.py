@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, cast
 
+from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -51,17 +52,17 @@ class SubscriptionAdmin(RestClient):
         params |= _timestamp_params(start)
         self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(start))
 
-    def list_subscriptions(self, topic: TopicName | str) -> list[Json]:
+    def list_subscriptions(self, topic: TopicName | str) -> list[results.Subscription]:
         """Return the name, type and settings of each subscription of a topic."""
         return page_items(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
 
-    def get_subscription(self, topic: TopicName | str, subscription: str) -> Json:
+    def get_subscription(self, topic: TopicName | str, subscription: str) -> results.SubscriptionStats:
         """Return a subscription with its consumers and its backlog per segment.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._object("GET", _path(topic, subscription))
+        return self._result(results.SubscriptionStats, "GET", _path(topic, subscription))
 
     def delete_subscription(self, topic: TopicName | str, subscription: str) -> None:
         """Delete a subscription and stop its consumers.
@@ -71,17 +72,17 @@ class SubscriptionAdmin(RestClient):
         """
         self._call("DELETE", _path(topic, subscription))
 
-    def get_assignments(self, topic: TopicName | str, subscription: str) -> Json:
+    def get_assignments(self, topic: TopicName | str, subscription: str) -> results.Assignments:
         """Return a subscription's consumers with their segments and assignment generations.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._object("GET", _path(topic, subscription, "assignments"))
+        return self._result(results.Assignments, "GET", _path(topic, subscription, "assignments"))
 
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False
-    ) -> Json | None:
+    ) -> results.SeekPreview | None:
         """Move a subscription to a time or checkpoint, atomically across all segments.
 
         Args:
@@ -111,7 +112,7 @@ class SubscriptionAdmin(RestClient):
 
     def clear_backlog(
         self, topic: TopicName | str, subscription: str, *, preview: bool = False
-    ) -> Json | None:
+    ) -> results.SeekPreview | None:
         """Skip all unacknowledged messages of a subscription.
 
         Args:
@@ -130,7 +131,7 @@ class SubscriptionAdmin(RestClient):
 
     def skip(
         self, topic: TopicName | str, subscription: str, count: int, *, preview: bool = False
-    ) -> Json | None:
+    ) -> results.SeekPreview | None:
         """Skip a subscription's next messages, starting with ancestor segments.
 
         Args:
@@ -148,7 +149,9 @@ class SubscriptionAdmin(RestClient):
         """
         return self._move(topic, subscription, "skip", {"count": count}, preview=preview)
 
-    def peek(self, topic: TopicName | str, subscription: str, *, count: int = 10) -> list[Json]:
+    def peek(
+        self, topic: TopicName | str, subscription: str, *, count: int = 10
+    ) -> list[results.PeekedMessage]:
         """Read a subscription's next messages without consuming them.
 
         Args:
@@ -162,9 +165,9 @@ class SubscriptionAdmin(RestClient):
         params = {"count": count}
         return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
-    def get_stats(self, topic: TopicName | str) -> Json:
+    def get_stats(self, topic: TopicName | str) -> results.TopicStats:
         """Return a topic's layout and rates, and the backlog and consumers of each subscription."""
-        return self._object("GET", topic_path(topic, "stats"))
+        return self._result(results.TopicStats, "GET", topic_path(topic, "stats"))
 
     def _move(
         self,
@@ -175,10 +178,10 @@ class SubscriptionAdmin(RestClient):
         *,
         preview: bool,
         body: Json | None = None,
-    ) -> Json | None:
+    ) -> results.SeekPreview | None:
         params = {**params, **({"preview": "true"} if preview else {})}
         response = self._call("POST", _path(topic, subscription, action), params=params, json=body)
-        return dict(decode_body(response)) if preview else None
+        return cast("results.SeekPreview", decode_body(response)) if preview else None
 
 
 def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:

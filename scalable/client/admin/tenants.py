@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
+from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, decode_body, join_path, page_items
 
 TENANT_ROOT = "/admin/v2/tenants"
@@ -28,13 +29,13 @@ class TenantAdmin(RestClient):
         names: list[str] = self._json("GET", TENANT_ROOT, params={"limit": limit, "offset": offset})
         return names
 
-    def get_tenant(self, tenant: str) -> Json:
+    def get_tenant(self, tenant: str) -> results.Tenant:
         """Return a tenant, including its `adminRoles`.
 
         Raises:
             TenantNotFound: The tenant does not exist.
         """
-        return self._object("GET", _tenant_path(tenant))
+        return self._result(results.Tenant, "GET", _tenant_path(tenant))
 
     def create_tenant(self, tenant: str, *, admin_roles: Collection[str] = ()) -> None:
         """Create a tenant.
@@ -83,15 +84,15 @@ class TenantAdmin(RestClient):
         names: list[str] = self._json("GET", path, params=params)
         return names
 
-    def get_namespace(self, namespace: str) -> Json:
+    def get_namespace(self, namespace: str) -> results.Namespace:
         """Return the policies that a namespace sets for its topics.
 
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._object("GET", _namespace_path(namespace))
+        return self._result(results.Namespace, "GET", _namespace_path(namespace))
 
-    def get_namespace_retention(self, namespace: str) -> Json:
+    def get_namespace_retention(self, namespace: str) -> results.RetentionSetting:
         """Return the retention of a namespace.
 
         Returns:
@@ -100,7 +101,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._object("GET", _namespace_path(namespace, "retentionPolicy"))
+        return self._result(results.RetentionSetting, "GET", _namespace_path(namespace, "retentionPolicy"))
 
     def set_namespace_retention(self, namespace: str, seconds: int) -> None:
         """Set the retention that the topics of a namespace inherit.
@@ -122,7 +123,7 @@ class TenantAdmin(RestClient):
         """
         self._call("DELETE", _namespace_path(namespace, "retentionPolicy"))
 
-    def get_namespace_session_grace(self, namespace: str) -> Json:
+    def get_namespace_session_grace(self, namespace: str) -> results.SessionGraceSetting:
         """Return the session grace of a namespace.
 
         Returns:
@@ -131,7 +132,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._object("GET", _namespace_path(namespace, "sessionGrace"))
+        return self._result(results.SessionGraceSetting, "GET", _namespace_path(namespace, "sessionGrace"))
 
     def set_namespace_session_grace(self, namespace: str, seconds: float) -> None:
         """Set the session grace that the topics of a namespace inherit.
@@ -185,9 +186,9 @@ class TenantAdmin(RestClient):
         """
         self._call("DELETE", _policy_path(namespace))
 
-    def get_effective_namespace_policy(self, namespace: str) -> Json:
+    def get_effective_namespace_policy(self, namespace: str) -> results.EffectivePolicy:
         """Return the autoscale policy that a namespace's topics inherit, and the source of each field."""
-        return self._object("GET", f"{_policy_path(namespace)}/effective")
+        return self._result(results.EffectivePolicy, "GET", f"{_policy_path(namespace)}/effective")
 
     def list_topic_summaries(
         self,
@@ -200,7 +201,7 @@ class TenantAdmin(RestClient):
         descending: bool = False,
         limit: int = 50,
         offset: int = 0,
-    ) -> Json:
+    ) -> results.TopicSummaryPage:
         """Search a namespace's topics.
 
         Args:
@@ -231,9 +232,11 @@ class TenantAdmin(RestClient):
         }
         if state is not None:
             params["state"] = state
-        return self._object("GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params)
+        return self._result(
+            results.TopicSummaryPage, "GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params
+        )
 
-    def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[results.Node]:
         """Return the web nodes, oldest first.
 
         Args:
@@ -242,7 +245,7 @@ class TenantAdmin(RestClient):
         """
         return page_items(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
 
-    def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[Json]:
+    def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[results.LedTopic]:
         """Return the topics whose controller runs on a node.
 
         Args:

@@ -12,10 +12,22 @@ class ListDecisionsQuery(PageQuery):
     before_id: Identifier | None = None
 
 
+class DecisionBody(Body):
+    """A logged autoscale decision. `explanation` has the measurements and guards behind it."""
+
+    id: Identifier
+    at_ms: int
+    action: str
+    rule: str | None
+    segment_ids: list[Identifier]
+    explanation: dict[str, Any]
+    operation_id: str | None
+
+
 class DecisionPage(Page):
     """A page of autoscale decisions, newest first."""
 
-    decisions: list[dict[str, Any]]
+    decisions: list[DecisionBody]
 
 
 class EffectivePolicyBody(Body):

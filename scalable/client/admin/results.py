@@ -1,0 +1,622 @@
+"""The types of `Admin` results.
+
+A result is the decoded JSON response, so its keys are those of the REST API. Keys that end in `AtMs` hold
+Unix time in milliseconds. A newer server may add keys.
+"""
+
+from typing import Any, Literal, TypedDict
+
+
+class HashRange(TypedDict):
+    """A range of 16-bit hashes, inclusive at both ends."""
+
+    start: int
+    end: int
+
+
+class Segment(TypedDict):
+    """A segment. While it is ACTIVE, `sealedAtEpoch` is 0 and `sealedAtMs` is -1."""
+
+    segmentId: int
+    hashRange: HashRange
+    state: Literal["ACTIVE", "SEALED"]
+    parentIds: list[int]
+    childIds: list[int]
+    createdAtEpoch: int
+    sealedAtEpoch: int
+    createdAtMs: int
+    sealedAtMs: int
+    entryBucketSplits: list[int]
+
+
+class Topic(TypedDict):
+    """A topic's metadata, with its segments keyed by id."""
+
+    name: str
+    incarnation: int
+    epoch: int
+    revision: int
+    nextSegmentId: int
+    segments: dict[str, Segment]
+    properties: dict[str, str]
+    autoScalePolicy: dict[str, Any] | None
+    createdAtMs: int
+
+
+class EffectiveValue(TypedDict):
+    """The value in effect, in seconds, and the level that sets it."""
+
+    value: float
+    source: Literal["default", "namespace", "topic"]
+
+
+class RetentionSetting(TypedDict):
+    """The retention set at this level (null if inherited) and the value in effect."""
+
+    retentionSeconds: int | None
+    effective: EffectiveValue
+
+
+class SessionGraceSetting(TypedDict):
+    """The session grace set at this level (null if inherited) and the value in effect."""
+
+    sessionGraceSeconds: float | None
+    effective: EffectiveValue
+
+
+class Operation(TypedDict):
+    """A split, merge or rebucket, with its plan, phase and outcome."""
+
+    operationId: str
+    kind: Literal["MERGE", "REBUCKET", "SPLIT"]
+    topic: str
+    phase: str
+    outcome: Literal["ABORTED", "FAILED", "SUCCEEDED"] | None
+    plan: dict[str, Any]
+    actor: str
+    reason: str
+    createdAtMs: int
+    finishedAtMs: int | None
+    timings: dict[str, Any]
+    error: dict[str, Any] | None
+    epoch: int | None
+    attempts: int
+
+
+class EffectivePolicy(TypedDict):
+    """The effective policy, the source of each field, and any constraints that it violates."""
+
+    policy: dict[str, Any]
+    sources: dict[str, str]
+    violations: list[str]
+
+
+class Decision(TypedDict):
+    """A logged autoscale decision. `explanation` has the measurements and guards behind it."""
+
+    id: int
+    atMs: int
+    action: str
+    rule: str | None
+    segmentIds: list[int]
+    explanation: dict[str, Any]
+    operationId: str | None
+
+
+class DecisionPreview(TypedDict):
+    """The decision that the autoscaler would make now, and the policy that it used."""
+
+    decision: dict[str, Any]
+    policy: EffectivePolicy
+
+
+class Loads(TypedDict):
+    """Rates by segment id, as of the pipeline's watermark. `known` is false if the watermark is stale."""
+
+    watermarkMs: int | None
+    known: bool
+    segments: dict[str, dict[str, float]]
+
+
+class LoadRollup(TypedDict):
+    """Mean and peak incoming messages per second, for each 1/32 of a segment's hash range.
+
+    The rollup covers `spanMs` from `minuteMs`. The mean is taken over the `observedMs` that have data.
+    """
+
+    segmentId: int
+    minuteMs: int
+    spanMs: int
+    observedMs: int
+    mean: list[float]
+    max: list[float]
+
+
+class SegmentPosition(TypedDict):
+    """A segment's offsets, state, parents and children."""
+
+    startOffset: int
+    endOffset: int
+    state: Literal["ACTIVE", "SEALED"]
+    terminated: bool
+    parentIds: list[int]
+    childIds: list[int]
+
+
+class TopicPositions(TypedDict):
+    """The offsets of all segments, keyed by segment id."""
+
+    incarnation: int
+    epoch: int
+    segments: dict[str, SegmentPosition]
+
+
+class ReportOutcome(TypedDict):
+    """The number of entries that were written, were unchanged, or named an unknown segment."""
+
+    written: int
+    unchanged: int
+    unknown: int
+
+
+class IssuedToken(TypedDict):
+    """A new token. The server cannot show it again."""
+
+    id: str
+    role: str
+    token: str
+    expiresAtMs: int | None
+
+
+class TokenInfo(TypedDict):
+    """The metadata of an issued token."""
+
+    id: str
+    role: str
+    createdBy: str
+    createdAtMs: int
+    expiresAtMs: int | None
+    revokedAtMs: int | None
+
+
+class AuditEvent(TypedDict):
+    """A change or a denied attempt. `outcome` is `done` or an error code."""
+
+    eventId: int
+    atMs: int
+    actor: str
+    action: str
+    target: str
+    before: Any
+    after: Any
+    requestId: str
+    outcome: str
+
+
+class JobProgress(TypedDict):
+    """Progress of a job. `total` grows as Spark plans more work."""
+
+    done: int
+    total: int
+
+
+class Job(TypedDict):
+    """A batch job. `result.files` lists the files that can be downloaded."""
+
+    jobId: str
+    kind: str
+    state: str
+    options: dict[str, Any]
+    actor: str
+    createdAtMs: int
+    startedAtMs: int | None
+    endedAtMs: int | None
+    attempts: int
+    cancelRequested: bool
+    stages: JobProgress
+    tasks: JobProgress
+    result: dict[str, Any] | None
+    error: str
+
+
+class SegmentNode(TypedDict):
+    """A current or pruned segment.
+
+    `sealedAtMs` is -1 while the segment is ACTIVE. `prunedAtMs` and `endOffset` are set once it is PRUNED.
+    """
+
+    segmentId: int
+    hashRange: HashRange
+    state: Literal["ACTIVE", "PRUNED", "SEALED"]
+    createdAtEpoch: int
+    sealedAtEpoch: int
+    createdAtMs: int
+    sealedAtMs: int
+    prunedAtMs: int | None
+    endOffset: int | None
+
+
+class KeyProgress(TypedDict):
+    """A subscription's progress in a segment. `position` and `owner` refer to the key's entry bucket."""
+
+    segmentId: int
+    position: int
+    endOffset: int
+    msgBacklog: int
+    owner: str | None
+
+
+class KeyLocation(TypedDict):
+    """The segment that holds a key, now or at `atTimeMs`. It is null if the topic did not exist yet.
+
+    `lineage` lists every segment that has held the key, oldest first. `subscriptions` omits pruned
+    segments.
+    """
+
+    epoch: int
+    hash: int
+    segmentHash: int
+    entryBucketHash: int
+    atTimeMs: int | None
+    segment: SegmentNode | None
+    entryBucket: int | None
+    lineage: list[SegmentNode]
+    subscriptions: dict[str, list[KeyProgress]]
+
+
+class LineageEdge(TypedDict):
+    """An edge from a sealed segment to one of its children."""
+
+    parentId: int
+    childId: int
+
+
+class Lineage(TypedDict):
+    """The segment DAG. `prunedTotal` counts all recorded pruned segments, including those not returned."""
+
+    epoch: int
+    nodes: list[SegmentNode]
+    edges: list[LineageEdge]
+    prunedTotal: int
+
+
+class SegmentSubscriptionStats(TypedDict):
+    """A subscription's state in one segment. `consumers` own the segment or one of its entry buckets."""
+
+    type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
+    msgBacklog: int
+    backlogExact: bool
+    backlogSize: int
+    position: int
+    endOffset: int
+    consumers: list[str]
+
+
+class SegmentStats(TypedDict):
+    """A segment's hash range, offsets, size in bytes, load and subscriptions.
+
+    The rates come from the last load report. `loadKnown` is false if that report is stale.
+    """
+
+    name: str
+    segmentId: int
+    hashRange: HashRange
+    state: Literal["ACTIVE", "SEALED"]
+    terminated: bool
+    startOffset: int
+    endOffset: int
+    topicCreationTimeMs: int
+    storageSize: int
+    backlogSize: int
+    msgRateIn: float
+    byteRateIn: float
+    msgRateOut: float
+    byteRateOut: float
+    averageMsgSize: float
+    loadKnown: bool
+    loadModifiedAtMs: int
+    subscriptions: dict[str, SegmentSubscriptionStats]
+
+
+class Rates(TypedDict):
+    """Rates in messages and bytes per second."""
+
+    msgRateIn: float
+    bytesRateIn: float
+    msgRateOut: float
+    bytesRateOut: float
+
+
+class PlannedSegment(TypedDict):
+    """A segment that the change would create. Its id will differ if another change comes first."""
+
+    segmentId: int
+    hashRange: HashRange
+    entryBucketSplits: list[int]
+    estimatedRates: Rates | None
+
+
+class Reassignment(TypedDict):
+    """A segment or entry bucket that would move to another consumer."""
+
+    segmentId: int
+    bucket: int
+    fromConsumer: str | None
+    toConsumer: str
+
+
+class LayoutChangePreview(TypedDict):
+    """The effect that a split, merge or rebucket would have.
+
+    `ratesBy` says whether the children's rates are estimated from load history or from range width.
+    `moves` lists the reassignments that follow once the parents are drained, for up to 100 subscriptions.
+    """
+
+    epoch: int
+    kind: Literal["MERGE", "REBUCKET", "SPLIT"]
+    parentIds: list[int]
+    children: list[PlannedSegment]
+    ratesBy: Literal["history", "unknown", "width"]
+    moves: dict[str, list[Reassignment]]
+    subscriptionsTotal: int
+
+
+class Subscription(TypedDict):
+    """A subscription and its settings."""
+
+    name: str
+    type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
+    keyShared: bool
+    holdsPruning: bool
+    createdAtMs: int
+
+
+class BlockingAncestor(TypedDict):
+    """An ancestor segment whose messages must be acknowledged before its descendant is delivered."""
+
+    segmentId: int
+    unackedMessages: int
+
+
+class SubscriptionSegment(TypedDict):
+    """A subscription's backlog in one segment, and the ancestors that block its delivery.
+
+    `backlogSize` is an estimate in stored bytes. `unackedMessages` counts delivered, unacknowledged
+    messages. It is null unless the subscription is a QUEUE.
+    """
+
+    msgBacklog: int
+    backlogSize: int
+    unackedMessages: int | None
+    position: int
+    endOffset: int
+    consumerCount: int
+    waitsFor: list[BlockingAncestor]
+
+
+class ConsumerStats(TypedDict):
+    """A registered consumer, or a connected queue consumer, which has no assigned segments.
+
+    `connected` is null if the topic's leader could not be reached. A `standby` consumer has no current or
+    pending assignment. For key-shared subscriptions, `entryBuckets` lists the buckets that the consumer
+    owns in each segment, as ranges of the low 16 bits of the key hash.
+    """
+
+    consumerName: str
+    connected: bool | None
+    session: Literal["CONNECTED", "GRACE", "UNKNOWN"]
+    standby: bool
+    registeredAtMs: int
+    segmentIds: list[int]
+    entryBuckets: dict[str, list[str]] | None
+
+
+class SubscriptionStats(TypedDict):
+    """A subscription's backlog and consumers.
+
+    If `backlogExact` is false, `msgBacklog` is an upper bound, because the entry buckets' cursors are too
+    far apart to count. `backlogSize` and `unackedMessages` are totals over all segments.
+    """
+
+    type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
+    keyShared: bool
+    holdsPruning: bool
+    createdAtMs: int
+    msgBacklog: int
+    backlogExact: bool
+    backlogSize: int
+    unackedMessages: int | None
+    segments: dict[str, SubscriptionSegment]
+    consumers: list[ConsumerStats]
+
+
+class Leader(TypedDict):
+    """The topic's leader and its term. `url` is null if the topic has no leader."""
+
+    term: int
+    url: str | None
+
+
+class AssignmentUnit(TypedDict):
+    """An assigned segment or entry bucket. Acknowledgements must carry its `generation`.
+
+    If `nextOwner` is set, the current owner must release the unit by `releaseDeadlineMs`.
+    """
+
+    segmentId: int
+    bucket: int
+    bucketRange: str
+    generation: int
+    nextOwner: str | None
+    releaseDeadlineMs: int | None
+
+
+class AssignedConsumer(TypedDict):
+    """A consumer and its assigned segments or entry buckets."""
+
+    consumerName: str
+    connected: bool | None
+    session: Literal["CONNECTED", "GRACE", "UNKNOWN"]
+    standby: bool
+    registeredAtMs: int
+    segmentIds: list[int]
+    entryBuckets: dict[str, list[str]] | None
+    units: list[AssignmentUnit]
+
+
+class Assignments(TypedDict):
+    """The assignment of segments to consumers. `generation` increases with every change.
+
+    `waitsFor` lists the undrained ancestors of each blocked segment.
+    """
+
+    epoch: int
+    generation: int
+    leader: Leader
+    consumers: list[AssignedConsumer]
+    waitsFor: dict[str, list[int]]
+
+
+class SegmentSeekPreview(TypedDict):
+    """A subscription's position and backlog in one segment, before and after a seek or skip."""
+
+    segmentId: int
+    state: Literal["ACTIVE", "SEALED"]
+    fromPosition: int
+    toPosition: int
+    backlogBefore: int
+    backlogAfter: int
+
+
+class SeekPreview(TypedDict):
+    """The effect that a seek or skip would have."""
+
+    epoch: int
+    backlogBefore: int
+    backlogAfter: int
+    segments: list[SegmentSeekPreview]
+
+
+class PeekedMessage(TypedDict):
+    """A message. `value` is base64 and may be truncated. `sizeBytes` is the full length."""
+
+    segmentId: int
+    offset: int
+    key: str | None
+    value: str
+    sizeBytes: int
+    truncated: bool
+    properties: dict[str, str]
+    eventTimeMs: int
+    publishedAtMs: int
+    deliverAtMs: int
+
+
+class LayoutSegment(TypedDict):
+    """A segment in the layout. `storageSize` is in bytes."""
+
+    name: str
+    state: Literal["ACTIVE", "SEALED"]
+    parentIds: list[int]
+    childIds: list[int]
+    entryBuckets: int
+    storageSize: int
+
+
+class Layout(TypedDict):
+    """The current layout, with its segments keyed by id."""
+
+    epoch: int
+    segments: dict[str, LayoutSegment]
+
+
+class ProducerStats(TypedDict):
+    """A producer that sets sequence ids, and its last stored sequence id."""
+
+    producerName: str
+    lastSequence: int
+
+
+class ConnectedProducer(TypedDict):
+    """A producer that is connected to any node."""
+
+    producerName: str
+    connectedAtMs: int
+
+
+class TopicStats(TypedDict):
+    """Topic statistics, with the load of each active segment and the effective autoscale policy."""
+
+    layout: Layout
+    leader: Leader
+    msgRateIn: float
+    byteRateIn: float
+    msgRateOut: float
+    byteRateOut: float
+    averageMsgSize: float
+    storageSize: int
+    backlogSize: int
+    producers: list[ProducerStats]
+    connectedProducers: list[ConnectedProducer]
+    subscriptions: dict[str, SubscriptionStats]
+    load: Loads
+    autoScalePolicy: EffectivePolicy
+
+
+class Tenant(TypedDict):
+    """A tenant's admin roles and allowed clusters (Pulsar's TenantInfo)."""
+
+    adminRoles: list[str]
+    allowedClusters: list[str]
+
+
+class Namespace(TypedDict):
+    """A namespace and its policies. A null policy means that the server default applies."""
+
+    scalableTopicAutoScalePolicy: dict[str, Any] | None
+    retentionSeconds: int | None
+    sessionGraceSeconds: float | None
+    deleted: bool
+    createdAtMs: int
+
+
+class TopicSummary(TypedDict):
+    """A topic's state and key statistics."""
+
+    name: str
+    epoch: int
+    activeSegments: int
+    sealedSegments: int
+    createdAtMs: int
+    state: Literal["RESHAPING", "STEADY"]
+    msgRateIn: float
+    properties: dict[str, str]
+    lastDecision: dict[str, Any] | None
+
+
+class TopicSummaryPage(TypedDict):
+    """A page of topic summaries. If `totalExact` is false, at least 10,000 topics match."""
+
+    nextOffset: int | None
+    topics: list[TopicSummary]
+    total: int
+    totalExact: bool
+
+
+class Node(TypedDict):
+    """A web node. It is `alive` if its last heartbeat is less than `timeoutMs` old."""
+
+    nodeId: str
+    url: str
+    startedAtMs: int
+    heartbeatAgeMs: int
+    alive: bool
+    topicsLed: int
+
+
+class LedTopic(TypedDict):
+    """A topic that the node leads, with the leadership term and its start time."""
+
+    topic: str
+    term: int
+    sinceMs: int | None
