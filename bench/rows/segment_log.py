@@ -96,7 +96,7 @@ class CopiedTable:
 
 
 def _line(index: int, record: Record) -> bytes:
-    key, value = (record.key or "").encode(), record.value.hex().encode()
+    key, value = (record.key or "").encode(), (record.value or b"").hex().encode()
     return b"%d\t%s\t\\\\x%s\t%d\t%d\n" % (index, key, value, record.sequence, record.event_time_ms)
 
 

@@ -36,7 +36,7 @@ def is_utf8(value: str) -> bool:
 
 
 class TopicType(click.ParamType[TopicName]):
-    """`tenant/namespace/name`, with or without the scheme."""
+    """A name in `public/default`, or `tenant/namespace/name` with or without the scheme."""
 
     name = "topic"
 
@@ -44,7 +44,7 @@ class TopicType(click.ParamType[TopicName]):
         if isinstance(value, TopicName):
             return value
         try:
-            return TopicName.parse(value if "://" in value else TOPIC_SCHEME + value)
+            return TopicName.resolve(value)
         except ScalableError as error:
             self.fail(error.reason, param, ctx)
 

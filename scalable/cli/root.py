@@ -29,9 +29,10 @@ from scalable.cli.commands import (
 from scalable.cli.exit_codes import INTERRUPTED
 from scalable.cli.output import Output, report_click_error, report_error
 from scalable.cli.params import TIMEOUT, is_utf8
-from scalable.cli.session import DEFAULT_URL, Session, default_config_file, find_token, read_config
+from scalable.cli.session import Session, default_config_file, find_token, read_config
 from scalable.cli.streams import OutputFailed
 from scalable.client import ConnectionLost
+from scalable.client.connection import DEFAULT_URL
 from scalable.domain.errors import ScalableError
 
 PROGRAM = "scalable-topics"
@@ -75,7 +76,8 @@ def command(
 ) -> None:
     """Manage scalable topics, and produce and consume messages.
 
-    Topics are named tenant/namespace/topic. Global options such as -o json go before the command.
+    Topics are named tenant/namespace/topic, or just topic in public/default.
+    Global options such as -o json go before the command.
     """
     config = read_config(Path(config_file or default_config_file()), required=config_file is not None)
     context.obj = Session(

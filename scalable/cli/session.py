@@ -16,8 +16,8 @@ import click
 from scalable.cli.output import Output
 from scalable.client import Admin
 from scalable.client.connection import ServiceAddress
+from scalable.client.credentials import Token, TokenFile, validate_token
 
-DEFAULT_URL = "http://127.0.0.1:8080"
 CONFIG_KEYS = frozenset({"url", "token", "token_file"})
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -28,7 +28,7 @@ class Session:
     """The settings of one CLI invocation. `url` may be a comma-separated list."""
 
     url: str
-    token: str
+    token: Token
     output: Output
     timeout_seconds: float
 
@@ -68,7 +68,7 @@ def read_config(path: Path, *, required: bool) -> dict[str, str]:
     return values
 
 
-def find_token(token: str | None, token_file: str | None, config: dict[str, str]) -> str:
+def find_token(token: str | None, token_file: str | None, config: dict[str, str]) -> Token:
     """Return the token from the options, environment or configuration, in that order of precedence.
 
     Returns an empty string if none is set. Raises UsageError if a token file is unreadable or not private.
@@ -82,13 +82,14 @@ def find_token(token: str | None, token_file: str | None, config: dict[str, str]
     return ""
 
 
-def _read_token(path: Path) -> str:
+def _read_token(path: Path) -> Token:
+    """Return a supplier that rereads the file, or the token itself if the file is a pipe."""
     try:
-        token = path.read_text(encoding="utf-8").strip()
+        token = validate_token(TokenFile(path)())
     except (OSError, ValueError) as error:
         raise click.UsageError(f"Cannot read the token file {path}: {error}") from error
     _require_private(path)
-    return token
+    return TokenFile(path) if path.is_file() else token
 
 
 def _require_private(path: Path) -> None:

@@ -24,8 +24,11 @@ from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.consumer.stream.receive_queue import Message
+from scalable.client.credentials import TokenFile
+from scalable.client.errors import DeserializationError, SendTimeout, SerializationError, UsedAfterFork
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
+from scalable.client.serializers import JSON, TEXT, Serializer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import (
@@ -100,6 +103,8 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from
 from scalable.domain.subscriptions.checkpoint import merge as merge_checkpoints
 
 __all__ = [
+    "JSON",
+    "TEXT",
     "AccessQuotaExceeded",
     "Admin",
     "AsyncAdmin",
@@ -122,6 +127,7 @@ __all__ = [
     "CheckpointSuperseded",
     "ConnectionLost",
     "CursorInUse",
+    "DeserializationError",
     "EpochMismatch",
     "Forbidden",
     "FrameOverLimit",
@@ -177,6 +183,9 @@ __all__ = [
     "SegmentTooNarrow",
     "SegmentsNotAdjacent",
     "SegmentsProtected",
+    "SendTimeout",
+    "SerializationError",
+    "Serializer",
     "ServiceAddress",
     "SessionSuperseded",
     "StreamBroken",
@@ -187,6 +196,7 @@ __all__ = [
     "TenantNotEmpty",
     "TenantNotFound",
     "TenantProtected",
+    "TokenFile",
     "TokenNotFound",
     "TooManyBuckets",
     "TooManyParts",
@@ -201,6 +211,7 @@ __all__ = [
     "Unauthenticated",
     "Unavailable",
     "UnknownField",
+    "UsedAfterFork",
     "checkpoint_from_text",
     "merge_checkpoints",
 ]

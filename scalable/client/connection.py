@@ -19,6 +19,8 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketExce
 from websockets.typing import Subprotocol
 
 from scalable.client._utils import time_limit
+from scalable.client.credentials import Credentials, Token
+from scalable.client.fork import detach_in_children
 from scalable.domain.errors import (
     Forbidden,
     Internal,
@@ -64,6 +66,7 @@ CLOSE_TIMEOUT_SECONDS = 2.0
 KEEP_ALIVE_SECONDS = 20.0
 MAX_RETRY_AFTER_SECONDS = 60.0
 MAX_RECEIVED_BYTES = 64 * 1024 * 1024
+CLOSE_UNAUTHENTICATED = 4401
 CLOSE_TOPIC_DELETED = 4410
 CLOSE_TOO_BIG = 1009
 
@@ -92,6 +95,7 @@ RETRIABLE_CLOSE_CODES = frozenset({4408, 4421, 4429})
 FAILOVER_ERRORS = (OSError, TimeoutError, WebSocketException, Internal, NoLeader, Unavailable)
 """Errors after which the client tries the next node."""
 
+DEFAULT_URL = "http://127.0.0.1:8080"
 SOCKET_ROOT = "/ws/v2/scalable"
 
 Urls = str | Sequence[str]
@@ -105,8 +109,10 @@ class ServiceAddress:
     Clients that share an instance fail over together.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        token: The bearer token. It is sent in a header, never in a URL.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
         tls: The context for HTTPS nodes. By default it is built from `SCALABLE_TLS_CA` (which replaces the
             system trust store), `SCALABLE_TLS_CERT` and `SCALABLE_TLS_KEY`.
 
@@ -115,9 +121,11 @@ class ServiceAddress:
         OSError: A certificate or key file cannot be read.
     """
 
-    def __init__(self, url: Urls, token: str, *, tls: ssl.SSLContext | None = None) -> None:
-        self.urls = _parse_urls(url)
-        self.token = _validate_token(token)
+    def __init__(
+        self, url: Urls | None = None, token: Token | None = None, *, tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.urls = _parse_urls((os.environ.get("SCALABLE_URL") or DEFAULT_URL) if url is None else url)
+        self.credentials = Credentials(token)
         self.tls = tls or (
             environment_context(os.environ) if any("https:" in candidate for candidate in self.urls) else None
         )
@@ -132,8 +140,8 @@ class ServiceAddress:
         return self.urls[self._current_index]
 
     @property
-    def headers(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {self.token}"} if self.token else {}
+    def token(self) -> Token:
+        return self.credentials.token
 
     @property
     def is_loopback(self) -> bool:
@@ -157,9 +165,11 @@ class ServiceAddress:
         first = (url or "").strip().rstrip("/")
         if not _is_node_url(first):
             return self
-        return ServiceAddress(
+        address = ServiceAddress(
             (first, *(known for known in self.urls if known != first)), self.token, tls=self.tls
         )
+        address.credentials = self.credentials
+        return address
 
     def socket_url(self, kind: str, resource: TopicName | NamespaceName, *suffix: str) -> str:
         """Build a URL such as `ws://host/ws/v2/scalable/lookup/tenant/namespace/topic`."""
@@ -191,12 +201,6 @@ def _is_node_url(url: str) -> bool:
         return False
 
 
-def _validate_token(token: str) -> str:
-    if not (token.isascii() and token.isprintable()) or " " in token:
-        raise ValueError("The token must contain only printable ASCII characters and no spaces.")
-    return token
-
-
 class ConnectionLost(ConnectionError):
     """The connection failed or was closed without an error from the server.
 
@@ -225,6 +229,7 @@ class Connection:
         self._socket = socket
         self._resource = resource
         self._on_lost = on_lost
+        self.renews_token = False
         self._last_error: ScalableError | None = None
         self.welcome = Welcome(protocol=0, node="", max_frame_bytes=0, max_message_bytes=0)
 
@@ -274,7 +279,10 @@ class Connection:
         if isinstance(frame, TopicDeletedFrame):
             raise TopicDeleted(topic=frame.topic)
         if isinstance(frame, ErrorFrame):
-            self._last_error = error_from_frame(frame)
+            error = error_from_frame(frame)
+            if self.renews_token and isinstance(error, Unauthenticated):
+                raise ConnectionLost(CLOSE_UNAUTHENTICATED, error.reason)
+            self._last_error = error
         return frame
 
     def _handle_close(self, closed: ConnectionClosed) -> Exception:
@@ -328,6 +336,7 @@ async def open_connection(
     try:
         socket = await _connect(address, address.socket_url(kind, resource, *suffix))
         connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url))
+        detach_in_children(connection, socket.transport)
         try:
             await connection.handshake(hello)
         except BaseException:
@@ -336,7 +345,20 @@ async def open_connection(
     except FAILOVER_ERRORS:
         address.mark_failed(url)
         raise
+    except Unauthenticated as error:
+        if address.credentials.record_rejection():
+            raise ConnectionLost(CLOSE_UNAUTHENTICATED, error.reason) from error
+        raise
+    address.credentials.record_acceptance()
+    connection.renews_token = address.credentials.renewable
     return connection
+
+
+async def _authorization(credentials: Credentials) -> dict[str, str]:
+    if not credentials.renewable:
+        return credentials.headers()
+    async with time_limit(OPEN_TIMEOUT_SECONDS):
+        return await asyncio.to_thread(credentials.headers)  # A supplier may block.
 
 
 async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
@@ -344,7 +366,7 @@ async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
         return await connect(
             url,
             subprotocols=[Subprotocol(SUBPROTOCOL)],
-            additional_headers=address.headers,
+            additional_headers=await _authorization(address.credentials),
             ssl=address.tls if url.startswith("wss:") else None,
             compression=None,
             proxy=None if address.is_loopback else True,

@@ -102,6 +102,23 @@ class TopicName:
             )
         return cls(*parts)
 
+    @classmethod
+    def resolve(cls, topic: TopicName | str) -> TopicName:
+        """Parse a full name, `tenant/namespace/name`, or a bare name in `public/default`.
+
+        Raises:
+            InvalidName: The name is missing or malformed.
+        """
+        if isinstance(topic, TopicName):
+            return topic
+        if not topic:
+            raise InvalidName(
+                field="topic", value="", problem='it is missing; pass one, as in topic="orders"'
+            )
+        if "/" not in topic:
+            return cls("public", "default", topic)
+        return cls.parse(topic if "://" in topic else TOPIC_SCHEME + topic)
+
 
 SAMPLES_TOPIC = TopicName("system", "load", "samples")
 """The system topic to which nodes publish samples for the load pipeline."""

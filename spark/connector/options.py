@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, field
 from typing import Literal, cast
 from uuid import uuid4
 
+from scalable.client.credentials import Token, TokenFile, environment_token
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -24,12 +25,26 @@ Starting = Literal["earliest", "latest"] | Checkpoint
 
 
 @dataclass(frozen=True, slots=True)
+class DriverTokenFile:
+    """Rereads a token file. An executor without the file uses the token that the driver read."""
+
+    file: TokenFile
+    initial: str = field(repr=False)
+
+    def __call__(self) -> str:
+        try:
+            return self.file()
+        except OSError:
+            return self.initial
+
+
+@dataclass(frozen=True, slots=True)
 class SourceOptions:
     """Validated reader options. Spark pickles them and sends them to the executors."""
 
     topic: TopicName
     url: str
-    token: str
+    token: Token
     retry_timeout_seconds: int
     starting: Starting
     ending: Checkpoint | None
@@ -43,7 +58,7 @@ class SinkOptions:
 
     topic: TopicName
     url: str
-    token: str
+    token: Token
     producer: str | None
     compression: Compression
     order: tuple[str, ...]
@@ -54,8 +69,8 @@ def source_options(options: Mapping[str, str]) -> SourceOptions:
     """Parse reader options. Raises ValueError or InvalidParameter."""
     token = _require_token(options)
     return SourceOptions(
-        topic=TopicName.parse(options["topic"]),
-        url=options["url"],
+        topic=TopicName.resolve(options["topic"]),
+        url=_url(options),
         token=token,
         retry_timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
         starting=_starting(options.get("starting", "earliest")),
@@ -80,8 +95,8 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
             f"Invalid producer name {producer!r}. Use 1 to 100 of the characters a-z A-Z 0-9 . _ : -"
         )
     return SinkOptions(
-        topic=TopicName.parse(options["topic"]),
-        url=options["url"].rstrip("/"),
+        topic=TopicName.resolve(options["topic"]),
+        url=_url(options).rstrip("/"),
         token=token,
         producer=producer or (None if named_by_query else f"spark-{uuid4()}"),
         compression=cast("Compression", compression),
@@ -90,11 +105,19 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
     )
 
 
-def _require_token(options: Mapping[str, str]) -> str:
-    missing = [name for name in ("url", "topic") if not options.get(name)]
-    if missing or not (options.get("token") or options.get("tokenFile")):
+def _url(options: Mapping[str, str]) -> str:
+    return options.get("url", os.environ.get("SCALABLE_URL", ""))
+
+
+def _require_token(options: Mapping[str, str]) -> Token:
+    token: Token = options.get("token", "")
+    if not token and options.get("tokenFile"):
+        token = TokenFile(options["tokenFile"])
+    elif "token" not in options:
+        token = environment_token()
+    if not (_url(options) and options.get("topic") and token):
         raise ValueError(f"The {FORMAT} format needs the options url, topic, and token or tokenFile.")
-    return options.get("token") or Path(options["tokenFile"]).read_text().strip()
+    return DriverTokenFile(token, token()) if isinstance(token, TokenFile) else token
 
 
 def _starting(text: str) -> Starting:

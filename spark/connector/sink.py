@@ -211,7 +211,7 @@ async def _send(options: SinkOptions, name: str, partition: EpochPartition, tabl
             if number % ROWS_PER_TIMEOUT_RESET == 0:
                 timeout.reschedule(now() + options.timeout_seconds)
             sequence = partition.first_sequence + number
-            sent = await producer.submit(*_message(row), **_options(row), sequence=sequence)
+            sent = await producer.submit(row.get("key"), row["value"], **_options(row), sequence=sequence)
             sent.add_done_callback(lambda done: _record_failure(done, failures))
             if failures:
                 break
@@ -254,13 +254,6 @@ def _record_failure(done: asyncio.Future[Any], failures: list[BaseException]) ->
     error = None if done.cancelled() else done.exception()
     if error is not None:
         failures.append(error)
-
-
-def _message(row: Mapping[str, Any]) -> tuple[str | None, bytes]:
-    value = row["value"]
-    if value is None:
-        raise ValueError("The value column contains null. Use an empty value or filter out the row.")
-    return row.get("key"), value.encode() if isinstance(value, str) else value
 
 
 def _options(row: Mapping[str, Any]) -> dict[str, Any]:

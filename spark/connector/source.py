@@ -25,6 +25,7 @@ from pyspark.sql.streaming.datasource import (
 from pyspark.sql.types import StructType
 
 from scalable.client import Admin
+from scalable.client.credentials import Token
 from scalable.domain.errors import SegmentNotFound, TopicDeleted
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, checkpoint_from_json, resume
 from scalable.wire.records.batch import Record, decode_batch, decode_header
@@ -217,7 +218,7 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
 
 
 @cache
-def _shared_admin(url: str, token: str, retry_timeout_seconds: int) -> Admin:
+def _shared_admin(url: str, token: Token, retry_timeout_seconds: int) -> Admin:
     """Return this process's client. Readers cannot own one because Spark pickles them."""
     return Admin(
         url, token, timeout_seconds=REQUEST_TIMEOUT_SECONDS, retry_timeout_seconds=retry_timeout_seconds

@@ -23,7 +23,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from scalable.client import Admin
+from scalable.client import Admin, TokenFile
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
 from scalable.domain.errors import ScalableError
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
@@ -277,10 +277,9 @@ def _answers(options: ReportOptions) -> bool:
 
 
 def _connect(options: ReportOptions) -> Admin:
-    token = options.token_file.read_text().strip()
     return Admin(
         options.url,
-        token,
+        TokenFile(options.token_file),
         timeout_seconds=REQUEST_TIMEOUT_SECONDS,
         retry_timeout_seconds=RETRY_TIMEOUT_SECONDS,
     )

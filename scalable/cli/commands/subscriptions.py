@@ -113,7 +113,7 @@ def _decode_value(message: dict[str, Any]) -> Any:
     """Decode the value as UTF-8, falling back to its base64 form."""
     try:
         return base64.b64decode(message["value"]).decode()
-    except (KeyError, ValueError):
+    except (KeyError, TypeError, ValueError):
         return message.get("value")
 
 

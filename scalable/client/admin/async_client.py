@@ -11,6 +11,8 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from scalable.client.admin.client import Admin
 from scalable.client.connection import Urls
+from scalable.client.credentials import Token
+from scalable.client.fork import PerProcess
 
 MAX_CONCURRENT_REQUESTS = 16
 """The limit on concurrent requests per client, including those waiting for a split or merge."""
@@ -36,12 +38,19 @@ class AsyncAdmin:
     """
 
     def __init__(
-        self, url: Urls, token: str, *, timeout_seconds: float = 40.0, retry_timeout_seconds: float = 0.0
+        self,
+        url: Urls | None = None,
+        token: Token | None = None,
+        *,
+        timeout_seconds: float = 40.0,
+        retry_timeout_seconds: float = 0.0,
     ) -> None:
         self._admin = Admin(
             url, token, timeout_seconds=timeout_seconds, retry_timeout_seconds=retry_timeout_seconds
         )
-        self._threads = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS, thread_name_prefix="scalable-admin")
+        self._threads = PerProcess(
+            lambda: ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS, thread_name_prefix="scalable-admin")
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -54,10 +63,10 @@ class AsyncAdmin:
     async def close(self) -> None:
         """Close the connections and shut down the thread pool."""
         await self._run(self._admin.close)
-        self._threads.shutdown(wait=False)
+        self._threads.get().shutdown(wait=False)
 
     async def _run(self, call: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, call)
+        return await asyncio.get_running_loop().run_in_executor(self._threads.get(), call)
 
     create_topic = _to_async(Admin.create_topic)
     get_topic = _to_async(Admin.get_topic)

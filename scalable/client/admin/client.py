@@ -47,7 +47,7 @@ class BatchPage:
 class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdmin, JobAdmin):
     """A thread-safe, blocking client for the REST API.
 
-    Topics are named `topic://tenant/namespace/name` and namespaces `tenant/namespace`. Results are the
+    Topics are `name` or `tenant/namespace/name`, and namespaces `tenant/namespace`. Results are the
     decoded JSON responses, with the types in `scalable.client.admin.results`. Requests fail over between
     nodes. Writes carry an idempotency key, so a retry is applied only once.
 
@@ -55,8 +55,10 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
     `InvalidName` or `ConnectionLost`. Methods that need an existing topic raise `TopicNotFound`.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        token: The bearer token.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
         timeout_seconds: The HTTP timeout. Keep it above the 30 seconds for which the server waits for a
             split or merge.
         retry_timeout_seconds: How long to retry reads and load reports after transient failures.

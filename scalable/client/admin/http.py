@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 import uuid
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
 import httpx
 
-from scalable.client.connection import ConnectionLost, ServiceAddress, Urls
+from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls
+from scalable.client.credentials import Token
+from scalable.client.fork import PerProcess
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyKeysFull, InvalidName, error_from_json
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_json, load_shallow_json
@@ -29,6 +32,7 @@ DOT_SEGMENTS = frozenset({".", ".."})
 TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
 MIN_BACKOFF_SECONDS = 0.1
 MAX_BACKOFF_SECONDS = 5.0
+MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 
 Json = dict[str, Any]
 ResultT = TypeVar("ResultT")
@@ -38,16 +42,24 @@ class RestClient:
     """Sends requests with failover and raises error responses as exceptions."""
 
     def __init__(
-        self, url: Urls, token: str, *, timeout_seconds: float = 40.0, retry_timeout_seconds: float = 0.0
+        self,
+        url: Urls | None = None,
+        token: Token | None = None,
+        *,
+        timeout_seconds: float = 40.0,
+        retry_timeout_seconds: float = 0.0,
     ) -> None:
         self._address = ServiceAddress(url, token)
         self._retry_timeout_seconds = retry_timeout_seconds
-        self._http = httpx.Client(
-            headers=self._address.headers,
+        self._timeout_seconds = timeout_seconds
+        self._authorization: dict[str, str] | None = None
+        create_pool = partial(
+            httpx.Client,
             timeout=timeout_seconds,
             trust_env=not self._address.is_loopback,
             verify=self._address.tls or True,
         )
+        self._http = PerProcess(create_pool)
 
     def __enter__(self) -> Self:
         return self
@@ -59,7 +71,7 @@ class RestClient:
 
     def close(self) -> None:
         """Close the connections."""
-        self._http.close()
+        self._http.get().close()
 
     def _result(self, result_type: type[ResultT], method: str, path: str, **request: Any) -> ResultT:
         """Return the response as one of the types in `results`."""
@@ -120,7 +132,7 @@ class RestClient:
         while True:
             url = self._address.url
             try:
-                return self._http.request(method, url + path, **request)
+                return self._send_authenticated(method, url + path, request)
             except httpx.TransportError as error:
                 self._address.mark_failed(url)
                 if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
@@ -129,6 +141,39 @@ class RestClient:
                     retries_left -= 1
                 if nodes_left <= 0 or retries_left < 0:
                     raise ConnectionLost(1006, f"{method} {path}: {error}") from error
+
+    def _send_authenticated(self, method: str, url: str, request: Json) -> httpx.Response:
+        """Reuse the last token. If the server rejects it, repeat the request once with a new one."""
+        credentials = self._address.credentials
+        if self._authorization is None:
+            self._authorization = credentials.headers()
+        response = self._send_once(method, url, request, self._authorization)
+        if response.status_code == httpx.codes.UNAUTHORIZED and credentials.renewable:
+            self._authorization = credentials.headers()
+            return self._send_once(method, url, request, self._authorization)
+        return response
+
+    def _send_once(
+        self, method: str, url: str, request: Json, authorization: dict[str, str]
+    ) -> httpx.Response:
+        """Limit the whole body in time and size. The timeout of httpx applies to each read separately."""
+        deadline = time.monotonic() + self._timeout_seconds
+        request = {**request, "headers": {**request["headers"], **authorization}}
+        body = bytearray()
+        with self._http.get().stream(method, url, **request) as response:
+            for chunk in response.iter_bytes():
+                body += chunk
+                if len(body) > MAX_RESPONSE_BYTES:
+                    raise ConnectionLost(
+                        CLOSE_TOO_BIG,
+                        f"the response exceeds {MAX_RESPONSE_BYTES} bytes; request a smaller page",
+                    )
+                if time.monotonic() > deadline:
+                    raise httpx.ReadTimeout("timed out")
+        response.headers.pop("Content-Encoding", None)  # The body is already decoded.
+        return httpx.Response(
+            response.status_code, headers=response.headers, content=bytes(body), request=response.request
+        )
 
 
 def _is_idempotent(method: str, path: str) -> bool:
@@ -180,7 +225,7 @@ def join_path(*parts: object) -> str:
 
 
 def topic_path(topic: TopicName | str, *suffix: object) -> str:
-    name = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
+    name = TopicName.resolve(topic)
     return f"{ROOT}/{join_path(name.tenant, name.namespace, name.name, *suffix)}"
 
 

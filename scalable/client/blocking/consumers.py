@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, Self
 
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.blocking.portal import Portal, start_client
-from scalable.client.connection import Urls
+from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.consumer.base import BaseConsumer, MessageT, Start
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
@@ -29,13 +29,15 @@ from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positi
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.consumer.stream.receive_queue import Message
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 
 
 class BlockingConsumer(Generic[MessageT]):
-    """Base class of the blocking consumers. Iterating over one yields its messages."""
+    """Base class of the blocking consumers. Iterating over one yields messages until it is closed."""
 
     _portal: Portal
     _consumer: BaseConsumer[MessageT]
@@ -49,8 +51,12 @@ class BlockingConsumer(Generic[MessageT]):
         self._portal.close(lambda: self._consumer.__aexit__(kind, error, traceback))
 
     def __iter__(self) -> Iterator[MessageT]:
-        while True:
-            yield self.receive()
+        try:
+            while True:
+                yield self.receive()
+        except ConnectionLost:
+            if not self._portal.closing:
+                raise
 
     def receive(self, timeout_seconds: float | None = None) -> MessageT:
         """Wait for the next message.
@@ -63,6 +69,8 @@ class BlockingConsumer(Generic[MessageT]):
 
         Raises:
             TimeoutError: No message arrived in time.
+            DeserializationError: The serializer could not decode the next message.
+            UsedAfterFork: The consumer belongs to the parent process.
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
@@ -106,10 +114,13 @@ class StreamConsumer(_BlockingGroupMember):
     all messages of their parents are acknowledged.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
         subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         name: The consumer name; random by default. A consumer that reconnects under the same name within
             the session grace period keeps its assignment.
         initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
@@ -131,11 +142,12 @@ class StreamConsumer(_BlockingGroupMember):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
@@ -146,6 +158,7 @@ class StreamConsumer(_BlockingGroupMember):
             topic,
             subscription,
             token,
+            serializer=serializer,
             name=name,
             initial_position=initial_position,
             prefetch_messages=prefetch_messages,
@@ -198,10 +211,13 @@ class KeySharedConsumer(_BlockingGroupMember):
     count). All consumers of the subscription must be key-shared.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
         subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         name: The consumer name; random by default. A consumer that reconnects under the same name within
             the session grace period keeps its assignment.
         initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
@@ -223,11 +239,12 @@ class KeySharedConsumer(_BlockingGroupMember):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
@@ -238,6 +255,7 @@ class KeySharedConsumer(_BlockingGroupMember):
             topic,
             subscription,
             token,
+            serializer=serializer,
             name=name,
             initial_position=initial_position,
             prefetch_messages=prefetch_messages,
@@ -287,9 +305,12 @@ class CheckpointConsumer(_BlockingGroupMember):
     resumes from the last commit.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        token: The bearer token.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         group: The group name. It is created if it does not exist.
         name: The consumer name; random by default. A consumer that reconnects under the same name within
             the session grace period keeps its assignment.
@@ -313,10 +334,11 @@ class CheckpointConsumer(_BlockingGroupMember):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         group: str,
         name: str | None = None,
         start: Start = "earliest",
@@ -327,6 +349,7 @@ class CheckpointConsumer(_BlockingGroupMember):
             url,
             topic,
             token,
+            serializer=serializer,
             group=group,
             name=name,
             start=start,
@@ -384,10 +407,13 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
     any consumer (PIP-460, QueueConsumer).
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
         subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         name: The consumer name; random by default.
         start: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
             `Checkpoint`.
@@ -414,11 +440,12 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         start: Edge | int | Checkpoint = "earliest",
         ack_timeout_seconds: float | None = None,
@@ -433,6 +460,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             topic,
             subscription,
             token,
+            serializer=serializer,
             name=name,
             start=start,
             ack_timeout_seconds=ack_timeout_seconds,
@@ -529,10 +557,13 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
     matching. A failing topic is retried with a backoff of 100 ms to 30 minutes.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
         namespace: The namespace, such as `public/default`.
         subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         properties: Include only topics that have all of these properties. The default is every topic.
         name: The consumer name; random by default. A consumer that reconnects under the same name within
             the session grace period keeps its assignment.
@@ -554,11 +585,12 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
 
     def __init__(
         self,
-        url: Urls,
-        namespace: NamespaceName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        namespace: NamespaceName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
@@ -570,6 +602,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             namespace,
             subscription,
             token,
+            serializer=serializer,
             properties=properties,
             name=name,
             initial_position=initial_position,
@@ -629,10 +662,13 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
     are excluded. A failing topic is retried with a backoff of 100 ms to 30 minutes.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
         namespace: The namespace, such as `public/default`.
         subscription: The subscription name. It is created if it does not exist.
-        token: The bearer token.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
         properties: Include only topics that have all of these properties. The default is every topic.
         name: The consumer name; random by default.
         start: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
@@ -659,11 +695,12 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
 
     def __init__(
         self,
-        url: Urls,
-        namespace: NamespaceName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        namespace: NamespaceName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         start: Edge | int = "earliest",
@@ -679,6 +716,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             namespace,
             subscription,
             token,
+            serializer=serializer,
             properties=properties,
             name=name,
             start=start,

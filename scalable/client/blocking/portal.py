@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import ParamSpec, Protocol, TypeVar
 
 from anyio.from_thread import BlockingPortal
 
 from scalable.client.connection import ConnectionLost
+from scalable.client.fork import current_process, require_process
 
 
 class Startable(Protocol):
@@ -22,6 +24,17 @@ T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound=Startable)
 
 
+class _ExitSafeExecutor(ThreadPoolExecutor):
+    """Runs calls inline once Python has stopped its thread pools, so that the flush at exit can reconnect."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        with suppress(RuntimeError):
+            return super().submit(function, *args, **kwargs)
+        result: Future[T] = Future()
+        result.set_result(function(*args, **kwargs))
+        return result
+
+
 class Portal:
     """The event loop of one blocking client. Calls raise ConnectionLost once it has stopped."""
 
@@ -29,6 +42,7 @@ class Portal:
         ready: Future[BlockingPortal] = Future()
 
         async def serve() -> None:
+            asyncio.get_running_loop().set_default_executor(_ExitSafeExecutor())
             async with BlockingPortal() as portal:
                 ready.set_result(portal)
                 await portal.sleep_until_stopped()
@@ -47,10 +61,12 @@ class Portal:
         self._thread.start()
         self._portal = ready.result()
         self._lock = threading.RLock()
-        self._stopped = False
+        self._stopped = self.closing = False
+        self._process = current_process()
 
     def run(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Await a coroutine function in the event loop and return its result."""
+        require_process(self._process, "client")
         if threading.current_thread() is self._thread:
             raise RuntimeError("A blocking client cannot be called from one of its own callbacks.")
         with self._lock:
@@ -75,8 +91,9 @@ class Portal:
         return self.run(invoke)
 
     def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
-        """Run `cleanup` and stop the event loop, unless it has already stopped."""
-        if not self._stopped:
+        """Run `cleanup` and stop the event loop, unless it has stopped or belongs to the parent process."""
+        if not self._stopped and self._process == current_process():
+            self.closing = True
             try:
                 self.run(cleanup)
             finally:

@@ -6,16 +6,18 @@ import asyncio
 from collections.abc import Mapping
 from concurrent.futures import Future
 from datetime import datetime, timedelta
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from scalable.client.blocking.portal import start_client
 from scalable.client.connection import Urls
+from scalable.client.credentials import Token
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import (
     DEFAULT_MAX_PENDING_BYTES,
     DEFAULT_MAX_PENDING_MESSAGES,
     AsyncProducer,
 )
+from scalable.client.serializers import Serializer, serialize, validate_serializer
 from scalable.client.watch.topology import Topology
 from scalable.domain.names import TopicName
 
@@ -27,9 +29,12 @@ class Producer:
     The server deduplicates retries by producer name and sequence id.
 
     Args:
-        url: The node URL. For failover, pass several as a list or a comma-separated string.
-        topic: The topic, such as `topic://public/default/orders`.
-        token: The bearer token.
+        url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
+            `SCALABLE_URL`, then to `http://127.0.0.1:8080`.
+        topic: The topic, such as `orders` or `tenant/namespace/orders`. Required.
+        token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
+            then to the file `SCALABLE_TOKEN_FILE`.
+        serializer: Encodes each value, such as `JSON`. By default, values are bytes or strings.
         name: The producer name; random by default. If two running producers share a name, one fails with
             `StreamBroken`.
         limits: The batch size and linger time.
@@ -48,16 +53,19 @@ class Producer:
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         limits: BatchLimits | None = None,
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
         max_pending_messages: int = DEFAULT_MAX_PENDING_MESSAGES,
         compression: Literal["none", "zstd"] = "none",
     ) -> None:
+        # Values are serialized in the caller's thread, where a serializer may use the Django ORM.
+        self._serializer = validate_serializer(serializer)
         self._portal, self._producer = start_client(
             AsyncProducer,
             url,
@@ -79,7 +87,7 @@ class Producer:
     def send(
         self,
         key: str | None,
-        value: bytes,
+        value: Any,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -91,7 +99,9 @@ class Producer:
 
         Args:
             key: The routing key, at most 65,535 bytes. Messages without one are spread over all segments.
-            value: The payload. With the properties, it must fit the server's limit (5 MiB by default).
+            value: Bytes, a string (stored as UTF-8) or a value for the serializer. `None` is a null value,
+                which differs from an empty one. With the properties, the encoded value
+                must fit the server's limit (5 MiB by default).
             properties: Application metadata. Each name and value may have up to 65,535 bytes.
             event_time_ms: When the event occurred, as Unix time in milliseconds.
             sequence: An increasing id, used to deduplicate across restarts. Set it on all of a producer's
@@ -105,6 +115,7 @@ class Producer:
 
         Raises:
             BatchInvalid: An argument has an invalid type or value.
+            SerializationError: The serializer could not encode the value.
             MessageTooLarge: The message exceeds the server's size limit.
             BatchTooLarge: The encoded message exceeds the server's batch size limit.
             ConnectionLost: The producer is closed.
@@ -113,7 +124,7 @@ class Producer:
         return self._portal.run(
             self._producer.send,
             key,
-            value,
+            serialize(value, self._serializer),
             properties=properties,
             event_time_ms=event_time_ms,
             sequence=sequence,
@@ -124,7 +135,7 @@ class Producer:
     def submit(
         self,
         key: str | None,
-        value: bytes,
+        value: Any,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -141,11 +152,12 @@ class Producer:
             A future that resolves to the message id, or fails with the server's error.
         """
         result: Future[MessageId] = Future()
+        payload = serialize(value, self._serializer)
 
         async def enqueue() -> None:
             pending = await self._producer.submit(
                 key,
-                value,
+                payload,
                 properties=properties,
                 event_time_ms=event_time_ms,
                 sequence=sequence,

@@ -5,22 +5,26 @@ from __future__ import annotations
 import asyncio
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 from types import TracebackType
 from typing import Generic, Literal, Self, TypeVar
 
-from scalable.client._utils import require_new, time_limit
+from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
 from scalable.domain.errors import BatchInvalid, InvalidParameter, SubscriptionNotFound, TopicDeleted
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire.frames import PROTOCOL_VERSION, CheckpointBody, Hello, Register
 from scalable.wire.loads import MAX_TIME_MS
+from scalable.wire.records.header import peek_uncompressed_bytes
 
 MessageT = TypeVar("MessageT")
+
+DEFAULT_RECEIVE_BUFFER_BYTES = 64 * 1024 * 1024
 
 Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
 """A start position. A time is an aware `datetime` or Unix time in milliseconds."""
@@ -29,7 +33,9 @@ Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
 class BaseConsumer(ABC, Generic[MessageT]):
     """Base class of the asyncio consumers. Subclasses fetch messages in background tasks."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS) -> None:
+        self._poll_timer = PollTimer(max_poll_interval_seconds)
+        self._yielder = Yielder()
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving = False
@@ -39,7 +45,6 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
         An exception in the callback stops the consumer.
         """
-        self._callback_failed = False
 
     @abstractmethod
     async def start(self, timeout_seconds: float = 30.0) -> None:
@@ -84,17 +89,23 @@ class BaseConsumer(ABC, Generic[MessageT]):
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        message = self._take_message()
-        if message is not None:
+        with self._poll_timer:
+            # Yield before taking a message, so that a cancellation cannot lose it.
+            await self._yielder.yield_if_due()
+            message = self._take_message()
+            if message is not None:
+                return message
+            async with time_limit(timeout_seconds):
+                while (message := self._take_message()) is None:
+                    self._raise_failure()
+                    await self._changed.wait()
             return message
-        async with time_limit(timeout_seconds):
-            while (message := self._take_message()) is None:
-                self._raise_failure()
-                await self._changed.wait()
-        return message
 
     def _take_message(self) -> MessageT | None:
-        return None if self._callback_failed else self._next_message()
+        # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
+        # exception: it does not affect the messages before it.
+        usable = self._failure is None or isinstance(self._failure, BatchInvalid)
+        return self._next_message() if usable else None
 
     async def _wait_for_failure(self) -> BaseException:
         """Wait until the consumer stops and return the cause."""
@@ -124,7 +135,6 @@ class BaseConsumer(ABC, Generic[MessageT]):
             Exception
         ) as error:  # Caught here so that the retry loop cannot mistake it for a network error.
             self.on_change = None
-            self._callback_failed = True
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
@@ -156,7 +166,7 @@ class Membership:
         validate_part(self.consumer, "consumer")
         validate_part(self.subscription, "subscription")
 
-    def hello(self) -> Hello:
+    def hello(self, *, window_bytes: int | None = None) -> Hello:
         """Build the handshake frame. The server rejects it if the pinned ids no longer match."""
         return Hello(
             protocol=PROTOCOL_VERSION,
@@ -165,6 +175,7 @@ class Membership:
             consumer=self.consumer,
             incarnation=self.incarnation,
             subscription_id=self.subscription_id,
+            window_bytes=window_bytes,
         )
 
     def pin(self, incarnation: int, subscription_id: int) -> None:
@@ -178,16 +189,24 @@ class Membership:
 
 
 class Prefetch:
-    """A fixed limit on the messages buffered per segment."""
+    """A fixed limit on the messages buffered per segment, and on the bytes buffered in total."""
 
-    def __init__(self, messages: int) -> None:
+    def __init__(self, messages: int, buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES) -> None:
+        if buffer_bytes < 1:
+            raise ValueError("receive_buffer_bytes must be at least 1.")
         if messages < 1:
             raise ValueError("prefetch_messages must be at least 1.")
         self._messages = messages
+        self._buffer_bytes = buffer_bytes
 
     @classmethod
-    def of(cls, value: int | Prefetch) -> Prefetch:
-        return value if isinstance(value, Prefetch) else cls(value)
+    def of(cls, value: int | Prefetch, buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES) -> Prefetch:
+        return value if isinstance(value, Prefetch) else cls(value, buffer_bytes)
+
+    @property
+    def bytes_per_topic(self) -> int:
+        """The byte budget that all segments of one topic share."""
+        return self._buffer_bytes
 
     @property
     def per_segment(self) -> int:
@@ -201,8 +220,8 @@ class Prefetch:
 class SharedPrefetch(Prefetch):
     """A total limit divided evenly among the segments of several consumers, at least one message each."""
 
-    def __init__(self, messages: int) -> None:
-        super().__init__(messages)
+    def __init__(self, messages: int, buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES) -> None:
+        super().__init__(messages, buffer_bytes)
         self._segments: dict[object, int] = {}
         self._total = 0
 
@@ -210,11 +229,46 @@ class SharedPrefetch(Prefetch):
     def per_segment(self) -> int:
         return max(1, self._messages // max(1, self._total))
 
+    @property
+    def bytes_per_topic(self) -> int:
+        return max(1, self._buffer_bytes // max(1, len(self._segments)))
+
     def set_segment_count(self, consumer: object, segments: int) -> None:
         """Record how many segments a consumer reads. Pass 0 when it closes."""
         self._total += segments - self._segments.pop(consumer, 0)
         if segments:
             self._segments[consumer] = segments
+
+
+class ReceiveWindow:
+    """Keeps one socket's deliveries within the byte budget.
+
+    The server delivers until the total for the socket reaches `limit_bytes`. Send the first limit in `hello`
+    and later ones in `window` frames. The limit is absolute, so discarded deliveries cannot leak capacity.
+    """
+
+    def __init__(self, prefetch: Prefetch, buffered_bytes: int) -> None:
+        self._prefetch = prefetch
+        self._received_bytes = 0
+        self.limit_bytes = max(0, prefetch.bytes_per_topic - buffered_bytes)
+
+    def on_delivery(self, batch: bytes) -> None:
+        self._received_bytes += peek_uncompressed_bytes(batch)
+
+    def update(self, buffered_bytes: int) -> bool:
+        """Move the limit if it is off by at least half of the budget. Return whether it moved."""
+        budget_bytes = self._prefetch.bytes_per_topic
+        target_bytes = max(0, self._received_bytes + budget_bytes - buffered_bytes)
+        if abs(target_bytes - self.limit_bytes) * 2 < budget_bytes:
+            return False
+        self.limit_bytes = target_bytes
+        return True
+
+
+def message_bytes(key: str | None, value: bytes | None, properties: Mapping[str, str]) -> int:
+    """Return the size that a buffered message counts against `receive_buffer_bytes`."""
+    size = len(key or "") + len(value or b"")
+    return size + sum(len(name) + len(text) for name, text in properties.items()) if properties else size
 
 
 def permits_due(prefetch: int, outstanding: int) -> int:

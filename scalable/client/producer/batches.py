@@ -67,7 +67,7 @@ class Entry:
     """
 
     key: str | None
-    value: bytes
+    value: bytes | None
     hash16: int
     handle: Any = None
     properties: Mapping[str, str] = field(default_factory=dict)
@@ -84,7 +84,7 @@ class Entry:
         extra = 0
         if self.properties:
             extra = properties_size(self.properties)
-        self.size = ENTRY_OVERHEAD_BYTES + len(self.value) + utf8_size(self.key or "") + extra
+        self.size = ENTRY_OVERHEAD_BYTES + len(self.value or b"") + utf8_size(self.key or "") + extra
 
     @property
     def is_new(self) -> bool:

@@ -26,10 +26,12 @@ from scalable.client.connection import (
     race,
     run_with_retries,
 )
+from scalable.client.credentials import Token
 from scalable.client.producer.accumulator import MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
 from scalable.client.producer.memory_limit import MemoryLimiter
 from scalable.client.producer.validation import MessageLimits, SequenceValidator, make_entry, parse_codec
+from scalable.client.serializers import Serializer, serialize, validate_serializer
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
     PermitsExceeded,
@@ -67,10 +69,11 @@ class AsyncProducer:
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         limits: BatchLimits | None = None,
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
@@ -78,8 +81,9 @@ class AsyncProducer:
         compression: Literal["none", "zstd"] = "none",
     ) -> None:
         self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
-        self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
+        self.topic = TopicName.resolve(topic)
         self._address = ServiceAddress(url, token)
+        self._serializer = validate_serializer(serializer)
         self._codec = parse_codec(compression)
         self._sequences = SequenceValidator()
         self._accumulator = MessageAccumulator(limits or BatchLimits(), producer=self.name)
@@ -185,7 +189,7 @@ class AsyncProducer:
     async def send(
         self,
         key: str | None,
-        value: bytes,
+        value: Any,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -208,7 +212,7 @@ class AsyncProducer:
     async def submit(
         self,
         key: str | None,
-        value: bytes,
+        value: Any,
         *,
         properties: Mapping[str, str] | None = None,
         event_time_ms: int = 0,
@@ -222,7 +226,7 @@ class AsyncProducer:
         handle = asyncio.get_running_loop().create_future()
         entry = make_entry(
             key,
-            value,
+            serialize(value, self._serializer),
             handle=handle,
             limits=self._limits,
             properties=properties,

@@ -76,7 +76,7 @@ class SequenceValidator:
 
 def make_entry(
     key: str | None,
-    value: bytes,
+    value: bytes | str | None,
     *,
     handle: Any,
     limits: MessageLimits,
@@ -92,7 +92,7 @@ def make_entry(
     """
     value, pairs = _to_bytes(value), _copy_properties(properties)
     texts = [text for pair in pairs.items() for text in pair]
-    size = len(value) + sum(len(_encode_utf8(text, "property")) for text in texts)
+    size = len(value or b"") + sum(len(_encode_utf8(text, "property")) for text in texts)
     if key is not None and (problem := _encode_utf8(key, "key") and describe_if_oversized("the key", key)):
         raise BatchInvalid(problem=problem)
     limits.check(size, utf8_size(key or "") + 2 * LENGTH_BYTES * len(pairs))
@@ -128,12 +128,16 @@ def _check_time(event_time_ms: object) -> None:
         raise BatchInvalid(problem=f"event_time_ms must fit in 64 bits, got {event_time_ms}")
 
 
-def _to_bytes(value: object) -> bytes:
-    if isinstance(value, bytes):
+def _to_bytes(value: object) -> bytes | None:
+    if value is None or isinstance(value, bytes):
         return value
+    if isinstance(value, str):
+        return _encode_utf8(value, "value")
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
-    raise BatchInvalid(problem=f"value must be bytes, got {type(value).__name__}")
+    raise BatchInvalid(
+        problem=f"value must be bytes, a string or None, got {type(value).__name__}; pass serializer=JSON"
+    )
 
 
 def _encode_utf8(text: object, field: str) -> bytes:

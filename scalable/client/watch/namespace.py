@@ -65,7 +65,7 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
     """Tracks the matching topics of a namespace. Use it with `async with`.
 
     Args:
-        address: The nodes and token.
+        address: The nodes and token. By default, they come from the environment.
         namespace: The namespace, such as `public/default`.
         properties: Include only topics that have all of these properties. The default is every topic.
         client: The client name reported to the server.
@@ -78,8 +78,8 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
 
     def __init__(
         self,
-        address: ServiceAddress,
-        namespace: NamespaceName | str,
+        address: ServiceAddress | None = None,
+        namespace: NamespaceName | str = "",
         *,
         properties: Mapping[str, str] | None = None,
         client: str = "python",
@@ -87,7 +87,7 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
     ) -> None:
         self.namespace = namespace if isinstance(namespace, NamespaceName) else NamespaceName.parse(namespace)
         self.properties = dict(properties or {})
-        super().__init__(address, self.namespace, client=client)
+        super().__init__(address or ServiceAddress(), self.namespace, client=client)
         self._on_change = on_change
         self._names: set[str] = set()
         self._initialized = False

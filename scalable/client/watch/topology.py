@@ -141,7 +141,7 @@ class AsyncTopologyWatch(Watch[Topology]):
     The watch reconnects automatically and never goes back to an older layout.
 
     Args:
-        address: The nodes and token.
+        address: The nodes and token. By default, they come from the environment.
         topic: The topic to watch.
         client: The client name reported to the server.
         detail: With `"full"`, `Topology.detail` includes operations, loads, the policy and the
@@ -152,15 +152,15 @@ class AsyncTopologyWatch(Watch[Topology]):
 
     def __init__(
         self,
-        address: ServiceAddress,
-        topic: TopicName,
+        address: ServiceAddress | None = None,
+        topic: TopicName | str = "",
         *,
         client: str = "python",
         detail: Literal["layout", "full"] = "layout",
         on_change: Callable[[Topology], None] | None = None,
     ) -> None:
-        super().__init__(address, topic, client=client)
-        self._topic = topic
+        self._topic = TopicName.resolve(topic)
+        super().__init__(address or ServiceAddress(), self._topic, client=client)
         self._detail: Literal["layout", "full"] = detail
         self._on_change = on_change
         self._current: Topology | None = None

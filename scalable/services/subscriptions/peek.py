@@ -39,14 +39,14 @@ class PeekedMessage(NamedTuple):
     deliver_at_ms: int
 
     @property
-    def value(self) -> bytes:
+    def value(self) -> bytes | None:
         """The value, truncated to VALUE_BYTES."""
-        return self.record.value[:VALUE_BYTES]
+        return self.record.value and self.record.value[:VALUE_BYTES]
 
     @property
     def size_bytes(self) -> int:
         """The size of the value before truncation."""
-        return len(self.record.value)
+        return len(self.record.value or b"")
 
     @property
     def truncated(self) -> bool:

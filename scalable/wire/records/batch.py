@@ -64,6 +64,8 @@ MAX_SHOWN_CHARACTERS = 100
 _COMPRESSION_LEVEL = 1
 Item = TypeVar("Item")
 _HAS_PROPERTIES = 0x01
+_NULL_LENGTH = 0xFFFFFFFF
+"""The value length that marks a null value."""
 _FIXED_BYTES = 2 + 8 + 4
 """The per-record size of the mandatory columns: position, event time and value length."""
 
@@ -72,7 +74,7 @@ class Record(msgspec.Struct, frozen=True):
     """A single message. A `sequence` of -1 disables deduplication, and an `event_time_ms` of 0 is unset."""
 
     key: str | None
-    value: bytes
+    value: bytes | None
     sequence: int = NO_SEQUENCE
     event_time_ms: int = 0
     properties: Mapping[str, str] = {}
@@ -245,7 +247,8 @@ def _pack_block(
     records: Sequence[Record], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
 ) -> bytes:
     count = len(records)
-    values = [record.value for record in records]
+    values = [record.value or b"" for record in records]
+    value_lengths = [_NULL_LENGTH if record.value is None else len(record.value) for record in records]
     properties = (
         [_pack_properties(record.properties) for record in records] if _any_properties(records) else []
     )
@@ -253,7 +256,7 @@ def _pack_block(
         bytes([_HAS_PROPERTIES if properties else 0]),
         struct.pack(f">{count}H", *positions),
         struct.pack(f">{count}q", *[record.event_time_ms for record in records]),
-        struct.pack(f">{count}I", *map(len, values)),
+        struct.pack(f">{count}I", *value_lengths),
     ]
     if first_sequence != NO_SEQUENCE:
         parts.append(struct.pack(f">{count}I", *[record.sequence - first_sequence for record in records]))
@@ -349,7 +352,7 @@ def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> tuple[tuple[
     key_lengths = columns.numbers("H", 2) if header.mode is Mode.KEYED else None
     property_lengths = columns.numbers("I", 4) if flags else None
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
-    values = columns.slices(value_lengths)
+    values = columns.nullable_slices(value_lengths)
     extra = (
         [] if property_lengths is None else [list(map(_unpack_properties, columns.slices(property_lengths)))]
     )
@@ -401,6 +404,12 @@ class _Columns:
         if self._offset > len(plain):
             raise BatchInvalid(problem="a sub-block is shorter than its declared lengths")
         return [plain[start:end] for start, end in pairwise(bounds)]
+
+    def nullable_slices(self, lengths: Sequence[int]) -> Sequence[bytes | None]:
+        if _NULL_LENGTH not in lengths:
+            return self.slices(lengths)
+        present = iter(self.slices([length for length in lengths if length != _NULL_LENGTH]))
+        return [None if length == _NULL_LENGTH else next(present) for length in lengths]
 
     def texts(self, lengths: Sequence[int]) -> list[str]:
         total = sum(lengths)

@@ -262,12 +262,12 @@ class SeekPreviewBody(Body):
 
 
 class PeekedMessageBody(Body):
-    """A message. `value` is base64 and may be truncated. `sizeBytes` is the full length."""
+    """A message. `value` is null or base64, and may be truncated. `sizeBytes` is the full length."""
 
     segment_id: Identifier
     offset: int
     key: str | None
-    value: str
+    value: str | None
     size_bytes: int
     truncated: bool
     properties: dict[str, str]
@@ -507,7 +507,7 @@ def _serialize_message(message: PeekedMessage) -> dict[str, Any]:
         "segmentId": message.segment_id,
         "offset": message.offset,
         "key": record.key,
-        "value": b64encode(message.value).decode(),
+        "value": None if message.value is None else b64encode(message.value).decode(),
         "sizeBytes": message.size_bytes,
         "truncated": message.truncated,
         "properties": dict(record.properties),

@@ -20,9 +20,12 @@ from scalable.client.connection import (
     logger,
     requested_delay_seconds,
 )
-from scalable.client.consumer.base import BaseConsumer, MessageT, SharedPrefetch
+from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES, BaseConsumer, MessageT, SharedPrefetch
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import SessionSuperseded, SubscriptionNotFound
 from scalable.domain.names import NamespaceName, TopicName
@@ -160,20 +163,23 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     def __init__(
         self,
-        url: Urls,
-        namespace: NamespaceName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        namespace: NamespaceName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         properties: Mapping[str, str] | None,
         name: str | None,
         prefetch_messages: int,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
-        super().__init__()
+        super().__init__(max_poll_interval_seconds, serializer=serializer)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
         self.subscription = subscription
         self._url, self._token = url, token
-        self._prefetch = SharedPrefetch(prefetch_messages)
+        self._prefetch = SharedPrefetch(prefetch_messages, receive_buffer_bytes)
         self._watch = AsyncNamespaceWatch(
             ServiceAddress(url, token),
             namespace,
@@ -262,6 +268,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         """
         self._mark_started()
         try:
+            self._poll_timer.reset()
             async with self._watch.backoff.within(timeout_seconds):
                 await self._watch.start(timeout_seconds)
                 for supervisor in tuple(self._supervisors.values()):
@@ -297,7 +304,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     # Topics
 
     def _follow_topics(self, change: TopicsChange) -> None:
-        if self._leaving:
+        if self._leaving or self._failure is not None:
             return
         for topic in change.removed:
             self._leave(topic, LEAVE_SECONDS)
@@ -310,7 +317,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         added_later = self._task is not None
         supervisor = self._supervisors[topic] = TopicSupervisor(
             topic,
-            lambda: self._make_consumer(topic, added_later=added_later),
+            lambda: self._make_member(topic, added_later=added_later),
             semaphore=self._semaphore,
             on_open=self._on_open,
             on_close=self._on_close,
@@ -318,6 +325,11 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             previous=self._closing_topics.get(topic),
         )
         self._prefetch.set_segment_count(supervisor, 1)
+
+    def _make_member(self, topic: TopicName, *, added_later: bool) -> ConsumerT:
+        consumer = self._make_consumer(topic, added_later=added_later)
+        consumer._poll_timer = self._poll_timer  # Progress on any topic shows that the application is alive.
+        return consumer
 
     def _leave(self, topic: TopicName, timeout_seconds: float) -> None:
         supervisor = self._supervisors.pop(topic, None)
@@ -349,6 +361,8 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._notify()
 
     def _on_consumer_change(self, supervisor: TopicSupervisor[ConsumerT], consumer: ConsumerT) -> None:
+        if isinstance(consumer._failure, SessionSuperseded):
+            self._fail(consumer._failure)  # The supervisor reports it only after closing the consumer.
         self._prefetch.set_segment_count(supervisor, max(1, consumer.segment_count))
         self._ready[consumer] = None
         self._notify()

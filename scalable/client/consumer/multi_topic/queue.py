@@ -14,6 +14,8 @@ from scalable.client.consumer.queue.consumer import (
     NegativeAckBackoff,
 )
 from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
 
 DEAD_LETTER_SUFFIX = "-DLQ"
@@ -36,11 +38,12 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
 
     def __init__(
         self,
-        url: Urls,
-        namespace: NamespaceName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        namespace: NamespaceName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         start: Edge | int = "earliest",
@@ -55,6 +58,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             namespace,
             subscription,
             token,
+            serializer=serializer,
             properties=properties,
             name=name,
             prefetch_messages=prefetch_messages,
@@ -63,7 +67,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         self._ack_timeout_seconds, self._max_deliveries = ack_timeout_seconds, max_deliveries
         self._negative_ack_backoff = negative_ack_backoff
         self._dead_letter_topic = (
-            TopicName.parse(dead_letter_topic) if isinstance(dead_letter_topic, str) else dead_letter_topic
+            TopicName.resolve(dead_letter_topic) if isinstance(dead_letter_topic, str) else dead_letter_topic
         )
         # Validate the options now. Otherwise each topic would fail and retry in the background.
         self._make_consumer(

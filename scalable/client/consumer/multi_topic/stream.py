@@ -13,6 +13,8 @@ from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.receive_queue import Message
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
 
 MAX_ENTRIES = 50_000
@@ -120,11 +122,12 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
 
     def __init__(
         self,
-        url: Urls,
-        namespace: NamespaceName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        namespace: NamespaceName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
@@ -135,6 +138,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
             namespace,
             subscription,
             token,
+            serializer=serializer,
             properties=properties,
             name=name,
             prefetch_messages=prefetch_messages,

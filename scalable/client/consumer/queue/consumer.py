@@ -14,6 +14,8 @@ from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher, default_topic
 from scalable.client.consumer.queue.fetcher import QueueFetcher
 from scalable.client.consumer.queue.receive_queue import QueueMessage, QueueReceiveQueue
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
@@ -54,11 +56,12 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         start: Edge | int | Checkpoint = "earliest",
         ack_timeout_seconds: float | None = None,
@@ -67,10 +70,10 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int | Prefetch = DEFAULT_QUEUE_PREFETCH_MESSAGES,
     ) -> None:
-        super().__init__()
+        super().__init__(serializer=serializer)
         _validate_options(ack_timeout_seconds, max_deliveries)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
+        self.topic = TopicName.resolve(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = ServiceAddress(url, token)
@@ -91,13 +94,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._tasks: list[asyncio.Task[None]] = []
 
     def _make_dead_letters(
-        self, url: Urls, token: str, topic: TopicName | str | None
+        self, url: Urls | None, token: Token | None, topic: TopicName | str | None
     ) -> DeadLetterPublisher | None:
         if self._max_deliveries is None:
             return None
         if topic is None:
             topic = default_topic(self.topic, self.subscription)
-        name = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
+        name = TopicName.resolve(topic)
         if name == self.topic:
             raise ValueError("dead_letter_topic must differ from the topic being consumed.")
         return DeadLetterPublisher(url, token, name, source=self.topic, subscription=self.subscription)

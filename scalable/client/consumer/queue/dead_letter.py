@@ -10,6 +10,7 @@ from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.connection import Backoff, Urls, logger, requested_delay_seconds
 from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.credentials import Token
 from scalable.client.producer.producer import AsyncProducer
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TopicExists, TopicNotFound
 from scalable.domain.names import TopicName
@@ -35,7 +36,7 @@ class DeadLetterPublisher:
     """
 
     def __init__(
-        self, url: Urls, token: str, topic: TopicName, *, source: TopicName, subscription: str
+        self, url: Urls | None, token: Token | None, topic: TopicName, *, source: TopicName, subscription: str
     ) -> None:
         self.topic = topic
         self._url, self._token = url, token

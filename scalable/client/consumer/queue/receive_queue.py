@@ -6,6 +6,7 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
+from typing import Any
 
 from scalable.client.consumer.base import Membership, locate_batch_errors, permits_due
 from scalable.client.producer.batches import MessageId
@@ -35,7 +36,7 @@ class QueueMessage:
     Attributes:
         topic: The topic that the message was read from.
         key: The routing key, or `None`.
-        value: The payload.
+        value: The payload as bytes, or as decoded by the consumer's serializer. `None` for a null value.
         message_id: The segment and offset of the message.
         published_at_ms: The publish time, as Unix time in milliseconds.
         event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
@@ -47,7 +48,7 @@ class QueueMessage:
 
     topic: TopicName
     key: str | None
-    value: bytes
+    value: Any
     message_id: MessageId
     published_at_ms: int
     event_time_ms: int

@@ -12,6 +12,8 @@ from scalable.client.connection import Connection, ConnectionLost, Urls, error_f
 from scalable.client.consumer.base import Start, checkpoint_body, parse_checkpoint_body, registration
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.wire.frames import (
@@ -84,16 +86,19 @@ class AsyncCheckpointConsumer(GroupMember):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         group: str,
         name: str | None = None,
         start: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
     ) -> None:
-        super().__init__(url, topic, group, token, name=name, prefetch_messages=prefetch_messages)
+        super().__init__(
+            url, topic, group, token, serializer=serializer, name=name, prefetch_messages=prefetch_messages
+        )
         self.skipped: list[Skipped] = []
         self._receive_queue = StreamReceiveQueue(self.topic, self._own)
         self._initial_registration = registration(start, kind="CHECKPOINT")

@@ -9,6 +9,8 @@ from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import Prefetch, Start, registration
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.names import TopicName
 from scalable.wire.frames import Register, Released
 
@@ -64,16 +66,25 @@ class AsyncStreamConsumer(GroupMember):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
     ) -> None:
-        super().__init__(url, topic, subscription, token, name=name, prefetch_messages=prefetch_messages)
+        super().__init__(
+            url,
+            topic,
+            subscription,
+            token,
+            serializer=serializer,
+            name=name,
+            prefetch_messages=prefetch_messages,
+        )
         self._register = registration(initial_position)
 
     def acknowledge(self, message: Message) -> bool:

@@ -23,6 +23,8 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import Message, StreamReceiveQueue
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.errors import (
     GenerationSuperseded,
     NotLeader,
@@ -54,17 +56,18 @@ class GroupMember(BaseConsumer[Message]):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None,
         prefetch_messages: int | Prefetch,
     ) -> None:
-        super().__init__()
+        super().__init__(serializer=serializer)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
-        self.topic = topic if isinstance(topic, TopicName) else TopicName.parse(topic)
+        self.topic = TopicName.resolve(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = ServiceAddress(url, token)

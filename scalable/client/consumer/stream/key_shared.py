@@ -8,6 +8,8 @@ from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import Start, registration
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
+from scalable.client.credentials import Token
+from scalable.client.serializers import Serializer
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Register, Released
@@ -22,16 +24,25 @@ class AsyncKeySharedConsumer(GroupMember):
 
     def __init__(
         self,
-        url: Urls,
-        topic: TopicName | str,
-        subscription: str,
-        token: str,
+        url: Urls | None = None,
+        topic: TopicName | str = "",
+        subscription: str = "",
+        token: Token | None = None,
         *,
+        serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
     ) -> None:
-        super().__init__(url, topic, subscription, token, name=name, prefetch_messages=prefetch_messages)
+        super().__init__(
+            url,
+            topic,
+            subscription,
+            token,
+            serializer=serializer,
+            name=name,
+            prefetch_messages=prefetch_messages,
+        )
         self._register = msgspec.structs.replace(registration(initial_position), key_shared=True)
 
     def acknowledge(self, message: Message) -> bool:

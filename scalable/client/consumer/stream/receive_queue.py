@@ -6,6 +6,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
+from typing import Any
 
 from scalable.client.consumer.base import locate_batch_errors, permits_due
 from scalable.client.producer.batches import MessageId
@@ -27,7 +28,7 @@ class Message:
     Attributes:
         topic: The topic that the message was read from.
         key: The routing key, or `None`.
-        value: The payload.
+        value: The payload as bytes, or as decoded by the consumer's serializer. `None` for a null value.
         message_id: The segment and offset of the message.
         published_at_ms: The publish time, as Unix time in milliseconds.
         event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
@@ -38,7 +39,7 @@ class Message:
 
     topic: TopicName
     key: str | None
-    value: bytes
+    value: Any
     message_id: MessageId
     published_at_ms: int
     event_time_ms: int

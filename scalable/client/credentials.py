@@ -1,0 +1,76 @@
+"""Bearer tokens: where a client gets them and when it requests a new one."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from scalable.domain.errors import Unauthenticated
+
+RENEWAL_TIMEOUT_SECONDS = 60.0
+"""How long a running client waits for its supplier to return a token that the server accepts."""
+
+Token = str | Callable[[], str]
+"""A bearer token, or a supplier: a function that returns the current token."""
+
+
+@dataclass(frozen=True, slots=True)
+class TokenFile:
+    """A token supplier that rereads a file, such as a mounted Kubernetes secret.
+
+    Attributes:
+        path: The file. A relative path is resolved when the supplier is created.
+    """
+
+    path: str | Path
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "path", Path(self.path).expanduser().absolute())
+
+    def __call__(self) -> str:
+        return Path(self.path).read_text(encoding="utf-8").strip()
+
+
+def environment_token() -> Token:
+    """Return SCALABLE_TOKEN, or else a supplier for SCALABLE_TOKEN_FILE, or else an empty string."""
+    path = os.environ.get("SCALABLE_TOKEN_FILE")
+    return os.environ.get("SCALABLE_TOKEN") or (TokenFile(path) if path else "")
+
+
+class Credentials:
+    """The token of one client, shared by all its connections."""
+
+    def __init__(self, token: Token | None) -> None:
+        token = environment_token() if token is None else token
+        self.token: Token = token if callable(token) else validate_token(token)
+        self.renewable = callable(token)
+        self._accepted = False
+        self._rejected_at: float | None = None
+
+    def headers(self) -> dict[str, str]:
+        """Return the headers for the current token. Raises Unauthenticated if the supplier fails."""
+        try:
+            token = validate_token(self.token()) if callable(self.token) else self.token
+        except Exception as error:
+            raise Unauthenticated(problem=f"the token supplier failed ({error})") from error
+        return {"Authorization": f"Bearer {token}"} if token else {}
+
+    def record_acceptance(self) -> None:
+        self._accepted, self._rejected_at = True, None
+
+    def record_rejection(self) -> bool:
+        """Return whether to try again. A supplier that has never worked gets only one more attempt."""
+        if self._rejected_at is None:
+            self._rejected_at = time.monotonic()
+            return self.renewable
+        in_time = time.monotonic() - self._rejected_at < RENEWAL_TIMEOUT_SECONDS
+        return self.renewable and self._accepted and in_time
+
+
+def validate_token(token: object) -> str:
+    if isinstance(token, str) and token.isascii() and token.isprintable() and " " not in token:
+        return token
+    raise ValueError("The token must be a string with only printable ASCII characters and no spaces.")

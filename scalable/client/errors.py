@@ -1,0 +1,45 @@
+"""Errors that originate in the SDK rather than on the server."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class SerializationError(ValueError):
+    """The producer's serializer could not encode a value. The message was not sent."""
+
+    code = "serialization_failed"
+
+
+class DeserializationError(ValueError):
+    """The consumer's serializer could not decode a value. The consumer remains usable.
+
+    Attributes:
+        message: The message with its value as bytes. It counts as received, but is not acknowledged.
+    """
+
+    code = "deserialization_failed"
+
+    def __init__(self, reason: str, message: Any = None) -> None:
+        super().__init__(reason)
+        self.message = message
+
+
+class SendTimeout(TimeoutError):
+    """The server did not confirm messages in time.
+
+    Attributes:
+        unconfirmed: How many messages the producer held without a receipt. They may still be stored.
+    """
+
+    code = "send_timeout"
+
+    def __init__(self, reason: str, unconfirmed: int = 0) -> None:
+        super().__init__(reason)
+        self.unconfirmed = unconfirmed
+
+
+class UsedAfterFork(RuntimeError):
+    """A child process used a client whose session belongs to the parent process."""
+
+    code = "used_after_fork"

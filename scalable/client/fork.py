@@ -1,0 +1,76 @@
+"""Keep a forked child away from the sockets, threads and event loops of its parent."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable
+from typing import Generic, TypeVar
+from weakref import WeakKeyDictionary
+
+from scalable.client.errors import UsedAfterFork
+
+T = TypeVar("T")
+ProcessId = tuple[int, ...]
+
+_lineage: list[int] = []
+_transports: WeakKeyDictionary[object, asyncio.BaseTransport] = WeakKeyDictionary()
+
+
+def current_process() -> ProcessId:
+    """Identify this process, even if it has reused the pid of an ancestor."""
+    return len(_lineage), os.getpid()
+
+
+def require_process(owner: ProcessId, client_type: str) -> None:
+    if owner != current_process():
+        raise UsedAfterFork(
+            f"This {client_type} was created before fork() and belongs to the parent process. "
+            "Create a new one in the child."
+        )
+
+
+class PerProcess(Generic[T]):
+    """A resource that is created now, and again on first use in each forked child.
+
+    The child keeps a reference to the parent's resource, so that no finalizer closes it.
+    """
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._values = {current_process(): create()}
+        # An inherited lock may be held by a thread that does not exist in the child.
+        self._locks: dict[ProcessId, threading.Lock] = {}
+
+    def get(self) -> T:
+        process = current_process()
+        if process not in self._values:
+            with self._locks.setdefault(process, threading.Lock()):
+                if process not in self._values:
+                    self._values[process] = self._create()
+        return self._values[process]
+
+    def existing(self) -> T | None:
+        """Return this process's resource without creating it."""
+        return self._values.get(current_process())
+
+
+def detach_in_children(owner: object, transport: asyncio.BaseTransport) -> None:
+    """Prevent forked children from writing to the socket, or keeping it open after the parent dies."""
+    _transports[owner] = transport
+
+
+def _after_fork() -> None:
+    _lineage.append(os.getpid())
+    # Closing a descriptor would free its number for reuse while the transport still refers to it.
+    null = os.open(os.devnull, os.O_RDWR)
+    for transport in list(_transports.values()):
+        if not transport.is_closing() and (socket := transport.get_extra_info("socket")) is not None:
+            os.dup2(null, socket.fileno(), inheritable=False)
+    os.close(null)
+    _transports.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,69 @@
+"""Convert between application values and the bytes of a message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from scalable.client.errors import DeserializationError, SerializationError
+
+MessageT = TypeVar("MessageT")
+
+
+@dataclass(frozen=True, slots=True)
+class Serializer:
+    """A pair of functions that convert message values. Neither is called for a null value.
+
+    Attributes:
+        encode: Converts an application value to bytes or a string.
+        decode: Converts the stored bytes to an application value.
+    """
+
+    encode: Callable[[Any], bytes | str]
+    decode: Callable[[bytes], Any]
+
+
+JSON = Serializer(msgspec.json.encode, msgspec.json.decode)
+"""Values are JSON. Dataclasses, dates, UUIDs and decimals can be sent, and arrive as plain JSON types."""
+
+TEXT = Serializer(str.encode, bytes.decode)
+"""Values are UTF-8 strings."""
+
+
+def validate_serializer(serializer: object) -> Serializer | None:
+    if serializer is None or isinstance(serializer, Serializer):
+        return serializer
+    raise ValueError(f"serializer must be JSON, TEXT or Serializer(encode, decode), got {serializer!r}.")
+
+
+def serialize(value: Any, serializer: Serializer | None) -> Any:
+    if serializer is None or value is None:
+        return value
+    try:
+        encoded: object = serializer.encode(value)
+    except Exception as error:
+        raise SerializationError(
+            f"Cannot serialize a value of type {type(value).__name__}: {error}. "
+            "Convert the value or use another serializer."
+        ) from error
+    if encoded is None:
+        raise SerializationError("The serializer returned None. It must return bytes or a string.")
+    return encoded
+
+
+def deserialize(message: MessageT, serializer: Serializer | None) -> MessageT:
+    """Return a copy of the message with its value decoded."""
+    raw: Any = message
+    if serializer is None or raw.value is None:
+        return message
+    try:
+        return cast("MessageT", replace(raw, value=serializer.decode(raw.value)))
+    except Exception as error:
+        raise DeserializationError(
+            f"Cannot deserialize {raw.message_id} of {raw.topic}: {error}. "
+            "To skip it, catch this error and acknowledge its `message`.",
+            message,
+        ) from error
