@@ -15,6 +15,8 @@ from typing import Generic, Literal, Self, TypeVar
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
+from scalable.client.fork import current_process
+from scalable.client.serializers import Serializer, deserialize, validate_serializer
 from scalable.domain.errors import BatchInvalid, InvalidParameter, SubscriptionNotFound, TopicDeleted
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -33,7 +35,14 @@ Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
 class BaseConsumer(ABC, Generic[MessageT]):
     """Base class of the asyncio consumers. Subclasses fetch messages in background tasks."""
 
-    def __init__(self, max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS) -> None:
+    def __init__(
+        self,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        *,
+        serializer: Serializer | None = None,
+    ) -> None:
+        self._serializer = validate_serializer(serializer)
+        self._process = current_process()
         self._poll_timer = PollTimer(max_poll_interval_seconds)
         self._yielder = Yielder()
         self._changed = asyncio.Event()
@@ -105,7 +114,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
         usable = self._failure is None or isinstance(self._failure, BatchInvalid)
-        return self._next_message() if usable else None
+        message = self._next_message() if usable else None
+        return None if message is None else deserialize(message, self._serializer)
 
     async def _wait_for_failure(self) -> BaseException:
         """Wait until the consumer stops and return the cause."""
