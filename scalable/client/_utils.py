@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from time import monotonic
 
 
 @asynccontextmanager
@@ -35,3 +36,20 @@ def require_new(client_type: str, *, started: bool = False, ended: bool = False)
         raise RuntimeError(f"This {client_type} is closed and cannot be restarted. Create a new one.")
     if started:
         raise RuntimeError(f"This {client_type} is already started. Use either start() or `async with`.")
+
+
+class Yielder:
+    """Lets background tasks run during calls that would otherwise return without suspending."""
+
+    INTERVAL_SECONDS = 0.01
+    LOOP_ITERATIONS = 10
+    """A frame passes through several tasks between the socket and the application, one per iteration."""
+
+    def __init__(self) -> None:
+        self._due_at = 0.0
+
+    async def yield_if_due(self) -> None:
+        if monotonic() >= self._due_at:
+            for _ in range(self.LOOP_ITERATIONS):
+                await asyncio.sleep(0)
+            self._due_at = monotonic() + self.INTERVAL_SECONDS

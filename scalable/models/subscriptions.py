@@ -11,7 +11,7 @@ class Subscription(models.Model):
 
     A CHECKPOINT group is a subscription whose cursors follow its last committed checkpoint. Unless
     `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
-    before `restored_generation` cannot be committed.
+    before `restored_generation` cannot be committed. `multi_topic` is set once a multi-topic consumer joins.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -20,12 +20,16 @@ class Subscription(models.Model):
         max_length=10, choices=[(kind, kind) for kind in ("STREAM", "QUEUE", "CHECKPOINT")]
     )
     key_shared = models.BooleanField(default=False)
+    multi_topic = models.BooleanField(db_default=False, default=False)
     holds_pruning = models.BooleanField(default=True)
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)
     created_at = models.DateTimeField()
 
     class Meta:
+        indexes = [
+            models.Index(fields=["id"], condition=Q(multi_topic=True), name="subscription_multi_topic")
+        ]
         constraints = [
             models.UniqueConstraint(fields=["topic", "name"], name="subscription_unique"),
             models.CheckConstraint(
@@ -38,10 +42,14 @@ class Subscription(models.Model):
 
 
 class ConsumerRegistration(models.Model):
-    """A consumer's durable session (PIP-468, Consumer Session Lifecycle)."""
+    """A consumer's durable session (PIP-468, Consumer Session Lifecycle).
+
+    `session_id` identifies the consumer instance that holds the name.
+    """
 
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="consumers")
     name = models.CharField(max_length=255)
+    session_id = models.CharField(max_length=255, db_default="", default="")
     created_at = models.DateTimeField()
 
     class Meta:

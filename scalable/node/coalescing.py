@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
+from scalable.domain.errors import SessionSuperseded
 from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node.executor import Call
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.assignment import Assignments, Release, ReleaseError
-from scalable.services.controller.sessions import Leader
+from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.messaging import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.lifecycle import Owned
@@ -141,9 +142,10 @@ class CoalescedServices:
             lambda: self._call(read, leader=leader, subscription_id=subscription_id),
         )
 
-    async def register(self, leader: Leader, subscription_id: int, consumer: str) -> None:
-        """Register a consumer. Raises TermSuperseded or SubscriptionNotFound."""
-        await self._registrations.write((leader, subscription_id), consumer)
+    async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
+        """Register a consumer. Raises SessionSuperseded, TermSuperseded or SubscriptionNotFound."""
+        if error := await self._registrations.write((leader, subscription_id), session):
+            raise error
 
     async def release(self, leader: Leader, subscription_id: int, release: Release) -> ReleaseError | None:
         """Release a segment and return the rejection, if any.
@@ -152,15 +154,13 @@ class CoalescedServices:
         """
         return await self._releases.write((leader, subscription_id), release)
 
-    async def _register_all(self, key: tuple[Leader, int], consumers: Sequence[str]) -> Sequence[None]:
+    async def _register_all(
+        self, key: tuple[Leader, int], sessions: Sequence[ConsumerSession]
+    ) -> Sequence[SessionSuperseded | None]:
         leader, subscription_id = key
-        await self._call(
-            controller.register_consumers,
-            leader=leader,
-            subscription_id=subscription_id,
-            consumers=consumers,
+        return await self._call(
+            controller.register_consumers, leader=leader, subscription_id=subscription_id, sessions=sessions
         )
-        return [None] * len(consumers)
 
     async def _release_all(
         self, key: tuple[Leader, int], releases: Sequence[Release]

@@ -101,6 +101,9 @@ REQUEST_SECONDS = Histogram(
     buckets=BUCKETS_SECONDS,
     registry=REGISTRY,
 )
+CONSUMER_STALLS = Counter(
+    "scalable_consumer_stalls", "Consumers removed for missing their progress deadline.", registry=REGISTRY
+)
 SOCKETS = Gauge("scalable_sockets", "Open WebSockets.", ["socket"], registry=REGISTRY)
 SOCKET_CLOSES = Counter(
     "scalable_socket_closes", "Closed WebSockets, by close code.", ["socket", "code"], registry=REGISTRY

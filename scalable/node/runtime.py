@@ -19,7 +19,7 @@ from scalable.node.presence import RECONCILE_SECONDS, PresenceTracker
 from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import sampler
 from scalable.services.controller import sessions as controller
-from scalable.services.subscriptions import reconcile
+from scalable.services.subscriptions import balance, reconcile
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -89,6 +89,7 @@ class Node:
 
     def _start_topic_tasks(self) -> None:
         self._start_task("presence", self.presence.reconcile, every_seconds=RECONCILE_SECONDS)
+        self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
         self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
         self._start_task(
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
@@ -134,6 +135,10 @@ class Node:
     async def _sweep_sessions(self) -> None:
         await self.leader.sweep(node_id=self.id)
         await self.call(reconcile.force_releases)
+
+    async def _balance_groups(self) -> None:
+        if self.leader.led:  # Every topic with consumers has a leader, so the other nodes can stay idle.
+            await self.call(balance.balance_groups)
 
     async def _reconcile_next_page(self) -> None:
         self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)

@@ -90,6 +90,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     # Conflicts.
     "batch_partly_duplicate": ErrorResponse(409, 4409),
     "checkpoint_superseded": ErrorResponse(409, 4409),
+    "consumer_stalled": ErrorResponse(409, 4409),
     "cursor_in_use": ErrorResponse(409, 4409),
     "cursor_reset": ErrorResponse(409, 4409),
     "epoch_mismatch": ErrorResponse(409, 4409),

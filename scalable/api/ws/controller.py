@@ -1,7 +1,9 @@
 """The controller endpoint: a consumer's session with the topic's leader."""
 
 import asyncio
+import logging
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 
 from django.conf import settings
@@ -10,6 +12,7 @@ from scalable.api.ws.core.consumer import TopicSocket
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     CheckpointSuperseded,
+    ConsumerStalled,
     FrameInvalid,
     GenerationSuperseded,
     InvalidParameter,
@@ -24,13 +27,14 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
+from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import notifier, subscription_key, topic_key
 from scalable.node.runtime import node
 from scalable.services.controller import checkpoints
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
 from scalable.services.controller.checkpoints import CheckpointResult
-from scalable.services.controller.sessions import Leader
+from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
 from scalable.wire.frames import (
     AssignedSegment,
@@ -43,12 +47,15 @@ from scalable.wire.frames import (
     HeldCheckpoint,
     Hello,
     Leave,
+    Progress,
     Register,
     Released,
     Restore,
     SegmentEnded,
     decoder,
 )
+
+logger = logging.getLogger(__name__)
 
 MAX_WAITING_FRAMES = 1_024
 """At this many unprocessed frames the socket stops reading. Frames are never dropped."""
@@ -74,11 +81,15 @@ class ControllerSocket(TopicSocket):
         self._handler: asyncio.Task[None] | None = None
         self._leaving = False
         self.session_id = ""
+        self._progress_timeout_seconds: float | None = None
+        self._progressed = asyncio.Event()
         self._known_incarnation: int | None = None
         self._known_subscription_id: int | None = None
 
     async def opened(self, hello: Hello) -> None:
         self.consumer = validate_part(hello.consumer or "", "consumer")
+        if not hello.session_id.isprintable():
+            raise FrameInvalid(problem="session_id must contain only printable characters")
         self.session_id = hello.session_id
         self._known_incarnation = hello.incarnation
         self._known_subscription_id = hello.joined_subscription_id
@@ -87,6 +98,10 @@ class ControllerSocket(TopicSocket):
         self.welcome()
 
     async def frame_received(self, frame: Frame) -> None:
+        if isinstance(frame, Progress):  # It bypasses the queue, so that a slow commit cannot delay it.
+            self._progress_timeout_seconds = frame.timeout_ms / 1_000
+            self._progressed.set()
+            return
         queued = await self._enqueue(frame)
         self._leaving = self._leaving or (queued and isinstance(frame, Leave))
 
@@ -156,6 +171,20 @@ class ControllerSocket(TopicSocket):
         if previous is not None:
             previous.fail(SessionSuperseded(consumer=self.consumer))
         self.spawn(self._follow_assignment(led, subscription))
+        self.spawn(self.run_unless_deleted(self._remove_when_stalled(led, subscription)))
+
+    async def _remove_when_stalled(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
+        with suppress(TimeoutError):
+            while True:
+                self._progressed.clear()
+                async with asyncio.timeout(self._progress_timeout_seconds):
+                    await self._progressed.wait()
+        logger.warning(
+            "Removing stalled consumer %s from %s of %s", self.consumer, subscription.name, self.topic
+        )
+        CONSUMER_STALLS.inc()
+        await node.leader.leave(led, self._key, self)
+        self.fail(ConsumerStalled(consumer=self.consumer))
 
     async def _join(self, led: LedTopic, frame: Register) -> SubscriptionRecord:
         """Find or create the subscription. A checkpoint group starts at its first member's checkpoint.
@@ -172,6 +201,7 @@ class ControllerSocket(TopicSocket):
                     subscription=name,
                     consumer=self.consumer,
                     checkpoint=_parse_checkpoint(frame.checkpoint),
+                    session_id=self.session_id,
                     subscription_id=self._known_subscription_id,
                 )
             )
@@ -188,6 +218,7 @@ class ControllerSocket(TopicSocket):
             initial_position=_parse_start(frame),
             kind=kind,
             key_shared=frame.key_shared,
+            multi_topic=frame.multi_topic,
             incarnation=led.leader.incarnation,
             subscription_id=self._known_subscription_id,
         )
@@ -199,7 +230,7 @@ class ControllerSocket(TopicSocket):
             node.leader.session(led, (joining.result()[0].subscription_id, self.consumer))
 
     async def _write_registration(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
-        await node.coalesced.register(led.leader, subscription.subscription_id, self.consumer)
+        await node.coalesced.register(led.leader, subscription.subscription_id, self._session)
 
     async def _release_all(self, frames: Sequence[Released]) -> None:
         await asyncio.gather(*map(self._release, frames))
@@ -238,7 +269,11 @@ class ControllerSocket(TopicSocket):
             if isinstance(frame, Commit):
                 move = partial(checkpoints.commit, preview=frame.preview)
             held = await node.call(
-                move, leader=led.leader, subscription_id=group.subscription_id, checkpoint=checkpoint
+                move,
+                leader=led.leader,
+                subscription_id=group.subscription_id,
+                checkpoint=checkpoint,
+                session=self._session,
             )
         except (InvalidParameter, PositionInvalid, CheckpointSuperseded) as error:
             self.send_error(error, request_id=frame.request_id)
@@ -292,6 +327,10 @@ class ControllerSocket(TopicSocket):
         if record.fingerprint != self._last_sent:
             self._last_sent = record.fingerprint
             self.push(_assignment_frame(record, led.leader, subscription))
+
+    @property
+    def _session(self) -> ConsumerSession:
+        return ConsumerSession(self.consumer, self.session_id, self._known_subscription_id is not None)
 
     @property
     def _key(self) -> tuple[int, str]:

@@ -10,7 +10,13 @@ from typing import Any, Generic, Literal, Self
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.blocking.portal import Portal, start_client
 from scalable.client.connection import ConnectionLost, Urls
-from scalable.client.consumer.base import BaseConsumer, MessageT, Start
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    DEFAULT_TIMEOUT_SECONDS,
+    BaseConsumer,
+    MessageT,
+    Start,
+)
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
@@ -18,6 +24,7 @@ from scalable.client.consumer.multi_topic.stream import (
     MultiTopicMessage,
     PositionVector,
 )
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.queue.consumer import (
     DEFAULT_QUEUE_PREFETCH_MESSAGES,
     AsyncQueueConsumer,
@@ -126,6 +133,9 @@ class StreamConsumer(_BlockingGroupMember):
         initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
             Unix time in milliseconds or a `Checkpoint`.
         prefetch_messages: How many messages to buffer per segment.
+        receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
+        max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
+            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
 
     Raises:
         InvalidParameter: The start position is invalid.
@@ -151,6 +161,8 @@ class StreamConsumer(_BlockingGroupMember):
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
         self._portal, self._consumer = start_client(
             AsyncStreamConsumer,
@@ -162,6 +174,8 @@ class StreamConsumer(_BlockingGroupMember):
             name=name,
             initial_position=initial_position,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
 
     def acknowledge(self, message: Message) -> bool:
@@ -195,13 +209,14 @@ class StreamConsumer(_BlockingGroupMember):
         """Acknowledge every message received so far."""
         self._portal.call(self._consumer.acknowledge_all)
 
-    def flush(self) -> None:
+    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
 
         Raises:
+            TimeoutError: The server did not confirm them within `timeout_seconds`.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        self._portal.run(self._consumer.flush)
+        self._portal.run(self._consumer.flush, timeout_seconds)
 
 
 class KeySharedConsumer(_BlockingGroupMember):
@@ -223,6 +238,9 @@ class KeySharedConsumer(_BlockingGroupMember):
         initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
             Unix time in milliseconds or a `Checkpoint`.
         prefetch_messages: How many messages to buffer per entry bucket.
+        receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
+        max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
+            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
 
     Raises:
         InvalidParameter: The start position is invalid.
@@ -248,6 +266,8 @@ class KeySharedConsumer(_BlockingGroupMember):
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
         self._portal, self._consumer = start_client(
             AsyncKeySharedConsumer,
@@ -259,6 +279,8 @@ class KeySharedConsumer(_BlockingGroupMember):
             name=name,
             initial_position=initial_position,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
 
     def acknowledge(self, message: Message) -> bool:
@@ -288,13 +310,14 @@ class KeySharedConsumer(_BlockingGroupMember):
         """The assigned entry buckets, as (segment id, bucket index) pairs."""
         return self._portal.call(lambda: self._consumer.owned_buckets)
 
-    def flush(self) -> None:
+    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
 
         Raises:
+            TimeoutError: The server did not confirm them within `timeout_seconds`.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        self._portal.run(self._consumer.flush)
+        self._portal.run(self._consumer.flush, timeout_seconds)
 
 
 class CheckpointConsumer(_BlockingGroupMember):
@@ -318,6 +341,11 @@ class CheckpointConsumer(_BlockingGroupMember):
             milliseconds or a `Checkpoint`. A checkpoint also restores an existing group that has no other
             members.
         prefetch_messages: How many messages to buffer per segment.
+        receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
+        max_poll_interval_seconds: If the application does not call `receive` for
+            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
+        auto_commit_interval_seconds: How often to commit in the background; never by default. A message
+            counts as processed once the application calls `receive` again.
 
     Raises:
         InvalidParameter: The start position is invalid.
@@ -343,6 +371,9 @@ class CheckpointConsumer(_BlockingGroupMember):
         name: str | None = None,
         start: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        auto_commit_interval_seconds: float | None = None,
     ) -> None:
         self._portal, self._consumer = start_client(
             AsyncCheckpointConsumer,
@@ -354,6 +385,9 @@ class CheckpointConsumer(_BlockingGroupMember):
             name=name,
             start=start,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
+            auto_commit_interval_seconds=auto_commit_interval_seconds,
         )
 
     def checkpoint(self) -> Checkpoint:
@@ -363,36 +397,41 @@ class CheckpointConsumer(_BlockingGroupMember):
         """
         return self._portal.call(self._consumer.checkpoint)
 
-    def commit(self, checkpoint: Checkpoint) -> Checkpoint:
+    def commit(self, checkpoint: Checkpoint, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Checkpoint:
         """Commit a checkpoint, allowing the server to delete the messages before it.
 
         Args:
             checkpoint: A result of `checkpoint()` or `merge_checkpoints`.
+            timeout_seconds: How long to wait for the server.
 
         Returns:
             The committed checkpoint of the whole group.
 
         Raises:
+            TimeoutError: The server did not respond in time. The commit may still take effect.
+            ConsumerStalled: The consumer exceeded `max_poll_interval_seconds` and has not rejoined.
             CheckpointSuperseded: The checkpoint was taken before the last restore.
             InvalidParameter: The checkpoint is not valid for this topic.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        return self._portal.run(self._consumer.commit, checkpoint)
+        return self._portal.run(self._consumer.commit, checkpoint, timeout_seconds)
 
-    def restore(self, checkpoint: Checkpoint) -> Checkpoint:
+    def restore(self, checkpoint: Checkpoint, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Checkpoint:
         """Move the whole group to a checkpoint and discard prefetched messages.
 
         Args:
             checkpoint: The checkpoint to resume from.
+            timeout_seconds: How long to wait for the server.
 
         Returns:
             The positions at which the group resumes.
 
         Raises:
+            TimeoutError: The server did not respond in time. The restore may still take effect.
             InvalidParameter: The checkpoint is not valid for this topic.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        return self._portal.run(self._consumer.restore, checkpoint)
+        return self._portal.run(self._consumer.restore, checkpoint, timeout_seconds)
 
     @property
     def skipped(self) -> tuple[Skipped, ...]:
@@ -539,15 +578,16 @@ class _BlockingMultiTopicConsumer(BlockingConsumer[MessageT]):
         """The last error of each topic that cannot currently be consumed."""
         return self._portal.call(lambda: self._consumer.topic_errors)
 
-    def flush(self) -> None:
+    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
 
         Topics whose consumer stops in the meantime are skipped.
 
         Raises:
+            TimeoutError: The server did not confirm them within `timeout_seconds`.
             ScalableError: The consumer has failed, for example with `NamespaceNotFound`.
         """
-        self._portal.run(self._consumer.flush)
+        self._portal.run(self._consumer.flush, timeout_seconds)
 
 
 class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
@@ -570,6 +610,9 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
             Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
         prefetch_messages: How many messages to buffer across all topics (at least one per segment).
+        receive_buffer_bytes: How many bytes to buffer in total. One batch per topic can exceed the limit.
+        max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
+            this long, its work goes to other consumers. The next `receive` rejoins. At most 7 days.
 
     Raises:
         InvalidParameter: The start position is invalid.
@@ -595,6 +638,8 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
         self._portal, self._consumer = start_client(
             AsyncMultiTopicStreamConsumer,
@@ -607,6 +652,8 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             name=name,
             initial_position=initial_position,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
 
     def acknowledge(self, message: MultiTopicMessage) -> bool:

@@ -26,6 +26,7 @@ from scalable.wire.records.header import peek_uncompressed_bytes
 
 MessageT = TypeVar("MessageT")
 
+DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_RECEIVE_BUFFER_BYTES = 64 * 1024 * 1024
 
 Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
@@ -109,6 +110,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
                     self._raise_failure()
                     await self._changed.wait()
             return message
+
+    def _raise_unless_closed(self) -> None:
+        if not self._leaving:
+            self._raise_failure()
 
     def _take_message(self) -> MessageT | None:
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the

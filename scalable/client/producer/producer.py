@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from scalable.client._utils import require_new, time_limit
+from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import (
     Backoff,
     Connection,
@@ -57,7 +57,6 @@ from scalable.wire.records.batch import NO_SEQUENCE, encode_batch
 
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000
-MAX_SUBMITS_WITHOUT_YIELD = 200
 
 
 class AsyncProducer:
@@ -96,7 +95,7 @@ class AsyncProducer:
         self._delivered = asyncio.Event()
         self._limits = MessageLimits(0, 0)
         self._last_sequence = NO_SEQUENCE
-        self._submits_since_yield = 0
+        self._yielder = Yielder()
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
         self._closing = self._abandoned = False
@@ -241,11 +240,7 @@ class AsyncProducer:
         self._pending[entry] = None
         self._accumulator.add(entry)
         self._wake.set()
-        self._submits_since_yield += 1
-        if self._submits_since_yield >= MAX_SUBMITS_WITHOUT_YIELD:
-            # Yield, so that a tight submit loop cannot starve the socket's tasks.
-            await asyncio.sleep(0)
-        future: asyncio.Future[MessageId] = entry.handle
+        await self._yielder.yield_if_due()
         return future
 
     def _require_open(self) -> None:
@@ -316,7 +311,6 @@ class AsyncProducer:
         permits = connection.welcome.permits
         while True:
             self._wake.clear()
-            self._submits_since_yield = 0
             batch = self._accumulator.take(_now(), permits)
             if batch is None:
                 await self._wait_for_work(permits)

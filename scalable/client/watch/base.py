@@ -100,6 +100,7 @@ class Watch(Generic[State]):
             TimeoutError: The condition was not met in time.
             ConnectionLost: The watch is closed.
         """
+        await asyncio.sleep(0)  # A loop whose condition already holds must not starve the watch.
         async with time_limit(timeout_seconds):
             while True:
                 changed = self._changed

@@ -140,6 +140,14 @@ class SessionSuperseded(ScalableError):
     consumer: str
 
 
+class ConsumerStalled(ScalableError):
+    """Consumer {consumer} was removed from its subscription because it stopped processing messages."""
+
+    code = "consumer_stalled"
+    hint_template = "Call receive to rejoin. If handlers need more time, raise max_poll_interval_seconds."
+    consumer: str
+
+
 class PermitsExceeded(ScalableError):
     """The client exceeded its limit of {limit} permits."""
 

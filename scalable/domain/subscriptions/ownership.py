@@ -49,6 +49,12 @@ class Ownership:
         """Start a new generation, no lower than `fence`, because the cursor was reset."""
         return replace(self, generation=self.generation + 1)
 
+    def after_takeover(self, replaced: Collection[str]) -> Ownership:
+        """Fence the owner if its session was replaced. The new session has nothing to hand over."""
+        if self.owner is None or self.owner not in replaced:
+            return self
+        return self.granted(self.next_owner or self.owner)
+
     def released(self, *, segment_id: int, consumer: str, generation: int) -> Ownership:
         """Complete the handover after the owner's release. An unrequested release changes nothing.
 
@@ -92,6 +98,7 @@ def rebalance(
     *,
     blocked: Collection[KeyT] = (),
     preferred: Mapping[KeyT, str] | None = None,
+    keep_handovers: bool = False,
     now_ms: int,
     hand_over_ms: int,
 ) -> dict[KeyT, Ownership]:
@@ -99,12 +106,15 @@ def rebalance(
 
     Overdue handovers are completed, and pending ones continue if the balance allows. `blocked` units must
     wait for their ancestors again and are withdrawn. Other units that are not `assignable` are vacated.
-    `preferred` is passed to `assign`. The function is idempotent.
+    `preferred` is passed to `assign`. With `keep_handovers`, a handover continues even if cancelling it
+    would be equally balanced, because it may serve the balance across topics. The function is idempotent.
     """
     live = frozenset(consumers)
     before = {key: _complete_if_overdue(ownerships.get(key, Ownership()), live, now_ms) for key in assignable}
     current = {key: state.owner for key, state in before.items() if state.owner is not None}
     pending = {key: state.next_owner for key, state in before.items() if state.next_owner is not None}
+    if keep_handovers:
+        current |= {key: name for key, name in pending.items() if name in live}
     target = assign(assignable, live, current, {**(preferred or {}), **pending})
     after = {
         key: state.withdrawn() if key in blocked else state.vacated() for key, state in ownerships.items()

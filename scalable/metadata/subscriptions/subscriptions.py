@@ -54,6 +54,7 @@ class SubscriptionRecord:
     key_shared: bool = False
     holds_pruning: bool = True
     restored_generation: int = 0
+    multi_topic: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +207,10 @@ def increment_generations(subscription_ids: Collection[int]) -> None:
     )
 
 
+def mark_multi_topic(subscription_id: int) -> None:
+    Subscription.objects.filter(pk=subscription_id).update(multi_topic=True)
+
+
 # Consumers
 
 
@@ -237,15 +242,25 @@ def registrations(incarnation: int) -> list[tuple[int, str]]:
     return list(rows.order_by("subscription_id", "name").values_list("subscription_id", "name"))
 
 
-def add_consumers(subscription_id: int, names: Collection[str]) -> bool:
-    """Register consumers and return whether any was new. The caller must hold the subscription lock."""
+def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
+    """Return the session id of each of these consumers that is registered."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
-    added = sorted(set(names) - set(rows.values_list("name", flat=True)))
+    return dict(rows.values_list("name", "session_id"))
+
+
+def write_consumers(subscription_id: int, sessions: Mapping[str, str]) -> None:
+    """Register consumers, given their session ids by name. The caller must hold the subscription lock."""
     ConsumerRegistration.objects.bulk_create(
-        ConsumerRegistration(subscription_id=subscription_id, name=name, created_at=ClockTimestamp())
-        for name in added
+        (
+            ConsumerRegistration(
+                subscription_id=subscription_id, name=name, session_id=session_id, created_at=ClockTimestamp()
+            )
+            for name, session_id in sorted(sessions.items())
+        ),
+        update_conflicts=True,
+        unique_fields=["subscription", "name"],
+        update_fields=["session_id"],
     )
-    return bool(added)
 
 
 def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
@@ -342,6 +357,7 @@ def _to_record(row: Subscription) -> SubscriptionRecord:
         key_shared=row.key_shared,
         holds_pruning=row.holds_pruning,
         restored_generation=row.restored_generation,
+        multi_topic=row.multi_topic,
     )
 
 

@@ -26,8 +26,15 @@ from scalable.metadata.subscriptions import checkpoints as metadata
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.services.controller.sessions import Leader, find_or_create, register_consumer, require_leader
+from scalable.services.controller.sessions import (
+    ConsumerSession,
+    Leader,
+    find_or_create,
+    register_consumer,
+    require_leader,
+)
 from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors
+from scalable.services.subscriptions.lifecycle import verify_session
 from scalable.services.subscriptions.positions import validate_position
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.base import SegmentKey
@@ -78,17 +85,22 @@ def report_end(
 
 
 def commit(
-    *, leader: Leader, subscription_id: int, checkpoint: Checkpoint, preview: bool = False
+    *,
+    leader: Leader,
+    subscription_id: int,
+    checkpoint: Checkpoint,
+    preview: bool = False,
+    session: ConsumerSession | None = None,
 ) -> CheckpointResult:
     """Advance the cursors to a checkpoint, so that retention can delete earlier messages.
 
     Cursors never move backward. A preview reports the skipped segments and changes nothing.
 
-    Raises TopicNotFound, TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch, InvalidParameter
-    or CheckpointSuperseded.
+    Raises TopicNotFound, TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch, InvalidParameter,
+    SessionSuperseded or CheckpointSuperseded.
     """
     with transaction.atomic():
-        locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint)
+        locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint, session)
         if checkpoint.restored < locked.restored_generation:
             raise CheckpointSuperseded(
                 restored=locked.restored_generation, checkpoint_restored=checkpoint.restored
@@ -108,14 +120,16 @@ def commit(
         return CheckpointResult(result, skipped, locked.generation)
 
 
-def restore(*, leader: Leader, subscription_id: int, checkpoint: Checkpoint) -> CheckpointResult:
+def restore(
+    *, leader: Leader, subscription_id: int, checkpoint: Checkpoint, session: ConsumerSession | None = None
+) -> CheckpointResult:
     """Move the whole group forward or backward to a checkpoint. Every owner gets a new generation.
 
-    Raises TopicNotFound, TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch or
-    InvalidParameter.
+    Raises TopicNotFound, TermSuperseded, SubscriptionNotFound, SubscriptionTypeMismatch,
+    SessionSuperseded or InvalidParameter.
     """
     with transaction.atomic():
-        locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint)
+        locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint, session)
         move_cursors(_moves(locked, resumption.positions))
         metadata.clear_positions(subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
@@ -132,13 +146,14 @@ def join(
     consumer: str,
     checkpoint: Checkpoint,
     subscription_id: int | None = None,
+    session_id: str = "",
 ) -> tuple[SubscriptionRecord, CheckpointResult | None]:
     """Register a consumer. If it is the only member, restore its checkpoint in the same transaction.
 
     The group is created if necessary, unless `subscription_id` is set.
 
-    Raises TopicNotFound, TermSuperseded, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or
-    InvalidParameter.
+    Raises TopicNotFound, TermSuperseded, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch,
+    SessionSuperseded or InvalidParameter.
     """
     with transaction.atomic():
         topics.lock(leader.topic)
@@ -150,22 +165,28 @@ def join(
             subscription_id=subscription_id,
         )
         locked = subscriptions.lock(group.subscription_id)
+        if subscription_id is not None:
+            verify_session(subscription_id, consumer, session_id)
         alone = not set(subscriptions.consumers(locked.subscription_id)) - {consumer}
         result = None
         if alone:
             result = restore(leader=leader, subscription_id=locked.subscription_id, checkpoint=checkpoint)
-        register_consumer(leader=leader, subscription_id=locked.subscription_id, consumer=consumer)
+        register_consumer(
+            leader=leader, subscription_id=locked.subscription_id, consumer=consumer, session_id=session_id
+        )
         return group, result
 
 
 def _lock_and_resume(
-    leader: Leader, subscription_id: int, checkpoint: Checkpoint
+    leader: Leader, subscription_id: int, checkpoint: Checkpoint, session: ConsumerSession | None
 ) -> tuple[SubscriptionRecord, Resumption]:
     """Lock the topic (to block pruning), the lease and the group, then resolve the checkpoint."""
     _check_incarnation(checkpoint, leader.incarnation)
     topic = topics.lock_incarnation(leader.incarnation)
     require_leader(leader)
     locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
+    if session is not None:
+        verify_session(subscription_id, session.consumer, session.session_id)
     extents = _extents(locked.incarnation, topic.layout)
     pruned = metadata.pruned_extents(locked.incarnation)
     return locked, resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)

@@ -5,14 +5,14 @@ term fences the writes that it bases on them.
 """
 
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.errors import KeySharingMismatch, NoLeader
+from scalable.domain.errors import KeySharingMismatch, NoLeader, SessionSuperseded
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.retention import resolve
@@ -50,6 +50,15 @@ class Leader:
     term: int
     topic: TopicName
     incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerSession:
+    """One running instance of a consumer. `reconnecting` is set if it has joined before."""
+
+    consumer: str
+    session_id: str = ""
+    reconnecting: bool = False
 
 
 # Nodes and leadership.
@@ -132,6 +141,7 @@ def find_or_create(
     subscription: str,
     initial_position: Start = "earliest",
     key_shared: bool = False,
+    multi_topic: bool = False,
     kind: SubscriptionType = SubscriptionType.STREAM,
     incarnation: int | None = None,
     subscription_id: int | None = None,
@@ -162,22 +172,43 @@ def find_or_create(
         )
     if found.key_shared is not key_shared:
         raise KeySharingMismatch(subscription=subscription, key_shared=found.key_shared)
+    if multi_topic and not found.multi_topic:
+        metadata.mark_multi_topic(found.subscription_id)
     return found
 
 
-def register_consumer(*, leader: Leader, subscription_id: int, consumer: str) -> None:
+def register_consumer(*, leader: Leader, subscription_id: int, consumer: str, session_id: str = "") -> None:
     """Register a consumer. Idempotent. Raises TermSuperseded or SubscriptionNotFound."""
-    register_consumers(leader=leader, subscription_id=subscription_id, consumers=[consumer])
+    sessions = [ConsumerSession(consumer, session_id)]
+    register_consumers(leader=leader, subscription_id=subscription_id, sessions=sessions)
 
 
-def register_consumers(*, leader: Leader, subscription_id: int, consumers: Collection[str]) -> None:
-    """Register consumers with a single rebalance. Raises TermSuperseded or SubscriptionNotFound."""
+def register_consumers(
+    *, leader: Leader, subscription_id: int, sessions: Sequence[ConsumerSession]
+) -> list[SessionSuperseded | None]:
+    """Register consumers with a single rebalance. Return an error, or None on success, for each.
+
+    A new session replaces and fences the session that holds its name. A reconnecting one is rejected.
+
+    Raises TermSuperseded or SubscriptionNotFound.
+    """
     with transaction.atomic():
         require_leader(leader)
         locked = metadata.lock(subscription_id)
-        if metadata.add_consumers(subscription_id, consumers):
-            reconcile_locked(locked)
+        known = metadata.session_ids(subscription_id, [session.consumer for session in sessions])
+        changed: dict[str, str] = {}
+        errors: list[SessionSuperseded | None] = []
+        for session in sessions:
+            holder = known.get(session.consumer)
+            rejected = session.reconnecting and holder not in (None, session.session_id)
+            errors.append(SessionSuperseded(consumer=session.consumer) if rejected else None)
+            if not rejected and holder != session.session_id:
+                changed[session.consumer] = session.session_id
+        if changed:
+            metadata.write_consumers(subscription_id, changed)
+            reconcile_locked(locked, replaced=changed.keys() & known.keys())
             _request_evaluation(locked.incarnation)
+        return errors
 
 
 def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collection[str]) -> None:

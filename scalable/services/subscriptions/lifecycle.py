@@ -11,6 +11,7 @@ from scalable.domain.errors import (
     GenerationSuperseded,
     InvalidParameter,
     SegmentNotOwned,
+    SessionSuperseded,
     SubscriptionNotFound,
     TopicDeleted,
 )
@@ -174,14 +175,17 @@ def verify_ownership(
     generation: int,
     bucket: int = 0,
     begin_at: int | None = None,
+    session_id: str = "",
 ) -> ReadPosition:
     """Verify that the consumer owns the segment or bucket at this generation, and return its position.
 
     `begin_at`, the consumer's own start offset, must not be past the end of the segment.
 
-    Raises SegmentNotOwned, GenerationSuperseded, PositionInvalid or SegmentStoreMissing.
+    Raises SessionSuperseded, SegmentNotOwned, GenerationSuperseded, PositionInvalid or SegmentStoreMissing.
     """
     owned = metadata.ownership(subscription.subscription_id, BucketKey(segment_id, bucket))
+    # Check the session second. A takeover after this check invalidates the generation that was just read.
+    verify_session(subscription.subscription_id, consumer, session_id)
     if owned is None or generation > owned.generation:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
     if generation < owned.generation:
@@ -199,6 +203,15 @@ def verify_ownership(
     if subscription.type is SubscriptionType.CHECKPOINT:  # The previous owner may have read further.
         position = max(position, checkpoints.positions(subscription.subscription_id).get(segment_id, 0))
     return ReadPosition(segment_id, generation, position, bucket_range, cursor.acknowledged)
+
+
+def verify_session(subscription_id: int, consumer: str, session_id: str) -> None:
+    """Raise SessionSuperseded if another session holds the consumer's name. An empty id is not checked."""
+    if session_id and metadata.session_ids(subscription_id, [consumer]).get(consumer) not in (
+        None,
+        session_id,
+    ):
+        raise SessionSuperseded(consumer=consumer)
 
 
 def owned(*, subscription: SubscriptionRecord) -> Owned:

@@ -121,16 +121,18 @@ def sweep(*, above: int = 0) -> int:
     return undrained[-1] if len(undrained) == UNDRAINED_LIMIT else 0
 
 
-def reconcile_locked(subscription: SubscriptionRecord, *, ended: Collection[int] = ()) -> bool:
+def reconcile_locked(
+    subscription: SubscriptionRecord, *, ended: Collection[int] = (), replaced: Collection[str] = ()
+) -> bool:
     """Reconcile a locked subscription and return whether anything changed.
 
-    `ended` lists sealed segments that a CHECKPOINT group has fully read.
+    `ended` lists sealed segments that a CHECKPOINT group has fully read. `replaced` lists consumers whose
+    names were taken over by new sessions.
     """
     state = _TopicState([subscription])
     current = state.current(subscription)
-    return apply_plans(
-        [_plan_assignment(state, subscription, current, current.owned, current.drained.union(ended))]
-    )
+    owned = {key: ownership.after_takeover(replaced) for key, ownership in current.owned.items()}
+    return apply_plans([_plan_assignment(state, subscription, current, owned, current.drained.union(ended))])
 
 
 def reconcile_after_seek(
@@ -268,6 +270,7 @@ def _plan_assignment(
         state.consumers.get(subscription.subscription_id, []),
         blocked={key for key in owned if key.segment_id not in drained} - set(keys),
         preferred=parent_owners(layout, keys, owners, key_shared=subscription.key_shared),
+        keep_handovers=subscription.multi_topic,
         now_ms=state.now_ms,
         hand_over_ms=round(settings.SCALABLE_HANDOVER_SECONDS * 1000),
     )

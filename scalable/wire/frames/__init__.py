@@ -5,7 +5,17 @@ below list the control frames that each socket accepts.
 """
 
 from scalable.wire.frames.base import Frame, Number, decode, decoder, encode
-from scalable.wire.frames.consume import Ack, Acked, Attach, Detach, Detached, EndOfSegment, Flow, Skipped
+from scalable.wire.frames.consume import (
+    Ack,
+    Acked,
+    Attach,
+    Detach,
+    Detached,
+    EndOfSegment,
+    Flow,
+    Skipped,
+    Window,
+)
 from scalable.wire.frames.controller import (
     AssignedSegment,
     Assignment,
@@ -14,6 +24,7 @@ from scalable.wire.frames.controller import (
     Committed,
     HeldCheckpoint,
     Leave,
+    Progress,
     Register,
     Released,
     Restore,
@@ -102,6 +113,7 @@ __all__ = [
     "NegativeAck",
     "Number",
     "ProduceClientFrame",
+    "Progress",
     "Publish",
     "QueueAck",
     "QueueAcked",
@@ -130,6 +142,7 @@ __all__ = [
     "TopicsSnapshot",
     "WatchTopics",
     "Welcome",
+    "Window",
     "count_parts",
     "decode",
     "decode_delivery",
@@ -144,9 +157,11 @@ __all__ = [
 
 LookupClientFrame = Hello | Close
 NamespaceClientFrame = Hello | WatchTopics | Close
-ControllerClientFrame = Hello | Register | Released | SegmentEnded | Commit | Restore | Leave | Close
+ControllerClientFrame = (
+    Hello | Register | Released | SegmentEnded | Commit | Restore | Progress | Leave | Close
+)
 ProduceClientFrame = Hello | Close
-ConsumeClientFrame = Hello | Attach | Detach | Flow | Ack | Close
+ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Close
 QueueClientFrame = Hello | QueueAttach | QueueDetach | QueueFlow | QueueAck | NegativeAck | Renew | Close
 ServerFrame = (
     Welcome

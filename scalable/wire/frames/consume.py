@@ -49,6 +49,12 @@ class Flow(Frame, frozen=True, tag="flow"):
     bucket: Number = 0
 
 
+class Window(Frame, frozen=True, tag="window"):
+    """Client limit on the total uncompressed size of the batches delivered since the socket opened."""
+
+    limit_bytes: Number
+
+
 class Ack(Frame, frozen=True, tag="ack"):
     """Cumulative acknowledgement of all messages below `position`.
 

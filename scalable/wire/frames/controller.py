@@ -36,6 +36,8 @@ class Register(Frame, frozen=True, tag="register"):
     checkpoint: CheckpointBody | None = None
     kind: Literal["STREAM", "CHECKPOINT"] = "STREAM"
     key_shared: bool = False
+    multi_topic: bool = False
+    """Balance the subscription together with those of the same name in the namespace."""
 
 
 class Released(Frame, frozen=True, tag="released"):
@@ -89,6 +91,12 @@ class Committed(ServerSent, frozen=True, tag="committed"):
     checkpoint: HeldCheckpoint
     generation: int
     skipped: list[tuple[int, list[int]]] = []
+
+
+class Progress(Frame, frozen=True, tag="progress"):
+    """Client request to be removed from the subscription unless it sends another within `timeout_ms`."""
+
+    timeout_ms: Number
 
 
 class Leave(Frame, frozen=True, tag="leave"):

@@ -28,6 +28,8 @@ class Hello(Frame, frozen=True, tag="hello"):
     consumer: str | None = None
     incarnation: Number | None = None
     subscription_id: Number | None = None
+    window_bytes: Number | None = None
+    """A consumer's first delivery limit; see `Window`. There is no limit by default."""
 
     @property
     def joined_subscription_id(self) -> int | None:

@@ -170,6 +170,14 @@ def check_block(entry: BucketEntry, stored: bytes | memoryview) -> None:
         raise BatchInvalid(problem=f"the checksum of the sub-block {entry.start}-{entry.end} does not match")
 
 
+def peek_uncompressed_bytes(batch: bytes) -> int:
+    """Return a batch's uncompressed size without validating it, or its length if the header is truncated."""
+    try:
+        return int(_fixed_struct(batch[len(MAGIC)]).unpack_from(batch)[-1])
+    except (IndexError, struct.error):
+        return len(batch)
+
+
 def _fixed_struct(version: int) -> struct.Struct:
     return _FIXED_DELAYED if version == VERSION_DELAYED else _FIXED
 

@@ -42,10 +42,12 @@ class Acknowledgements:
         subscription: SubscriptionRecord,
         consumer: str,
         *,
+        session_id: str,
         push: Callable[[Frame], None],
         send_error: Callable[[Ack, ScalableError], None],
     ) -> None:
         self._subscription, self._consumer = subscription, consumer
+        self._session_id = session_id
         self._push, self._reject = push, send_error
         self._owned: dict[BucketKey, int] = {}
         self._waiting: dict[BucketKey, Ack] = {}
@@ -130,6 +132,7 @@ class Acknowledgements:
                 subscriptions.verify_ownership,
                 subscription=self._subscription,
                 consumer=self._consumer,
+                session_id=self._session_id,
                 segment_id=ack.segment_id,
                 generation=ack.generation,
                 bucket=ack.bucket,

@@ -12,6 +12,7 @@ from django.conf import settings
 
 from scalable.api.ws.core.consumer import TopicSocket, error_frame
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
+from scalable.api.ws.core.send_window import SendWindow
 from scalable.api.ws.stream.acks import Acknowledgements
 from scalable.api.ws.stream.dispatcher import ReaderContext, SegmentReader
 from scalable.domain.access import Permission
@@ -21,6 +22,7 @@ from scalable.domain.errors import (
     PermitsExceeded,
     ScalableError,
     SegmentNotOwned,
+    SessionSuperseded,
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
@@ -39,6 +41,7 @@ from scalable.wire.frames import (
     Flow,
     Frame,
     Hello,
+    Window,
     decoder,
     encode,
 )
@@ -61,6 +64,8 @@ class ConsumeSocket(TopicSocket):
         self._acks: Acknowledgements | None = None
         self._watch: Watch | None = None
         self._context: ReaderContext | None = None
+        self._window = SendWindow()
+        self._session_id = ""
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
@@ -74,8 +79,15 @@ class ConsumeSocket(TopicSocket):
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
         )
+        self._session_id = hello.session_id
+        await self._verify_session(consumer)
+        self._window.set_limit(hello.window_bytes)
         self._acks = Acknowledgements(
-            self.subscription, consumer, push=self.push, send_error=self._reject_ack
+            self.subscription,
+            consumer,
+            session_id=hello.session_id,
+            push=self.push,
+            send_error=self._reject_ack,
         )
         self._context = ReaderContext(
             topic=self.topic,
@@ -84,6 +96,8 @@ class ConsumeSocket(TopicSocket):
             pages=asyncio.Semaphore(MAX_PAGES),
             deliver=self.push_when_ready,
             owned=self._acks.know_owned,
+            session_id=hello.session_id,
+            window=self._window,
         )
         self._watch = notifier.watch(subscription_key(self.subscription.subscription_id))
         self.follow(self.subscription.incarnation)
@@ -95,12 +109,19 @@ class ConsumeSocket(TopicSocket):
             subscription_id=self.subscription.subscription_id,
         )
 
+    async def _verify_session(self, consumer: str) -> None:
+        if self._session_id:
+            subscription_id = self.subscription.subscription_id
+            await node.call(subscriptions.verify_session, subscription_id, consumer, self._session_id)
+
     async def frame_received(self, frame: Frame) -> None:
         match frame:
             case Attach():
                 self._attach(frame)
             case Flow():
                 self._flow(frame)
+            case Window():
+                self._window.set_limit(frame.limit_bytes)
             case Detach():
                 self._detach(BucketKey(frame.segment_id, frame.bucket))
             case Ack() if self._acks is not None:
@@ -177,13 +198,15 @@ class ConsumeSocket(TopicSocket):
                 await asyncio.sleep(COALESCING_SECONDS)
 
     async def _drop_lost_segments(self) -> None:
-        """Detach the segments that were reassigned. Raises SubscriptionNotFound."""
+        """Detach the segments that were reassigned. Raises SubscriptionNotFound or SessionSuperseded."""
         readers = dict(self._readers)
         if self._context is None:
             return
         owned = await node.coalesced.owned(self.subscription)
         generations = {key: reader.generation for key, reader in readers.items()}
         lost = subscriptions.lost_segments(owned, self._context.consumer, generations)
+        if lost:
+            await self._verify_session(self._context.consumer)
         revoked = [key for key in lost if self._readers.get(key) is readers[key]]
         for key in revoked:
             self._stop(self._readers.pop(key))
@@ -202,6 +225,8 @@ class ConsumeSocket(TopicSocket):
 
     def _reject(self, error: ScalableError, key: BucketKey, generation: int) -> None:
         self.push(_bucket_error(error, key, generation))
+        if isinstance(error, SessionSuperseded):
+            self.end_with_error(error)
 
 
 def _bucket_error(error: ScalableError, key: BucketKey, generation: int) -> ErrorFrame:

@@ -3,9 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import monotonic
 
+from scalable.api.ws.core.send_window import SendWindow
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
@@ -45,6 +46,10 @@ class ReaderContext:
     deliver: Callable[[str | bytes], Awaitable[None]]
     owned: Callable[[BucketKey, int], None]
     """Called with the bucket and generation after a successful ownership check."""
+    session_id: str
+    window: SendWindow
+    delivering: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Makes the readers take turns at the window."""
 
 
 class SegmentReader:
@@ -126,6 +131,7 @@ class SegmentReader:
             subscriptions.verify_ownership,
             subscription=self._context.subscription,
             consumer=self._context.consumer,
+            session_id=self._context.session_id,
             segment_id=self.key.segment_id,
             generation=self.generation,
             bucket=self.key.bucket,
@@ -183,7 +189,10 @@ class SegmentReader:
         if count:
             segment_id, bucket = self.key
             delivery = Delivery(segment_id, self.generation, batch.base_offset, first, payload, bucket)
-            await self._context.deliver(encode_delivery(delivery))
+            async with self._context.delivering:
+                await self._context.window.wait_until_open()
+                await self._context.deliver(encode_delivery(delivery))
+                self._context.window.on_delivery(payload)
             self.permits -= count
             self._reported_offset, self._batch_messages = end, count
             self._count_out(count, len(payload))

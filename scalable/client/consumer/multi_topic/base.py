@@ -20,7 +20,13 @@ from scalable.client.connection import (
     logger,
     requested_delay_seconds,
 )
-from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES, BaseConsumer, MessageT, SharedPrefetch
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    DEFAULT_TIMEOUT_SECONDS,
+    BaseConsumer,
+    MessageT,
+    SharedPrefetch,
+)
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
@@ -207,16 +213,18 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     def _pop_message(self, consumer: ConsumerT, number: int) -> MessageT | None:
         """Take a prefetched message from `consumer` and tag it with the consumer's number."""
 
-    async def flush(self) -> None:
+    async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
 
         Topics whose consumer stops in the meantime are skipped.
 
         Raises:
+            TimeoutError: The server did not confirm them within `timeout_seconds`.
             ScalableError: The consumer has failed, for example with `NamespaceNotFound`.
         """
         self._raise_failure()
-        await asyncio.gather(*(_flush(consumer) for consumer in tuple(self._consumers.values())))
+        await asyncio.gather(*(_flush(consumer, timeout_seconds) for consumer in self._consumers.values()))
+        self._raise_unless_closed()
 
     def _should_subscribe(self, topic: TopicName) -> bool:
         """Return whether to subscribe to a topic that matches the property filter."""
@@ -381,6 +389,9 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         return None
 
 
-async def _flush(consumer: AsyncStreamConsumer | AsyncQueueConsumer) -> None:
-    with suppress(Exception):  # The consumer has stopped; the server redelivers its messages.
-        await consumer.flush()
+async def _flush(consumer: AsyncStreamConsumer | AsyncQueueConsumer, timeout_seconds: float) -> None:
+    try:
+        await consumer.flush(timeout_seconds)
+    except Exception:
+        if consumer._failure is None:  # If the consumer has stopped, the server redelivers its messages.
+            raise

@@ -8,14 +8,19 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, NamedTuple
 
+import msgspec
+
 from scalable.client.connection import Urls
+from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
 from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.wire.frames import Register
 
 MAX_ENTRIES = 50_000
 
@@ -113,6 +118,11 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 """Positions by topic and segment id. Valid only while the same consumer owns the segments."""
 
 
+class _TopicConsumer(AsyncStreamConsumer):
+    def _registration(self) -> Register:
+        return msgspec.structs.replace(super()._registration(), multi_topic=True)
+
+
 class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, AsyncStreamConsumer]):
     """Consumes a STREAM subscription on every matching topic in a namespace.
 
@@ -132,6 +142,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
         super().__init__(
             url,
@@ -142,6 +154,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
             properties=properties,
             name=name,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
         self._initial_position = initial_position
         self._tracker = DeliveryTracker()
@@ -210,7 +224,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
 
     def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncStreamConsumer:
         late = added_later and self._initial_position == "latest"
-        return AsyncStreamConsumer(
+        return _TopicConsumer(
             self._url,
             topic,
             self.subscription,

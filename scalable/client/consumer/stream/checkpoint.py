@@ -4,16 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from types import TracebackType
-from typing import Any
 
-from scalable.client.connection import Connection, ConnectionLost, Urls, error_from_frame
-from scalable.client.consumer.base import Start, checkpoint_body, parse_checkpoint_body, registration
+from scalable.client._utils import time_limit
+from scalable.client.connection import Connection, ConnectionLost, Urls, error_from_frame, race
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    DEFAULT_TIMEOUT_SECONDS,
+    Start,
+    checkpoint_body,
+    parse_checkpoint_body,
+    registration,
+)
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.wire.frames import (
@@ -95,10 +106,24 @@ class AsyncCheckpointConsumer(GroupMember):
         name: str | None = None,
         start: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
+        auto_commit_interval_seconds: float | None = None,
     ) -> None:
         super().__init__(
-            url, topic, group, token, serializer=serializer, name=name, prefetch_messages=prefetch_messages
+            url,
+            topic,
+            group,
+            token,
+            serializer=serializer,
+            name=name,
+            prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
+        if auto_commit_interval_seconds is not None and not auto_commit_interval_seconds > 0:
+            raise ValueError("auto_commit_interval_seconds must be positive.")
+        self._auto_commit_seconds = auto_commit_interval_seconds
         self.skipped: list[Skipped] = []
         self._receive_queue = StreamReceiveQueue(self.topic, self._own)
         self._initial_registration = registration(start, kind="CHECKPOINT")
@@ -122,15 +147,20 @@ class AsyncCheckpointConsumer(GroupMember):
             self._membership.incarnation, self._finished | self._receive_queue.positions(), self._restored
         )
 
-    async def commit(self, checkpoint: Checkpoint) -> Checkpoint:
+    async def commit(
+        self, checkpoint: Checkpoint, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+    ) -> Checkpoint:
         """Commit a checkpoint, allowing the server to delete the messages before it.
 
         See `CheckpointConsumer.commit`.
         """
         frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
-        return parse_checkpoint_body((await self._request(frame)).checkpoint)
+        async with time_limit(timeout_seconds):
+            return parse_checkpoint_body((await self._request(frame)).checkpoint)
 
-    async def restore(self, checkpoint: Checkpoint) -> Checkpoint:
+    async def restore(
+        self, checkpoint: Checkpoint, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+    ) -> Checkpoint:
         """Move the whole group to a checkpoint and discard prefetched messages.
 
         See `CheckpointConsumer.restore`.
@@ -138,10 +168,12 @@ class AsyncCheckpointConsumer(GroupMember):
         self._restoring = True
         try:
             frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
-            committed = await self._request(frame)
-            while self._receive_queue.generation < committed.generation:
-                self._raise_failure()
-                await self._changed.wait()
+            with self._poll_timer:
+                async with time_limit(timeout_seconds):
+                    committed = await self._request(frame)
+                    while self._receive_queue.generation < committed.generation:
+                        self._raise_failure()
+                        await self._changed.wait()
         finally:
             self._restoring = False
             self._notify()
@@ -153,15 +185,47 @@ class AsyncCheckpointConsumer(GroupMember):
         self._pending_frames[frame.request_id] = frame
         self._outgoing.append(frame)
         self._notify()
-        while not response.done():
-            self._raise_failure()
-            changed = asyncio.ensure_future(self._changed.wait())
-            either: set[asyncio.Future[Any]] = {response, changed}
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-            changed.cancel()
+        try:
+            while not response.done():
+                self._raise_failure()
+                if self._stalled and self._poll_timer.expired:
+                    raise ConsumerStalled(consumer=self.name)
+                await self._changed.wait()
+        finally:
+            # An abandoned request must not be sent after a reconnect.
+            self._requests.pop(frame.request_id, None)
+            self._pending_frames.pop(frame.request_id, None)
+            self._outgoing = [queued for queued in self._outgoing if queued is not frame]
         return response.result()
 
+    async def _auto_commit(self, interval_seconds: float) -> None:
+        committed = None
+        while True:
+            await asyncio.sleep(interval_seconds)
+            checkpoint = self._processed_checkpoint()
+            if checkpoint is not None and checkpoint != committed and not self._restoring:
+                # The next commit covers this one.
+                with suppress(TimeoutError, CheckpointSuperseded, ConsumerStalled):
+                    await self.commit(checkpoint)
+                    committed = checkpoint
+
+    def _processed_checkpoint(self) -> Checkpoint | None:
+        """Return the checkpoint before the message that the application is processing, if it received any."""
+        if not self._finished:
+            return None
+        checkpoint = self.checkpoint()
+        positions = dict(checkpoint.positions)
+        if self._processing_segment_id in self._finished:
+            positions[self._processing_segment_id] = self._finished[self._processing_segment_id] - 1
+        return replace(checkpoint, positions=positions)
+
     # Controller session
+
+    async def _run_sessions(self) -> None:
+        if self._auto_commit_seconds is None:
+            await super()._run_sessions()
+        else:
+            await race(super()._run_sessions(), self._auto_commit(self._auto_commit_seconds))
 
     def _registration(self) -> Register:
         # These requests are idempotent, so resend any that the previous session may have lost.
@@ -195,6 +259,7 @@ class AsyncCheckpointConsumer(GroupMember):
         response = self._requests.pop(frame.request_id, None)
         if response is not None and not response.done():
             response.set_exception(error_from_frame(frame))
+            self._notify()
 
     def _on_assignment(self, assignment: Assignment) -> None:
         owned = dict(self._receive_queue.owned)

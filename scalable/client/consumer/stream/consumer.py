@@ -6,7 +6,14 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Self
 
 from scalable.client.connection import Connection, Urls
-from scalable.client.consumer.base import Prefetch, Start, registration
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    DEFAULT_TIMEOUT_SECONDS,
+    Prefetch,
+    Start,
+    registration,
+)
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.credentials import Token
@@ -75,6 +82,8 @@ class AsyncStreamConsumer(GroupMember):
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
         super().__init__(
             url,
@@ -84,6 +93,8 @@ class AsyncStreamConsumer(GroupMember):
             serializer=serializer,
             name=name,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
         self._register = registration(initial_position)
 
@@ -92,6 +103,7 @@ class AsyncStreamConsumer(GroupMember):
 
         See `StreamConsumer.acknowledge`.
         """
+        self._poll_timer.reset()
         message_id = message.message_id
         accepted = self._receive_queue.acknowledge(
             message_id.segment_id, message_id.offset + 1, generation=message.generation
@@ -130,15 +142,15 @@ class AsyncStreamConsumer(GroupMember):
         """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
 
-    async def flush(self) -> None:
+    async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably. See `StreamConsumer.flush`."""
-        await self._wait_until_durable()
+        await self._flush(timeout_seconds)
 
     def _registration(self) -> Register:
         return self._register
 
     async def _finish(self) -> None:
-        await self.flush()
+        await self._wait_until_durable()
 
     async def _release_segments(self, connection: Connection) -> None:
         for segment in self._receive_queue.take_released():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from time import monotonic
 
 from scalable.client.connection import (
     Backoff,
@@ -16,9 +17,9 @@ from scalable.client.connection import (
     race,
     run_with_retries,
 )
-from scalable.client.consumer.base import Membership, Prefetch
+from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
-from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
+from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned, SessionSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
     Acked,
@@ -30,6 +31,7 @@ from scalable.wire.frames import (
     ErrorFrame,
     Flow,
     Skipped,
+    Window,
 )
 
 ACK_DELAY_SECONDS = 0.005
@@ -55,6 +57,7 @@ class StreamFetcher:
         self._on_change = on_change
         self._wake = asyncio.Event()
         self._backoff = Backoff()
+        self._window = ReceiveWindow(prefetch, 0)
         self._attachments: dict[BucketKey, OwnedSegment] = {}
         """Segments for which `attach` was sent and `detached` has not arrived."""
         self._detaching: set[BucketKey] = set()
@@ -89,8 +92,10 @@ class StreamFetcher:
 
     async def _session(self) -> None:
         member = self._membership
+        self._window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
+        hello = member.hello(window_bytes=self._window.limit_bytes)
         connection = await open_connection(
-            self._address, "consume", member.topic, member.subscription, hello=member.hello()
+            self._address, "consume", member.topic, member.subscription, hello=hello
         )
         self._backoff.reset()
         try:
@@ -113,8 +118,12 @@ class StreamFetcher:
                     await connection.send(Detach(segment_id=segment.segment_id, bucket=segment.key.bucket))
             for segment in self._local_segments():
                 await self._sync_segment(connection, segment)
+            if self._window.update(self._receive_queue.buffered_bytes):
+                await connection.send(Window(limit_bytes=self._window.limit_bytes))
+            # After a pause, send at once: a blocking handler would delay a timer by a whole message.
+            next_send_at = monotonic() + ACK_DELAY_SECONDS
             await self._wake.wait()
-            await asyncio.sleep(ACK_DELAY_SECONDS)
+            await asyncio.sleep(next_send_at - monotonic())
 
     def _is_stale_attachment(self, segment: OwnedSegment) -> bool:
         """Return whether the segment moved to another node since it was attached, even if it moved back."""
@@ -184,6 +193,7 @@ class StreamFetcher:
             self._on_change()
 
     def _on_delivery(self, delivery: Delivery) -> None:
+        self._window.on_delivery(delivery.batch)
         segment = self._receive_queue.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
         if segment is not None and self._accepts_deliveries(segment):
             self._receive_queue.deliver(delivery)
@@ -215,6 +225,9 @@ class StreamFetcher:
 
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)
+        if isinstance(error, SessionSuperseded):
+            self._receive_queue.discard_all()
+            raise error
         key = None if frame.segment_id is None else BucketKey(frame.segment_id, frame.bucket)
         segment = None if key is None else self._receive_queue.owned.get(key)
         if segment is None or frame.generation not in (None, segment.generation):

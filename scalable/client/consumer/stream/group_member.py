@@ -26,9 +26,11 @@ from scalable.client.consumer.stream.receive_queue import Message, StreamReceive
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.errors import (
+    ConsumerStalled,
     GenerationSuperseded,
     NotLeader,
     SegmentNotOwned,
+    SessionSuperseded,
     SubscriptionNotFound,
     TopicDeleted,
     TopicNotFound,
@@ -39,6 +41,7 @@ from scalable.wire.frames import (
     ErrorFrame,
     Frame,
     Leave,
+    Progress,
     Register,
 )
 
@@ -47,6 +50,7 @@ LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
 MAX_LEAVE_RETRY_SECONDS = 1.0
 """The longest retry delay while leaving. It is short so that a new leader is reached in time."""
+MAX_PROGRESS_REPORT_SECONDS = 15.0
 CLOSE_LEFT = 1000
 """The close code with which the server confirms a leave."""
 
@@ -64,6 +68,8 @@ class GroupMember(BaseConsumer[Message]):
         serializer: Serializer | None = None,
         name: str | None,
         prefetch_messages: int | Prefetch,
+        receive_buffer_bytes: int,
+        max_poll_interval_seconds: float,
     ) -> None:
         super().__init__(serializer=serializer)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
@@ -72,12 +78,12 @@ class GroupMember(BaseConsumer[Message]):
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = ServiceAddress(url, token)
         self._leader_url: str | None = None
-        self._prefetch = Prefetch.of(prefetch_messages)
+        self._prefetch = Prefetch.of(prefetch_messages, receive_buffer_bytes)
         self._receive_queue = self._make_receive_queue()
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
-        self._closing = self._leave_sent = False
+        self._closing = self._leave_sent = self._stalled = False
 
     # Subclass hooks
 
@@ -125,7 +131,8 @@ class GroupMember(BaseConsumer[Message]):
         self._task = asyncio.create_task(self._control(), name=f"consumer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
-                await self._wait_until_assigned()
+                with self._poll_timer:
+                    await self._wait_until_assigned()
         except BaseException:
             await self._stop()
             raise
@@ -149,9 +156,10 @@ class GroupMember(BaseConsumer[Message]):
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
         try:
             if self._failure is None and self._task is not None:
-                await self._finish_within(timeout_seconds)
-                await self._leave(self._task, deadline - now())
-        except (ConnectionLost, SubscriptionNotFound) as error:
+                with self._poll_timer:
+                    await self._finish_within(timeout_seconds)
+                    await self._leave(self._task, deadline - now())
+        except (ConnectionLost, SessionSuperseded, SubscriptionNotFound) as error:
             logger.info("Consumer %s did not close cleanly: %s", self.name, error)
         finally:
             await self._stop()
@@ -181,6 +189,11 @@ class GroupMember(BaseConsumer[Message]):
         await asyncio.gather(*tasks, return_exceptions=True)
         self._fail(ConnectionLost(1000, "the consumer was closed"))
 
+    def _fail(self, error: BaseException) -> None:
+        if isinstance(error, SessionSuperseded):
+            self._receive_queue.discard_all()
+        super()._fail(error)
+
     # Messages
 
     def _next_message(self) -> Message | None:
@@ -208,12 +221,22 @@ class GroupMember(BaseConsumer[Message]):
 
     async def _control(self) -> None:
         try:
-            await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self.name}")
+            await self._run_sessions()
         except TopicNotFound as error:
             was_registered = self._membership.incarnation is not None
             self._fail(TopicDeleted(topic=str(self.topic)) if was_registered else error)
         except Exception as error:
             self._fail(error)
+
+    async def _run_sessions(self) -> None:
+        while True:
+            try:
+                await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self.name}")
+                return
+            except ConsumerStalled as error:
+                logger.warning("%s: %s %s", self.topic, error.reason, error.hint)
+                await self._poll_timer.wait_while_expired()
+                self._stalled = False
 
     async def _session(self) -> None:
         hello = self._membership.hello()
@@ -232,7 +255,11 @@ class GroupMember(BaseConsumer[Message]):
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
                 await connection.send(self._registration())
-                await race(self._receive_frames(connection), self._report(connection))
+                await race(
+                    self._receive_frames(connection),
+                    self._report(connection),
+                    self._report_progress(connection),
+                )
         except NotLeader as redirect:
             self._leader_url = redirect.url
             raise
@@ -256,6 +283,15 @@ class GroupMember(BaseConsumer[Message]):
 
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)
+        # Act before the socket closes, so that the application receives no more buffered messages.
+        if isinstance(error, SessionSuperseded):
+            self._fail(error)
+            raise error
+        if isinstance(error, ConsumerStalled):
+            self._stalled = True
+            self._receive_queue.discard_all()
+            self._notify()
+            raise error
         # These errors are expected when a release races with a reassignment.
         expected = isinstance(error, GenerationSuperseded | SegmentNotOwned)
         logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
@@ -276,6 +312,15 @@ class GroupMember(BaseConsumer[Message]):
             await changed.wait()
         await self._before_leave(connection)
         await self._send_leave(connection)
+
+    async def _report_progress(self, connection: Connection) -> None:
+        """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""
+        pause_seconds = min(self._poll_timer.interval_seconds / 4, MAX_PROGRESS_REPORT_SECONDS)
+        while True:
+            # The added pause covers progress that the application makes before the next report.
+            timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)
+            await connection.send(Progress(timeout_ms=round(timeout_seconds * 1_000)))
+            await asyncio.sleep(pause_seconds)
 
     async def _leave_after_flush(self, connection: Connection) -> None:
         """Wait for the flush to finish, then leave without registering."""
@@ -308,6 +353,12 @@ class GroupMember(BaseConsumer[Message]):
             self._fail(TopicDeleted(topic=str(self.topic)))
         except Exception as error:
             self._fail(error)
+
+    async def _flush(self, timeout_seconds: float) -> None:
+        async with time_limit(timeout_seconds):
+            await self._yielder.yield_if_due()
+            await self._wait_until_durable()
+        self._raise_unless_closed()
 
     async def _wait_until_durable(self) -> None:
         """Wait for one segment at a time, so that each wakeup does not scan all segments."""

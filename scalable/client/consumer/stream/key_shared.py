@@ -5,7 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from scalable.client.connection import Connection, Urls
-from scalable.client.consumer.base import Start, registration
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    DEFAULT_TIMEOUT_SECONDS,
+    Start,
+    registration,
+)
+from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
 from scalable.client.credentials import Token
@@ -33,6 +39,8 @@ class AsyncKeySharedConsumer(GroupMember):
         name: str | None = None,
         initial_position: Start = "earliest",
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
         super().__init__(
             url,
@@ -42,6 +50,8 @@ class AsyncKeySharedConsumer(GroupMember):
             serializer=serializer,
             name=name,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
         )
         self._register = msgspec.structs.replace(registration(initial_position), key_shared=True)
 
@@ -50,6 +60,7 @@ class AsyncKeySharedConsumer(GroupMember):
 
         See `KeySharedConsumer.acknowledge`.
         """
+        self._poll_timer.reset()
         message_id = message.message_id
         accepted = self._receive_queue.acknowledge(
             message_id.segment_id, message_id.offset + 1, generation=message.generation, bucket=message.bucket
@@ -59,6 +70,7 @@ class AsyncKeySharedConsumer(GroupMember):
 
     def acknowledge_individually(self, message: Message) -> bool:
         """Acknowledge a single message. See `KeySharedConsumer.acknowledge_individually`."""
+        self._poll_timer.reset()
         message_id = message.message_id
         segment = self._receive_queue.owned.get(BucketKey(message_id.segment_id, message.bucket))
         if not isinstance(segment, OwnedBucket) or segment.generation != message.generation:
@@ -72,9 +84,9 @@ class AsyncKeySharedConsumer(GroupMember):
         """The assigned entry buckets, as (segment id, bucket index) pairs."""
         return tuple(sorted(self._receive_queue.owned))
 
-    async def flush(self) -> None:
+    async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably. See `KeySharedConsumer.flush`."""
-        await self._wait_until_durable()
+        await self._flush(timeout_seconds)
 
     def _make_receive_queue(self) -> StreamReceiveQueue:
         return StreamReceiveQueue(self.topic, OwnedBucket)
@@ -83,7 +95,7 @@ class AsyncKeySharedConsumer(GroupMember):
         return self._register
 
     async def _finish(self) -> None:
-        await self.flush()
+        await self._wait_until_durable()
 
     async def _release_segments(self, connection: Connection) -> None:
         for segment in self._receive_queue.take_released():

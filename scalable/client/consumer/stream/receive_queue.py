@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from scalable.client.consumer.base import locate_batch_errors, permits_due
+from scalable.client.consumer.base import locate_batch_errors, message_bytes, permits_due
 from scalable.client.producer.batches import MessageId
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
@@ -60,6 +60,7 @@ class OwnedSegment:
         self.received = self.consumed = self.acknowledged = self.sent = assigned.position
         self.durable = assigned.position
         self.buffer: deque[Message] = deque()
+        self.buffered_bytes = 0
         self.attached = self.detaching = self.suspended = False
         self.releasing = False
         self.has_gap = False
@@ -108,14 +109,19 @@ class OwnedSegment:
         if kept:
             first = start - delivery.base_offset
             records = islice(enumerate(decode_batch(delivery.batch)), first, None)
-            self.buffer.extend(build_messages(delivery, topic, header.published_at_ms, records))
+            self._add_messages(build_messages(delivery, topic, header.published_at_ms, records))
             self.received = end
+
+    def _add_messages(self, messages: list[Message]) -> None:
+        self.buffer.extend(messages)
+        self.buffered_bytes += sum(message_bytes(each.key, each.value, each.properties) for each in messages)
 
     def pop_message(self) -> Message | None:
         """Remove and return the next buffered message, if any."""
         if not self.buffer:
             return None
         message = self.buffer.popleft()
+        self.buffered_bytes -= message_bytes(message.key, message.value, message.properties)
         self.consumed = message.message_id.offset + 1
         self.owed_permits += 1
         return message
@@ -168,6 +174,7 @@ class OwnedSegment:
         self.releasing = True
         self.has_gap = self.attached
         self.buffer.clear()
+        self.buffered_bytes = 0
         # Rewind, so that the dropped messages are accepted again if the handover is cancelled.
         self.received, self.end_offset = self.consumed, None
 
@@ -268,6 +275,10 @@ class StreamReceiveQueue:
             self._rotation.pop(key, None)
             self._releasable.pop(key, None)
 
+    def discard_all(self) -> None:
+        for key in list(self.owned):
+            self.discard(key)
+
     def drop(self, segment: OwnedSegment) -> None:
         """Drop a released segment, unless it has since been assigned again with a new generation."""
         if self.owned.get(segment.key) is segment:
@@ -307,6 +318,10 @@ class StreamReceiveQueue:
             if message is not None:
                 return message
         return None
+
+    @property
+    def buffered_bytes(self) -> int:
+        return sum(segment.buffered_bytes for segment in self._rotation.values())
 
     @property
     def waiting_count(self) -> int:
@@ -377,7 +392,7 @@ class OwnedBucket(OwnedSegment):
         for position, _ in kept:
             self._covers.append(self._reached)
             self._reached = delivery.base_offset + position + 1
-        self.buffer.extend(build_messages(delivery, topic, batch.header.published_at_ms, kept))
+        self._add_messages(build_messages(delivery, topic, batch.header.published_at_ms, kept))
         self.skip_to(delivery.base_offset + batch.header.count)
 
     def _is_acked(self, offset: int) -> bool:

@@ -39,10 +39,18 @@ def test_batch_registration_rebalances_once() -> None:
     group = Group(make_topic(segments=8))
     before = group.subscription.generation
     names = [f"c{number}" for number in range(8)]
-    controller.register_consumers(leader=group.leader, subscription_id=group.subscription_id, consumers=names)
+    controller.register_consumers(
+        leader=group.leader,
+        subscription_id=group.subscription_id,
+        sessions=[*map(controller.ConsumerSession, names)],
+    )
     assert sorted(group.owners().values()) == names
     assert group.subscription.generation == before + 1
-    controller.register_consumers(leader=group.leader, subscription_id=group.subscription_id, consumers=names)
+    controller.register_consumers(
+        leader=group.leader,
+        subscription_id=group.subscription_id,
+        sessions=[*map(controller.ConsumerSession, names)],
+    )
     assert group.subscription.generation == before + 1
 
 

@@ -19,7 +19,11 @@ pytestmark = pytest.mark.django_db
 
 def subscribe(leader: Leader, name: str, *consumers: str, key_shared: bool = False) -> int:
     found = controller.find_or_create(name=leader.topic, subscription=name, key_shared=key_shared)
-    controller.register_consumers(leader=leader, subscription_id=found.subscription_id, consumers=consumers)
+    controller.register_consumers(
+        leader=leader,
+        subscription_id=found.subscription_id,
+        sessions=[*map(controller.ConsumerSession, consumers)],
+    )
     return found.subscription_id
 
 
