@@ -9,36 +9,77 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from launch.soak.journal import EntryKind, Journal, JournalReader
-from launch.soak.plan import KEYS_PER_PRODUCER, QUEUE_ACK_TIMEOUT_SECONDS, TOPIC, Role
+from launch.soak.journal import Entry, EntryKind, Journal, JournalReader
+from launch.soak.plan import (
+    DRAIN_SECONDS,
+    FENCING_SECONDS,
+    KEYS_PER_PRODUCER,
+    MAX_POLL_INTERVAL_SECONDS,
+    QUEUE_ACK_TIMEOUT_SECONDS,
+    TOPIC,
+    Role,
+)
 from scalable.client import AsyncProducer, AsyncStreamConsumer, MessageId
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
-from scalable.domain.subscriptions.checkpoint import checkpoint_from_json
+from scalable.domain.errors import SessionSuperseded
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
 BATCH_MESSAGES = 200
 BATCH_SECONDS = 0.3
 START_SECONDS = 60.0
 CLOSE_SECONDS = 30.0
+BLOCK_SECONDS = 0.1
+BLOCK_PROBABILITY = 0.01
+POLL_INTERVAL_SECONDS = 0.1
 M = TypeVar("M")
 
 
 class ClientContext:
-    """The options and journal of a client process. SIGTERM sets `stopping`."""
+    """The options and journal of a client process. SIGTERM sets `stopping`, and SIGUSR1 sets `hanging`."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.name: str = options.name
         self.urls: str = options.urls
         self.token: str = options.token_file.read_text().strip()
         self.rate: float = options.rate
-        self.history = JournalReader(options.journal).read()
+        self._journal_path: Path = options.journal
         self.journal = Journal(options.journal)
         self.stopping = asyncio.Event()
+        self.hanging = asyncio.Event()
+        self._starving = False
+
+    def read_history(self) -> Sequence[Entry]:
+        return JournalReader(self._journal_path).read()
+
+    async def take_over(self) -> None:
+        """Wait for the replaced process, if any, to exit. Only the server's fencing makes it do so."""
+        self.journal.write(EntryKind.JOINED, None)
+        await self.expect(self.journal.try_lock, "a replaced consumer kept running")
+        self.journal.write(EntryKind.STARTED, None)
+
+    async def expect(self, condition: Callable[[], bool], violation: str) -> None:
+        deadline = time.monotonic() + FENCING_SECONDS
+        while not condition():
+            if time.monotonic() > deadline:
+                self.journal.write(EntryKind.VIOLATION, violation)
+                return
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    def _handle_slowly(self) -> None:
+        """Sometimes block the event loop, and check that it runs again before the next message."""
+        if self._starving:
+            self.journal.write(EntryKind.VIOLATION, "receive did not yield after a blocking handler")
+        if random.random() < BLOCK_PROBABILITY:
+            time.sleep(BLOCK_SECONDS)
+            self._starving = True
+            asyncio.get_running_loop().call_soon(setattr, self, "_starving", False)
 
     def record_received(self, message: Any) -> None:
         key, _, number = message.value.decode().rpartition(":")
@@ -58,6 +99,7 @@ class ClientContext:
             except TimeoutError:
                 break
             self.record_received(message)
+            self._handle_slowly()
             batch.append(message)
         return batch
 
@@ -65,11 +107,12 @@ class ClientContext:
 async def produce(client: ClientContext) -> None:
     """Publish numbered messages at the configured rate until stopped, then flush."""
     numbers: dict[str, int] = defaultdict(int)
-    for line in client.history:
+    client.journal.write(EntryKind.STARTED, None)
+    for line in client.read_history():
         if line.kind is EntryKind.SENT:
             key, number = line.data
             numbers[key] = max(numbers[key], number + 1)
-    producer = AsyncProducer(client.urls, TOPIC, client.token, name=client.name)
+    producer = AsyncProducer(client.urls, TOPIC, client.token, name=client.name, send_timeout_seconds=None)
     await producer.start(START_SECONDS)
     while not client.stopping.is_set():
         key = f"{client.name}-{random.randrange(KEYS_PER_PRODUCER)}"
@@ -96,15 +139,26 @@ async def _pause(client: ClientContext, seconds: float) -> None:
 
 async def consume_stream(client: ClientContext) -> None:
     """Acknowledge each batch. Record a commit only for segments that are still owned after the flush."""
-    consumer = AsyncStreamConsumer(client.urls, TOPIC, Role.STREAM, client.token, name=client.name)
+    consumer = AsyncStreamConsumer(
+        client.urls,
+        TOPIC,
+        Role.STREAM,
+        client.token,
+        name=client.name,
+        max_poll_interval_seconds=MAX_POLL_INTERVAL_SECONDS,
+    )
     await consumer.start(START_SECONDS)
+    await client.take_over()
     while not client.stopping.is_set():
+        if client.hanging.is_set() and consumer.owned_segments:
+            client.hanging.clear()
+            await client.expect(lambda: not consumer.owned_segments, "a hung consumer kept its segments")
         ends: dict[int, int] = {}
         for message in await client.receive_batch(consumer.receive):
             message_id = message.message_id
             if consumer.acknowledge(message):
                 ends[message_id.segment_id] = message_id.offset + 1
-        await consumer.flush()
+        await consumer.flush(DRAIN_SECONDS)
         owned = consumer.owned_segments
         client.journal.write(EntryKind.COMMITTED, [[key, end] for key, end in ends.items() if key in owned])
     await consumer.close(CLOSE_SECONDS)
@@ -112,6 +166,7 @@ async def consume_stream(client: ClientContext) -> None:
 
 async def consume_queue(client: ClientContext) -> None:
     """Acknowledge each message. Record a commit only if the claims were still valid after the flush."""
+    client.journal.write(EntryKind.STARTED, None)
     consumer = AsyncQueueConsumer(client.urls, TOPIC, Role.QUEUE, client.token, name=client.name)
     await consumer.start(START_SECONDS)
     while not client.stopping.is_set():
@@ -120,7 +175,7 @@ async def consume_queue(client: ClientContext) -> None:
         for message in await client.receive_batch(consumer.receive):
             consumer.acknowledge(message)
             offsets[message.message_id.segment_id].append(message.message_id.offset)
-        await consumer.flush()
+        await consumer.flush(DRAIN_SECONDS)
         in_time = time.monotonic() - started_at < QUEUE_ACK_TIMEOUT_SECONDS
         if in_time and consumer.interruptions == interruptions:
             client.journal.write(
@@ -131,7 +186,7 @@ async def consume_queue(client: ClientContext) -> None:
 
 async def consume_checkpoint(client: ClientContext) -> None:
     """Save a checkpoint after each batch. Resume from the last saved checkpoint."""
-    saved = [checkpoint_from_json(line.data) for line in client.history if line.kind is EntryKind.COMMITTED]
+    saved = _saved_checkpoints(client)
     consumer = AsyncCheckpointConsumer(
         client.urls,
         TOPIC,
@@ -141,8 +196,10 @@ async def consume_checkpoint(client: ClientContext) -> None:
         start=saved[-1] if saved else "earliest",
     )
     await consumer.start(START_SECONDS)
+    await client.take_over()
+    saved = _saved_checkpoints(client)  # The replaced process may have saved more.
     if saved:  # Within the grace period, the group's last commit applies, and it may be older.
-        await consumer.restore(saved[-1])
+        await consumer.restore(saved[-1], DRAIN_SECONDS)
     positions = dict(saved[-1].positions) if saved else {}
     while not client.stopping.is_set():
         await client.receive_batch(consumer.receive)
@@ -150,8 +207,13 @@ async def consume_checkpoint(client: ClientContext) -> None:
         positions |= seen.positions
         checkpoint = replace(seen, positions=positions)
         client.journal.write(EntryKind.COMMITTED, checkpoint.to_json())
-        await consumer.commit(checkpoint)
+        await consumer.commit(checkpoint, DRAIN_SECONDS)
     await consumer.close(CLOSE_SECONDS)
+
+
+def _saved_checkpoints(client: ClientContext) -> list[Checkpoint]:
+    lines = client.read_history()
+    return [checkpoint_from_json(line.data) for line in lines if line.kind is EntryKind.COMMITTED]
 
 
 RUNNERS = {
@@ -165,8 +227,9 @@ RUNNERS = {
 async def run(options: argparse.Namespace) -> None:
     client = ClientContext(options)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, client.stopping.set)
-    client.journal.write(EntryKind.STARTED, None)
-    await RUNNERS[options.role](client)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, client.hanging.set)
+    with suppress(SessionSuperseded):  # The pool reports the exit as a crash unless it replaced this process.
+        await RUNNERS[options.role](client)
 
 
 def main(argv: Sequence[str]) -> int:

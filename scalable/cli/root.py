@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from scalable.cli.commands import (
     autoscale,
     consume,
     jobs,
+    messages,
     namespaces,
     nodes,
     operations,
@@ -38,7 +39,49 @@ from scalable.domain.errors import ScalableError
 PROGRAM = "scalable-topics"
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+class RootGroup(click.Group):
+    """Accepts -o after any command, and points to the group of a command that was typed without it."""
+
+    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
+        super().add_command(cmd, name)
+        for _, leaf in _leaves(cmd):
+            if _TRAILING_OUTPUT not in leaf.params:  # Aliases share their parameters.
+                leaf.params.append(_TRAILING_OUTPUT)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        matches = [repr(" ".join(path)) for path, _ in _leaves(self) if path[-1] == args[0]]
+        if matches and args[0] not in self.commands and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {' or '.join(matches)}?")
+        return super().resolve_command(ctx, args)
+
+
+def _leaves(parent: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+    if isinstance(parent, click.Group):
+        for name, child in parent.commands.items():
+            yield from _leaves(child, *path, name)
+    else:
+        yield path, parent
+
+
+def _set_output(context: click.Context, _option: click.Parameter, value: str | None) -> None:
+    if value is not None and not context.resilient_parsing:
+        context.obj.output.as_json = value == "json"
+
+
+_TRAILING_OUTPUT = click.Option(
+    ["-o", "--output"],
+    type=click.Choice(["table", "json"]),
+    expose_value=False,
+    callback=_set_output,
+    help="Output format.",
+)
+
+
+@click.group(
+    cls=RootGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
+)
 @click.option("--url", envvar="SCALABLE_URL", help="Comma-separated node URLs (SCALABLE_URL).")
 @click.option(
     "--token", help="Bearer token. Prefer SCALABLE_TOKEN or --token-file, which ps does not reveal."
@@ -77,7 +120,7 @@ def command(
     """Manage scalable topics, and produce and consume messages.
 
     Topics are named tenant/namespace/topic, or just topic in public/default.
-    Global options such as -o json go before the command.
+    Global options other than -o go before the command.
     """
     config = read_config(Path(config_file or default_config_file()), required=config_file is not None)
     context.obj = Session(
@@ -92,6 +135,7 @@ command.add_command(audit.audit)
 command.add_command(autoscale.autoscale)
 command.add_command(consume.consume)
 command.add_command(jobs.jobs)
+command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
 command.add_command(nodes.nodes)
 command.add_command(operations.operations)

@@ -19,7 +19,7 @@ from scalable.client.consumer.multi_topic.stream import (
     PositionVector,
 )
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
-from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
@@ -38,6 +38,7 @@ from scalable.domain.errors import (
     BucketCountUnchanged,
     CheckpointSuperseded,
     CursorInUse,
+    DatabaseRolledBack,
     EpochMismatch,
     Forbidden,
     Internal,
@@ -80,6 +81,7 @@ from scalable.domain.errors import (
     SegmentTooNarrow,
     SessionSuperseded,
     StreamBroken,
+    SubscriptionInUse,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TenantExists,
@@ -92,6 +94,7 @@ from scalable.domain.errors import (
     TooManyRequests,
     TopicDeleted,
     TopicExists,
+    TopicInUse,
     TopicNotFound,
     TopicsDisabled,
     Unauthenticated,
@@ -127,6 +130,7 @@ __all__ = [
     "CheckpointSuperseded",
     "ConnectionLost",
     "CursorInUse",
+    "DatabaseRolledBack",
     "DeserializationError",
     "EpochMismatch",
     "Forbidden",
@@ -190,6 +194,7 @@ __all__ = [
     "SessionSuperseded",
     "StreamBroken",
     "StreamConsumer",
+    "SubscriptionInUse",
     "SubscriptionNotFound",
     "SubscriptionTypeMismatch",
     "TenantExists",
@@ -203,6 +208,7 @@ __all__ = [
     "TooManyRequests",
     "TopicDeleted",
     "TopicExists",
+    "TopicInUse",
     "TopicName",
     "TopicNotFound",
     "TopicsChange",

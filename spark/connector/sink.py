@@ -226,7 +226,12 @@ async def _send(options: SinkOptions, name: str, partition: EpochPartition, tabl
 async def _open_producer(options: SinkOptions, name: str) -> AsyncIterator[AsyncProducer]:
     """Open a producer and add a descriptive message to timeouts."""
     producer = AsyncProducer(
-        options.url, options.topic, options.token, name=name, compression=options.compression
+        options.url,
+        options.topic,
+        options.token,
+        name=name,
+        compression=options.compression,
+        send_timeout_seconds=None,
     )
     try:
         async with AsyncExitStack() as stack:

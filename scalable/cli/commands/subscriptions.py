@@ -77,13 +77,16 @@ def create(
 @subscriptions.command()
 @topic_argument
 @subscription_option
+@click.option("-f", "--force", is_flag=True, help="Delete it even if it has consumers, and disconnect them.")
 @yes_option
 @with_admin
-def delete(session: Session, admin: Admin, topic: TopicName, subscription: str, yes: bool) -> None:
-    """Delete a subscription and disconnect its consumers."""
+def delete(
+    session: Session, admin: Admin, topic: TopicName, subscription: str, force: bool, yes: bool
+) -> None:
+    """Delete a subscription."""
     if not yes:
         click.confirm(f"Delete {subscription} of {topic}?", abort=True, err=True)
-    admin.delete_subscription(topic, subscription)
+    admin.delete_subscription(topic, subscription, force=force)
     session.output.done(f"Deleted {subscription}", topic=str(topic), subscription=subscription)
 
 

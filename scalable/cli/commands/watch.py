@@ -89,7 +89,7 @@ class TopologyDisplay:
 
 
 async def _next(watch: AsyncTopologyWatch, current: Topology | None) -> Topology:
-    return await watch.wait_for(lambda topology: topology is not current)
+    return await watch.wait_for(lambda topology: topology is not current, None)
 
 
 def as_json(topology: Topology) -> dict[str, Any]:

@@ -103,6 +103,8 @@ class AsyncAdmin:
     get_loads = _to_async(Admin.get_loads)
     get_load_history = _to_async(Admin.get_load_history)
     get_positions = _to_async(Admin.get_positions)
+    publish_messages = _to_async(Admin.publish_messages)
+    browse_messages = _to_async(Admin.browse_messages)
     read_batches = _to_async(Admin.read_batches)
     report_loads = _to_async(Admin.report_loads)
     report_load_history = _to_async(Admin.report_load_history)

@@ -12,6 +12,7 @@ from scalable.client.admin.access import AccessAdmin
 from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_path, page_items, topic_path
 from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.layout import LayoutAdmin
+from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.segments import SegmentAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
@@ -44,7 +45,7 @@ class BatchPage:
         return self.terminated and self.next_offset >= self.end_offset
 
 
-class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdmin, JobAdmin):
+class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdmin, MessageAdmin, JobAdmin):
     """A thread-safe, blocking client for the REST API.
 
     Topics are `name` or `tenant/namespace/name`, and namespaces `tenant/namespace`. Results are the
@@ -75,6 +76,7 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
         *,
         initial_segments: int = 1,
         properties: Mapping[str, str] | None = None,
+        recreate: bool = True,
     ) -> None:
         """Create a topic.
 
@@ -82,13 +84,15 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
             topic: The topic name.
             initial_segments: The number of segments to start with.
             properties: Labels by which the topic can be filtered.
+            recreate: Whether to proceed if a topic with this name was deleted.
 
         Raises:
             TopicExists: The topic already exists.
+            TopicDeleted: The topic was deleted and `recreate` is false.
             NamespaceNotFound: The namespace does not exist.
             InvalidInitialSegments: `initial_segments` is out of range.
         """
-        params = {"numInitialSegments": initial_segments}
+        params = {"numInitialSegments": initial_segments, "recreate": recreate}
         self._call("PUT", topic_path(topic), params=params, json=dict(properties) if properties else None)
 
     def get_topic(self, topic: TopicName | str) -> results.Topic:
@@ -147,10 +151,11 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
 
         Args:
             topic: The topic name.
-            force: Do not wait for running splits and merges.
+            force: Disconnect its producers and consumers, and do not wait for running splits and merges.
             expected_epoch: Proceed only if the layout still has this epoch.
 
         Raises:
+            TopicInUse: The topic has producers or consumers and `force` is not set.
             EpochMismatch: The epoch differs from `expected_epoch`.
             SegmentClaimed: Another operation is changing a segment involved.
         """

@@ -4,7 +4,7 @@ A result is the decoded JSON response, so its keys are those of the REST API. Ke
 Unix time in milliseconds. A newer server may add keys.
 """
 
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 
 class HashRange(TypedDict):
@@ -96,8 +96,8 @@ class Decision(TypedDict):
 
     id: int
     atMs: int
-    action: str
-    rule: str | None
+    action: str | None
+    rule: str
     segmentIds: list[int]
     explanation: dict[str, Any]
     operationId: str | None
@@ -503,7 +503,7 @@ class PeekedMessage(TypedDict):
     segmentId: int
     offset: int
     key: str | None
-    value: str
+    value: str | None
     sizeBytes: int
     truncated: bool
     properties: dict[str, str]
@@ -620,3 +620,44 @@ class LedTopic(TypedDict):
     topic: str
     term: int
     sinceMs: int | None
+
+
+class MessageId(TypedDict):
+    """The location of a stored message."""
+
+    segmentId: int
+    offset: int
+
+
+class Published(TypedDict):
+    """The locations of the stored messages, in request order."""
+
+    messageIds: list[MessageId]
+
+
+class BrowsedMessage(MessageId):
+    """A message. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise."""
+
+    key: str | None
+    value: NotRequired[str | None]
+    valueBase64: NotRequired[str]
+    sizeBytes: int
+    truncated: bool
+    properties: dict[str, str]
+    eventTimeMs: int
+    publishedAtMs: int
+    storedAtMs: int
+    deliverAtMs: int
+
+
+class MessagePage(TypedDict):
+    """A page of messages. `cursor` continues after it, and `tailCursor` reads messages stored later.
+
+    `skipped` is true if messages may be missing because they are corrupt or were deleted during the scan.
+    """
+
+    messages: list[BrowsedMessage]
+    cursor: str
+    tailCursor: str
+    hasMore: bool
+    skipped: bool

@@ -30,7 +30,7 @@ from scalable.client.consumer.queue.consumer import (
     AsyncQueueConsumer,
     NegativeAckBackoff,
 )
-from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
@@ -458,12 +458,16 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             `Checkpoint`.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
-        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
-            default.
+        max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
+            by default. Prefetching does not count, nor does the first crash that a message causes.
         dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
         negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
             `NegativeAckBackoff`.
         prefetch_messages: How many messages to buffer per segment.
+        receive_buffer_bytes: How many bytes of messages to buffer in total. Each topic can exceed its share
+            by one batch.
+        max_poll_interval_seconds: If the application neither receives nor acknowledges for this long, the
+            consumer releases its messages until the next call. Defaults to three acknowledgement timeouts.
 
     Raises:
         InvalidName: A name is malformed.
@@ -492,6 +496,8 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         dead_letter_topic: TopicName | str | None = None,
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float | None = None,
     ) -> None:
         self._portal, self._consumer = start_client(
             AsyncQueueConsumer,
@@ -506,6 +512,8 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             max_deliveries=max_deliveries,
             dead_letter_topic=dead_letter_topic,
             negative_ack_backoff=negative_ack_backoff,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
             prefetch_messages=prefetch_messages,
         )
 
@@ -531,13 +539,17 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         """
         self._portal.call(self._consumer.negative_acknowledge, message)
 
-    def flush(self) -> None:
+    def flush(self, timeout_seconds: float | None = 30.0) -> None:
         """Wait until all acknowledgements are stored durably.
 
+        Args:
+            timeout_seconds: How long to wait. `None` waits indefinitely.
+
         Raises:
+            TimeoutError: The server did not confirm them in time. The consumer keeps trying.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        self._portal.run(self._consumer.flush)
+        self._portal.run(self._consumer.flush, timeout_seconds)
 
     @property
     def interruptions(self) -> int:
@@ -722,12 +734,16 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             topics that appear later, `"latest"` means `"earliest"`.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
-        max_deliveries: Move a message to the dead-letter topic after this many deliveries. Unlimited by
-            default.
+        max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
+            by default. Prefetching does not count, nor does the first crash that a message causes.
         dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`. It is created on first use.
         negative_ack_backoff: The redelivery delay after a negative acknowledgement; see
             `NegativeAckBackoff`.
         prefetch_messages: How many messages to buffer across all topics (at least one per segment).
+        receive_buffer_bytes: How many bytes of messages to buffer in total. Each topic can exceed its share
+            by one batch.
+        max_poll_interval_seconds: If the application neither receives nor acknowledges for this long, the
+            consumer releases its messages until the next call. Defaults to three acknowledgement timeouts.
 
     Raises:
         InvalidName: A name is malformed.
@@ -756,6 +772,8 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         dead_letter_topic: TopicName | str | None = None,
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float | None = None,
     ) -> None:
         self._portal, self._consumer = start_client(
             AsyncMultiTopicQueueConsumer,
@@ -771,6 +789,8 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             max_deliveries=max_deliveries,
             dead_letter_topic=dead_letter_topic,
             negative_ack_backoff=negative_ack_backoff,
+            receive_buffer_bytes=receive_buffer_bytes,
+            max_poll_interval_seconds=max_poll_interval_seconds,
             prefetch_messages=prefetch_messages,
         )
 

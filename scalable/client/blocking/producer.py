@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from datetime import datetime, timedelta
+from functools import partial
+from types import TracebackType
 from typing import Any, Literal, Self
 
-from scalable.client.blocking.portal import start_client
-from scalable.client.connection import Urls
+from scalable.client.blocking.portal import Portal, start_client
+from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.credentials import Token
+from scalable.client.fork import PerProcess, current_process
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import (
     DEFAULT_MAX_PENDING_BYTES,
     DEFAULT_MAX_PENDING_MESSAGES,
+    DEFAULT_SEND_TIMEOUT_SECONDS,
     AsyncProducer,
 )
+from scalable.client.producer.shutdown import exit_flusher
+from scalable.client.producer.validation import require_no_inherited_sequence
 from scalable.client.serializers import Serializer, serialize, validate_serializer
 from scalable.client.watch.topology import Topology
 from scalable.domain.names import TopicName
@@ -26,7 +32,8 @@ class Producer:
     """Publishes messages to a topic.
 
     Messages with the same key are stored in order, even across splits, merges and reconnects (PIP-460).
-    The server deduplicates retries by producer name and sequence id.
+    The server deduplicates retries by producer name and sequence id. In a forked child, the producer
+    reconnects under a random name. At exit, it flushes for up to 10 seconds.
 
     Args:
         url: The node URL. For failover, pass several as a list or a comma-separated string. Defaults to
@@ -41,6 +48,8 @@ class Producer:
         max_pending_bytes: Sending waits while unconfirmed messages use this much memory.
         max_pending_messages: Sending waits while this many messages are unconfirmed.
         compression: The codec applied to each batch.
+        send_timeout_seconds: How long to wait for buffer space, and then for the receipt. `None` waits
+            indefinitely.
 
     Raises:
         InvalidName: A name is malformed.
@@ -63,26 +72,58 @@ class Producer:
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
         max_pending_messages: int = DEFAULT_MAX_PENDING_MESSAGES,
         compression: Literal["none", "zstd"] = "none",
+        send_timeout_seconds: float | None = DEFAULT_SEND_TIMEOUT_SECONDS,
     ) -> None:
         # Values are serialized in the caller's thread, where a serializer may use the Django ORM.
         self._serializer = validate_serializer(serializer)
-        self._portal, self._producer = start_client(
+        self._name, self._process, self._closed = name, current_process(), False
+        self._create = partial(
             AsyncProducer,
             url,
             topic,
             token,
-            name=name,
             limits=limits,
             max_pending_bytes=max_pending_bytes,
             max_pending_messages=max_pending_messages,
             compression=compression,
+            send_timeout_seconds=send_timeout_seconds,
         )
+        self._client = PerProcess(self._connect)
+
+    def _connect(self) -> tuple[Portal, AsyncProducer]:
+        if self._closed:
+            raise ConnectionLost(1000, "the producer was closed")
+        client = start_client(self._create, name=self._name if self._process == current_process() else None)
+        exit_flusher.get().update_signal_handler()  # The portal's thread cannot set signal handlers.
+        return client
+
+    @property
+    def _portal(self) -> Portal:
+        return self._client.get()[0]
+
+    @property
+    def _producer(self) -> AsyncProducer:
+        return self._client.get()[1]
+
+    def _check_sequence(self, sequence: int | None) -> None:
+        if self._process != current_process():
+            require_no_inherited_sequence(self._name, sequence)
+
+    def _close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
+        self._closed = True
+        try:
+            if self._client.existing():
+                self._portal.close(cleanup)
+        finally:
+            exit_flusher.get().update_signal_handler()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._close(lambda: self._producer.__aexit__(kind, error, traceback))
 
     def send(
         self,
@@ -115,12 +156,16 @@ class Producer:
 
         Raises:
             BatchInvalid: An argument has an invalid type or value.
+            SendTimeout: No buffer space or no receipt was available in time. A buffered message stays queued
+                and may still be stored.
+            UsedAfterFork: A forked child passed `sequence` to a named producer of its parent.
             SerializationError: The serializer could not encode the value.
             MessageTooLarge: The message exceeds the server's size limit.
             BatchTooLarge: The encoded message exceeds the server's batch size limit.
             ConnectionLost: The producer is closed.
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
+        self._check_sequence(sequence)
         return self._portal.run(
             self._producer.send,
             key,
@@ -149,8 +194,9 @@ class Producer:
         and exceptions are those of `send`.
 
         Returns:
-            A future that resolves to the message id, or fails with the server's error.
+            A future that resolves to the message id, or fails with the server's error or `SendTimeout`.
         """
+        self._check_sequence(sequence)
         result: Future[MessageId] = Future()
         payload = serialize(value, self._serializer)
 
@@ -173,13 +219,14 @@ class Producer:
         """Wait until every message submitted so far is stored or rejected.
 
         Args:
-            timeout_seconds: How long to wait. `None` waits indefinitely.
+            timeout_seconds: How long to wait. Defaults to `send_timeout_seconds`.
 
         Raises:
-            TimeoutError: Some messages were not confirmed in time. They remain pending.
+            SendTimeout: Some messages were not confirmed in time. They remain pending.
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
-        self._portal.run(self._producer.flush, timeout_seconds)
+        if self._client.existing():
+            self._portal.run(self._producer.flush, timeout_seconds)
 
     def close(self, timeout_seconds: float = 60.0) -> None:
         """Flush pending messages and disconnect.
@@ -190,10 +237,10 @@ class Producer:
             timeout_seconds: How long to wait for pending messages.
 
         Raises:
-            TimeoutError: Some messages were not confirmed in time. They may still have been stored.
+            SendTimeout: Some messages were not confirmed in time. They may still have been stored.
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
-        self._portal.close(lambda: self._producer.close(timeout_seconds))
+        self._close(lambda: self._producer.close(timeout_seconds))
 
     @property
     def topology(self) -> Topology | None:

@@ -15,7 +15,7 @@ from typing import Generic, Literal, Self, TypeVar
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
-from scalable.client.fork import current_process
+from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer, deserialize, validate_serializer
 from scalable.domain.errors import BatchInvalid, InvalidParameter, SubscriptionNotFound, TopicDeleted
 from scalable.domain.names import TopicName, validate_part
@@ -74,6 +74,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._started = True
 
     def _require_open(self) -> None:
+        require_process(self._process, "consumer")
         require_new("consumer", ended=self._leaving or self._failure is not None)
 
     async def __aenter__(self) -> Self:
@@ -99,6 +100,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
+        require_process(self._process, "consumer")
         with self._poll_timer:
             # Yield before taking a message, so that a cancellation cannot lose it.
             await self._yielder.yield_if_due()
@@ -158,6 +160,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._notify()
 
     def _raise_failure(self) -> None:
+        require_process(self._process, "consumer")
         if self._failure is not None:
             raise self._failure
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from scalable.client._utils import time_limit
+
 
 class MemoryLimiter:
     """A first-in, first-out semaphore that counts both bytes and messages."""
@@ -20,7 +22,7 @@ class MemoryLimiter:
         self.used_bytes = 0
         self.used_messages = 0
 
-    async def acquire(self, size: int) -> None:
+    async def acquire(self, size: int, timeout_seconds: float | None = None) -> None:
         """Reserve capacity for one message. An oversized message is admitted when nothing else is pending."""
         self._raise_failure()
         if not self._waiting and not self._admitted and self._fits(size):
@@ -29,8 +31,9 @@ class MemoryLimiter:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((size, waiter))
         try:
-            await waiter
-        except asyncio.CancelledError:
+            async with time_limit(timeout_seconds):
+                await waiter
+        except (asyncio.CancelledError, TimeoutError):
             self._abandon(size, waiter)
             raise
         self._admitted -= 1

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from itertools import islice
+from math import inf
 from types import TracebackType
 from typing import Any, Literal
 
@@ -27,10 +30,19 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.credentials import Token
+from scalable.client.errors import SendTimeout
+from scalable.client.fork import current_process
 from scalable.client.producer.accumulator import MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
 from scalable.client.producer.memory_limit import MemoryLimiter
-from scalable.client.producer.validation import MessageLimits, SequenceValidator, make_entry, parse_codec
+from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
+from scalable.client.producer.validation import (
+    MessageLimits,
+    SequenceValidator,
+    make_entry,
+    parse_codec,
+    require_no_inherited_sequence,
+)
 from scalable.client.serializers import Serializer, serialize, validate_serializer
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
@@ -57,6 +69,9 @@ from scalable.wire.records.batch import NO_SEQUENCE, encode_batch
 
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000
+DEFAULT_SEND_TIMEOUT_SECONDS = 60.0
+"""Longer than the 40 seconds in which a dead connection is detected, so that a send survives a failover."""
+EXPIRY_INTERVAL_SECONDS = 1.0
 
 
 class AsyncProducer:
@@ -78,15 +93,32 @@ class AsyncProducer:
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
         max_pending_messages: int = DEFAULT_MAX_PENDING_MESSAGES,
         compression: Literal["none", "zstd"] = "none",
+        send_timeout_seconds: float | None = DEFAULT_SEND_TIMEOUT_SECONDS,
     ) -> None:
-        self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
+        if send_timeout_seconds is not None and not send_timeout_seconds > 0:
+            raise ValueError(f"send_timeout_seconds must be positive or None, got {send_timeout_seconds}.")
         self.topic = TopicName.resolve(topic)
         self._address = ServiceAddress(url, token)
         self._serializer = validate_serializer(serializer)
         self._codec = parse_codec(compression)
+        self._send_timeout_seconds = send_timeout_seconds
+        self._batch_limits = limits or BatchLimits()
+        self._max_pending_bytes, self._max_pending_messages = max_pending_bytes, max_pending_messages
+        self._configured_name = name
+        self._inherited: list[object] = []
+        self._needs_start = False
+        self._reset(name)
+
+    def _reset(self, name: str | None) -> None:
+        """Create the identity and state that belong to one process."""
+        self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
+        self._process = current_process()
+        self._starting = asyncio.Lock()
         self._sequences = SequenceValidator()
-        self._accumulator = MessageAccumulator(limits or BatchLimits(), producer=self.name)
-        self._memory = MemoryLimiter(max_bytes=max_pending_bytes, max_messages=max_pending_messages)
+        self._accumulator = MessageAccumulator(self._batch_limits, producer=self.name)
+        self._memory = MemoryLimiter(
+            max_bytes=self._max_pending_bytes, max_messages=self._max_pending_messages
+        )
         self._watch = AsyncTopologyWatch(self._address, self.topic, client=self.name, on_change=self._reroute)
         self._routes: Topology | None = None
         self._wake = asyncio.Event()
@@ -98,7 +130,7 @@ class AsyncProducer:
         self._yielder = Yielder()
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
-        self._closing = self._abandoned = False
+        self._closing = self._stopping = self._abandoned = False
         self._failure: Exception | None = None
         self._closed_error = ConnectionLost(1000, "the producer was closed")
 
@@ -110,11 +142,13 @@ class AsyncProducer:
     @property
     def pending_messages(self) -> int:
         """The number of messages that the server has not confirmed yet."""
+        self._detach_from_parent()
         return self._memory.used_messages
 
     @property
     def pending_bytes(self) -> int:
         """The estimated memory used by unconfirmed messages."""
+        self._detach_from_parent()
         return self._memory.used_bytes
 
     @property
@@ -141,6 +175,7 @@ class AsyncProducer:
             TimeoutError: The node did not respond in time.
             RuntimeError: The producer was already started.
         """
+        self._detach_from_parent()
         require_new("producer", started=self._task is not None, ended=self._closing)
         await self._watch.start(timeout_seconds)
         self._welcomed = asyncio.get_running_loop().create_future()
@@ -151,6 +186,22 @@ class AsyncProducer:
         except BaseException:
             await self._stop()
             raise
+        self._needs_start = False
+        loop = asyncio.get_running_loop()
+        exit_flusher.get().add(self, OpenProducer(self._label, loop, self._send_now, self._count_pending))
+
+    def _detach_from_parent(self) -> None:
+        """In a forked child, become a new, unnamed producer without the parent's pending messages."""
+        if self._process != current_process():
+            started, closing = self._needs_start or self._task is not None, self._closing
+            self._inherited.append(dict(vars(self)))  # The parent's tasks must not be finalized here.
+            self._reset(None)
+            self._needs_start, self._closing = started and not closing, closing
+
+    async def _start_in_child(self) -> None:
+        async with self._starting:
+            if self._needs_start and not self._closing:
+                await self.start()
 
     async def __aenter__(self) -> AsyncProducer:
         await self.start()
@@ -162,10 +213,12 @@ class AsyncProducer:
         if error is None:
             await self.close()
         else:
-            await self._stop()
+            with suppress(Exception):  # Keep the application's exception. Unconfirmed messages are logged.
+                await self.close(FLUSH_SECONDS)
 
     async def close(self, timeout_seconds: float = 60.0) -> None:
         """Flush pending messages and disconnect. See `Producer.close`."""
+        self._detach_from_parent()
         self._closing = True
         try:
             await self.flush(timeout_seconds)
@@ -176,12 +229,14 @@ class AsyncProducer:
             await self._stop()
 
     async def _stop(self) -> None:
-        self._closing = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-        await self._watch.close()
-        self._fail(self._closed_error)
+        self._closing = self._stopping = True
+        try:
+            if self._task is not None:
+                self._task.cancel()
+                await asyncio.gather(self._task, return_exceptions=True)
+            await self._watch.close()
+        finally:
+            self._fail(self._closed_error)
 
     # Sending
 
@@ -220,9 +275,13 @@ class AsyncProducer:
         deliver_after: timedelta | None = None,
     ) -> asyncio.Future[MessageId]:
         """Queue a message without waiting for it to be stored. See `Producer.submit`."""
+        self._detach_from_parent()
+        if self._inherited:
+            require_no_inherited_sequence(self._configured_name, sequence)
+            await self._start_in_child()
         self._require_open()
         self._sequences.check(sequence)
-        handle = asyncio.get_running_loop().create_future()
+        handle: asyncio.Future[MessageId] = asyncio.get_running_loop().create_future()
         entry = make_entry(
             key,
             serialize(value, self._serializer),
@@ -235,13 +294,16 @@ class AsyncProducer:
             deliver_after=deliver_after,
         )
         with self._sequences.using(sequence):
-            await self._memory.acquire(entry.size)
+            try:
+                await self._memory.acquire(entry.size, self._send_timeout_seconds)
+            except TimeoutError:
+                raise self._timeout("The buffer stayed full, so this message was not sent") from None
         entry.added_at = _now()
         self._pending[entry] = None
         self._accumulator.add(entry)
         self._wake.set()
         await self._yielder.yield_if_due()
-        return future
+        return handle
 
     def _require_open(self) -> None:
         if self._failure is not None:
@@ -251,14 +313,43 @@ class AsyncProducer:
 
     async def flush(self, timeout_seconds: float | None = None) -> None:
         """Wait until every message submitted so far is stored or rejected. See `Producer.flush`."""
+        self._detach_from_parent()
         last = next(reversed(self._pending), None)
-        self._accumulator.flush(_now())
-        self._wake.set()
-        async with time_limit(timeout_seconds):
-            while last is not None and self._has_pending_up_to(last) and self._failure is None:
-                await self._delivered.wait()
+        self._send_now()
+        try:
+            async with time_limit(self._send_timeout_seconds if timeout_seconds is None else timeout_seconds):
+                while last is not None and self._has_pending_up_to(last) and self._failure is None:
+                    await self._delivered.wait()
+        except TimeoutError:
+            raise self._timeout("The flush timed out") from None
         if self._failure is not None:
             raise self._failure
+
+    def _send_now(self) -> None:
+        self._accumulator.flush(_now())
+        self._wake.set()
+
+    def _count_pending(self, until: float) -> int:
+        return bisect_right(list(self._pending), until, key=lambda entry: entry.added_at)
+
+    @property
+    def _label(self) -> str:
+        return f"Producer {self.name} on {self.topic}"
+
+    def _timeout(self, problem: str) -> SendTimeout:
+        count = len(self._pending)
+        cause = self._backoff.last_error or "Check that the server is reachable and not overloaded."
+        return SendTimeout(f"{problem}. {describe_unconfirmed(self._label, count)}. {cause}", count)
+
+    async def _expire_futures(self) -> None:
+        """Fail overdue futures. Their messages stay queued, so that no key has a gap."""
+        timeout_seconds = self._send_timeout_seconds or inf
+        while True:
+            await asyncio.sleep(min(EXPIRY_INTERVAL_SECONDS, timeout_seconds / 4))
+            for entry in islice(self._pending, self._count_pending(_now() - timeout_seconds)):
+                if not entry.handle.done():
+                    entry.handle.set_exception(self._timeout(f"No receipt arrived in {timeout_seconds} s"))
+                    entry.handle.exception()  # `close` reports it, so asyncio need not log it per message.
 
     def _has_pending_up_to(self, last: Entry) -> bool:
         """Return whether `last` or any earlier entry is still pending."""
@@ -268,6 +359,27 @@ class AsyncProducer:
     # Connection
 
     async def _run(self) -> None:
+        try:
+            await race(self._serve(), self._expire_futures())
+        except asyncio.CancelledError:
+            if not self._stopping:
+                await self._flush_after_cancellation()
+            raise
+
+    async def _flush_after_cancellation(self) -> None:
+        """Reconnect and flush. When it ends, `asyncio.run` cancels all tasks and then waits for them."""
+        try:
+            if self._pending:
+                with suppress(Exception):  # `_fail` reports the unconfirmed messages.
+                    async with time_limit(FLUSH_SECONDS):
+                        await self._watch.close()
+                        await self._watch.start()
+                        await race(self._serve(), self.flush(FLUSH_SECONDS))
+        finally:
+            self._fail(self._closed_error)
+            await self._watch.close()
+
+    async def _serve(self) -> None:
         try:
             await run_with_retries(self._session, backoff=self._backoff, label=f"producer {self.name}")
         except TopicNotFound as error:
@@ -305,7 +417,7 @@ class AsyncProducer:
 
     async def _propagate_watch_failure(self) -> None:
         """Raise when the topology watch fails, since routing depends on it."""
-        await self._watch.wait_for(lambda _: False)
+        await self._watch.wait_for(lambda _: False, None)
 
     async def _send_batches(self, connection: Connection) -> None:
         permits = connection.welcome.permits
@@ -378,6 +490,8 @@ class AsyncProducer:
         completed = self._accumulator.on_send_error(
             frame.segment_id, frame.request_id, frame.code, body, _now()
         )
+        if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
+            logger.warning("%s could not store %d messages: %s", self._label, rejected, frame.reason)
         if frame.fields.get("successors"):
             self._route_to_successors(frame.fields)
         return completed
@@ -427,6 +541,9 @@ class AsyncProducer:
             self._welcomed.exception()
         self._memory.fail(error)
         pending = self._accumulator.drain()
+        if pending:
+            logger.error("%s. %s", describe_unconfirmed(self._label, len(pending)), error)
+        exit_flusher.get().remove(self)
         self._abandoned = self._abandoned or bool(pending)
         self._complete([SendResult(entry, error) for entry in pending])
         for entry in pending:

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from operator import index
 from typing import Any, NamedTuple, SupportsIndex
 
+from scalable.client.errors import UsedAfterFork
 from scalable.client.producer.batches import LENGTH_BYTES, Entry, utf8_size
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from scalable.domain.keyspace import key_hash, segment_hash
@@ -72,6 +73,15 @@ class SequenceValidator:
             if sequence is not None and self._last == taken:
                 self._explicit, self._last = before
             raise
+
+
+def require_no_inherited_sequence(name: str | None, sequence: int | None) -> None:
+    """Reject a sequence id in a forked child, which does not send under the parent's producer name."""
+    if name and sequence is not None:
+        raise UsedAfterFork(
+            f"The sequence ids of producer {name} belong to the process that called fork(). "
+            "Create a producer with its own name in the child."
+        )
 
 
 def make_entry(

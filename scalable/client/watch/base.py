@@ -10,10 +10,12 @@ from typing import Generic, Self, TypeVar
 
 from scalable.client._utils import time_limit
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger, run_with_retries
+from scalable.client.fork import current_process, require_process
 
 State = TypeVar("State")
 Update = TypeVar("Update")
 CLOSED = 1000
+DEFAULT_WAIT_SECONDS = 60.0
 
 
 class CallbackFailed(Exception):
@@ -30,6 +32,7 @@ class Watch(Generic[State]):
     def __init__(self, address: ServiceAddress, resource: object, *, client: str) -> None:
         self._address, self._resource, self._client = address, resource, client
         self._session_id = uuid.uuid4().hex
+        self._process = current_process()
         self.backoff = Backoff()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -59,18 +62,21 @@ class Watch(Generic[State]):
             ConnectionLost: No node could be reached in time.
             TimeoutError: The node did not respond in time.
         """
+        require_process(self._process, "watch")
         self._task = asyncio.create_task(self._run(), name=f"watch {self._resource}")
         # Mark the exception as retrieved, so asyncio does not log it if the watch is never awaited.
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             async with self.backoff.within(timeout_seconds):
-                return await self.wait_for(lambda _: True)
+                return await self.wait_for(lambda _: True, None)
         except BaseException:
             await self.close()
             raise
 
     async def close(self) -> None:
         """Stop watching."""
+        if self._process != current_process():
+            return  # The session belongs to the parent process.
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -83,7 +89,7 @@ class Watch(Generic[State]):
         await self.close()
 
     async def wait_for(
-        self, predicate: Callable[[State], bool], timeout_seconds: float | None = None
+        self, predicate: Callable[[State], bool], timeout_seconds: float | None = DEFAULT_WAIT_SECONDS
     ) -> State:
         """Wait until the watched state satisfies a condition.
 
@@ -100,6 +106,7 @@ class Watch(Generic[State]):
             TimeoutError: The condition was not met in time.
             ConnectionLost: The watch is closed.
         """
+        require_process(self._process, "watch")
         await asyncio.sleep(0)  # A loop whose condition already holds must not starve the watch.
         async with time_limit(timeout_seconds):
             while True:

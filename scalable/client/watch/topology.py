@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from scalable.client.connection import Connection, ConnectionLost, ServiceAddress, open_connection
-from scalable.client.watch.base import CLOSED, Watch
+from scalable.client.watch.base import CLOSED, DEFAULT_WAIT_SECONDS, Watch
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import TopicName
@@ -170,7 +170,9 @@ class AsyncTopologyWatch(Watch[Topology]):
         """The latest topology, or `None` before the watch has started."""
         return self._current
 
-    async def wait_for_epoch(self, above: int, timeout_seconds: float | None = None) -> Topology:
+    async def wait_for_epoch(
+        self, above: int, timeout_seconds: float | None = DEFAULT_WAIT_SECONDS
+    ) -> Topology:
         """Wait for a layout change.
 
         Args:

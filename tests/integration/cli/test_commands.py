@@ -252,7 +252,8 @@ def test_token_source_precedence(
     token, token_file, config = (
         one or other for one, other in zip(sources.configure(first), sources.configure(second), strict=True)
     )
-    assert find_token(token, token_file, config) == first  # type: ignore[arg-type]
+    found = find_token(token, token_file, config)  # type: ignore[arg-type]
+    assert (found() if callable(found) else found) == first
 
 
 def test_token_and_token_file_conflict(offline_command: Command) -> None:
@@ -331,13 +332,13 @@ def _read_to_the_end(leader: int) -> str:
 def test_json_lines_carry_keys_and_properties(command: Command, topic: str, tmp_path: Path) -> None:
     source = tmp_path / "lines"
     source.write_text('{"key": "k", "value": {"a": 1}, "properties": {"p": "q"}}\n{"value": "w"}\n')
-    assert command("produce", topic, "-f", str(source), "--json-lines", "-k", "other").status == 0
+    assert command("produce", topic, "-f", str(source), "--format=messages", "-k", "other").status == 0
     read = command("-o", "json", "consume", topic, "-s", "reader", "-n", "2")
     first, second = (json.loads(line) for line in read.out.splitlines())
     assert (first["key"], json.loads(first["value"]), first["properties"]) == ("k", {"a": 1}, {"p": "q"})
     assert (second["key"], second["value"]) == ("other", "w")
     source.write_text('{"value": "sent"}\nnothing\n')
-    rejected = command("produce", topic, "-f", str(source), "--json-lines")
+    rejected = command("produce", topic, "-f", str(source), "--format=messages")
     assert (rejected.status, "line 2" in rejected.err) == (2, True)
 
 

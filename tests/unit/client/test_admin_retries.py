@@ -1,5 +1,7 @@
 """`Admin` retries and failover with `retry_timeout_seconds`."""
 
+from itertools import repeat
+
 import httpx
 import pytest
 
@@ -48,3 +50,22 @@ def test_change_is_not_retried_after_server_error(monkeypatch: pytest.MonkeyPatc
     respond_with(monkeypatch, 503, 200)
     with Admin(URLS, "token", retry_timeout_seconds=60) as admin, pytest.raises(ConnectionLost):
         admin.create_topic(TOPIC)
+
+
+@pytest.mark.parametrize(
+    ("chunk", "timeout_seconds", "problem"),
+    [(b" ", 0, "timed out"), (b" " * 600, 60, "exceeds")],
+    ids=["slow", "large"],
+)
+def test_endless_response_is_abandoned(
+    monkeypatch: pytest.MonkeyPatch, chunk: bytes, timeout_seconds: float, problem: str
+) -> None:
+    monkeypatch.setattr("scalable.client.admin.http.MAX_RESPONSE_BYTES", 1_000)
+    monkeypatch.setattr(
+        httpx.HTTPTransport, "handle_request", lambda *_: httpx.Response(200, content=repeat(chunk))
+    )
+    with (
+        Admin(URLS, "token", timeout_seconds=timeout_seconds) as admin,
+        pytest.raises(ConnectionLost, match=problem),
+    ):
+        admin.get_topic(TOPIC)

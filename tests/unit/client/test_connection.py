@@ -54,7 +54,7 @@ def test_socket_url_quotes_names_and_omits_token() -> None:
     url = address.socket_url("consume", TopicName("a b", "n?", "t#ü"), "s/1")
     assert url == "wss://host:8443/prefix/ws/v2/scalable/consume/a%20b/n%3F/t%23%C3%BC/s%2F1"
     assert "secret-token" not in url + repr(address)
-    assert address.headers == {"Authorization": "Bearer secret-token"}
+    assert address.credentials.headers() == {"Authorization": "Bearer secret-token"}
 
 
 @pytest.mark.parametrize("name", ["SCALABLE_TLS_CA", "SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"])

@@ -31,6 +31,12 @@ SessionLookup = Callable[[str], SessionState]
 # Requests
 
 
+class DeleteSubscriptionQuery(Query):
+    """`force` deletes the subscription even if it has consumers."""
+
+    force: bool = False
+
+
 class CreateSubscriptionQuery(Query):
     """The start position is one of `initialPosition`, `timestamp` or the positions in the body."""
 
@@ -68,6 +74,7 @@ class StartPositionsBody(Body):
 
     positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
     incarnation: Identifier | UnsetType = UNSET
+    timeline: Identifier = 0
 
 
 # Responses

@@ -31,6 +31,7 @@ from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECOND
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.credentials import Token
+from scalable.client.fork import current_process
 from scalable.client.serializers import Serializer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import SessionSuperseded, SubscriptionNotFound
@@ -289,6 +290,8 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
         """Flush acknowledgements for up to `timeout_seconds`, leave all subscriptions and disconnect."""
+        if self._process != current_process():
+            return  # The session belongs to the parent process.
         await self._stop(timeout_seconds)
 
     async def _stop(self, timeout_seconds: float) -> None:
@@ -305,7 +308,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     async def _propagate_watch_failure(self) -> None:
         try:
-            await self._watch.wait_for(lambda _: False)
+            await self._watch.wait_for(lambda _: False, None)
         except Exception as error:
             self._fail(error)
 

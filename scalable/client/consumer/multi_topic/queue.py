@@ -7,13 +7,15 @@ from dataclasses import dataclass, field
 
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
+from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.queue.consumer import (
     DEFAULT_QUEUE_PREFETCH_MESSAGES,
     AsyncQueueConsumer,
     NegativeAckBackoff,
 )
-from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.queue.isolation import SuspectIsolation
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
@@ -52,6 +54,8 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         dead_letter_topic: TopicName | str | None = None,
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int = DEFAULT_QUEUE_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float | None = None,
     ) -> None:
         super().__init__(
             url,
@@ -62,8 +66,13 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             properties=properties,
             name=name,
             prefetch_messages=prefetch_messages,
+            receive_buffer_bytes=receive_buffer_bytes,
         )
         self._start_position = start
+        self._max_poll_interval_seconds = max_poll_interval_seconds
+        self._isolation = SuspectIsolation()
+        self._held_back: dict[int, None] = {}
+        """The numbers of the consumers whose messages wait for a suspect, possibly of another topic."""
         self._ack_timeout_seconds, self._max_deliveries = ack_timeout_seconds, max_deliveries
         self._negative_ack_backoff = negative_ack_backoff
         self._dead_letter_topic = (
@@ -93,7 +102,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
 
     def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncQueueConsumer:
         late = added_later and self._start_position == "latest"
-        return AsyncQueueConsumer(
+        consumer = AsyncQueueConsumer(
             self._url,
             topic,
             self.subscription,
@@ -105,15 +114,29 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             dead_letter_topic=self._dead_letter_topic,
             negative_ack_backoff=self._negative_ack_backoff,
             prefetch_messages=self._prefetch,
+            max_poll_interval_seconds=self._max_poll_interval_seconds,
         )
+        consumer._receive_queue.isolation = self._isolation  # A crash affects the messages of every topic.
+        return consumer
 
     def _should_subscribe(self, topic: TopicName) -> bool:
         is_dead_letter_topic = topic.name.endswith(f"-{self.subscription}{DEAD_LETTER_SUFFIX}")
         return not is_dead_letter_topic and topic != self._dead_letter_topic
 
+    def _next_message(self) -> MultiTopicQueueMessage | None:
+        for number in self._held_back:
+            self._ready[self._consumers[number]] = None
+        self._held_back.clear()
+        return super()._next_message()
+
+    def _discard_state(self, number: int) -> None:
+        self._held_back.pop(number, None)
+
     def _pop_message(self, consumer: AsyncQueueConsumer, number: int) -> MultiTopicQueueMessage | None:
         message = consumer._next_message()
         if message is None:
+            if any(consumer._receive_queue.prefetched()):
+                self._held_back[number] = None
             return None
         return MultiTopicQueueMessage(
             topic=message.topic,

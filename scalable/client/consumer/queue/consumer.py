@@ -10,11 +10,14 @@ from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
-from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES, BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.poll_timer import PollTimer
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher, default_topic
-from scalable.client.consumer.queue.fetcher import QueueFetcher
-from scalable.client.consumer.queue.receive_queue import QueueMessage, QueueReceiveQueue
+from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
+from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
+from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
@@ -26,6 +29,10 @@ MIN_ACK_TIMEOUT_SECONDS = 0.1
 MAX_ACK_TIMEOUT_SECONDS = 12 * 3_600.0
 MAX_DELAY_SECONDS = 7 * 24 * 3_600.0
 MAX_MULTIPLIER = 1_000.0
+POLL_INTERVAL_ACK_TIMEOUTS = 3
+"""The default of `max_poll_interval_seconds`, in acknowledgement timeouts."""
+MAX_CHECK_INTERVAL_SECONDS = 1.0
+DEAD_LETTER_WAIT_SECONDS = 10.0
 
 
 class NegativeAckBackoff(NamedTuple):
@@ -69,8 +76,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         dead_letter_topic: TopicName | str | None = None,
         negative_ack_backoff: tuple[float, float, float] = NegativeAckBackoff(),
         prefetch_messages: int | Prefetch = DEFAULT_QUEUE_PREFETCH_MESSAGES,
+        receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
+        max_poll_interval_seconds: float | None = None,
     ) -> None:
         super().__init__(serializer=serializer)
+        if max_poll_interval_seconds is not None:
+            self._poll_timer = PollTimer(max_poll_interval_seconds)
+        self._max_poll_interval_seconds = max_poll_interval_seconds
         _validate_options(ack_timeout_seconds, max_deliveries)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
         self.topic = TopicName.resolve(topic)
@@ -86,7 +98,8 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._watch = AsyncTopologyWatch(
             self._address, self.topic, client=self.name, on_change=self._follow_topology
         )
-        self._prefetch, self._ack_timeout_seconds = Prefetch.of(prefetch_messages), ack_timeout_seconds
+        self._prefetch = Prefetch.of(prefetch_messages, receive_buffer_bytes)
+        self._ack_timeout_seconds = ack_timeout_seconds
         self._fetchers: list[QueueFetcher] = []
         """One per socket. A socket can attach only a limited number of segments."""
         self._backoff = Backoff()
@@ -130,6 +143,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
                 await run_with_retries(self._create_subscription, backoff=self._backoff, label=label)
                 self._run()
                 await self._wait_until_connected()
+            self._tasks.append(asyncio.create_task(self._enforce_deadlines(), name=f"consumer {self.name}"))
         except BaseException:
             await self._stop()
             raise
@@ -172,11 +186,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
         """Flush acknowledgements for up to `timeout_seconds`, release all other messages and disconnect."""
+        if self._process != current_process():
+            return  # The session belongs to the parent process.
         try:
             if self._failure is None and self._fetcher_tasks:
                 async with time_limit(timeout_seconds):
                     await self._flush_dead_letters()
-                    await self.flush()
+                    await self._wait_for_acks()
                     self._leaving = True
                     for fetcher in self._fetchers:
                         fetcher.leave()
@@ -209,10 +225,14 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         message = None if self._leaving else self._receive_queue.next_message(_now())
         if message is not None:
             self._wake_fetcher(message)
+        elif self._receive_queue.isolation.is_active:
+            self._wake_fetchers()
         return message
 
     def acknowledge(self, message: QueueMessage) -> None:
         """Acknowledge a single message. See `QueueConsumer.acknowledge`."""
+        require_process(self._process, "consumer")
+        self._poll_timer.reset()
         self._receive_queue.acknowledge(message)
         self._wake_fetcher(message)
 
@@ -221,22 +241,35 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
         See `QueueConsumer.negative_acknowledge`.
         """
+        require_process(self._process, "consumer")
+        self._poll_timer.reset()
         last = self._max_deliveries is not None and message.deliveries >= self._max_deliveries
         delay_seconds = 0.0 if last else self._negative_ack_backoff.delay_seconds(message.deliveries)
         self._receive_queue.return_message(message, delay_ms=round(delay_seconds * 1_000))
         self._wake_fetcher(message)
+        self._notify_if_isolating()
+
+    def _notify_if_isolating(self) -> None:
+        if self._receive_queue.isolation.is_active:
+            self._notify()
 
     def _wake_fetcher(self, message: QueueMessage) -> None:
         segment = self._receive_queue.segments.get(message.message_id.segment_id)
         if segment is not None and segment.socket < len(self._fetchers):
             self._fetchers[segment.socket].wake()
 
-    async def flush(self) -> None:
+    async def flush(self, timeout_seconds: float | None = 30.0) -> None:
         """Wait until all acknowledgements are stored durably. See `QueueConsumer.flush`."""
+        require_process(self._process, "consumer")
+        async with time_limit(timeout_seconds):
+            await self._wait_for_acks()
+
+    async def _wait_for_acks(self) -> None:
         self._wake_fetchers()
         while self._receive_queue.has_pending_acks:
             self._raise_failure()
-            await self._changed.wait()
+            with self._poll_timer:
+                await self._changed.wait()
 
     @property
     def interruptions(self) -> int:
@@ -270,9 +303,55 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         except Exception as error:
             self._fail(error)
 
+    async def _enforce_deadlines(self) -> None:
+        """Report attempts that time out, and give up the prefetched messages if the application stalls."""
+        connected_at = _now()
+        while True:
+            tick_seconds = self._receive_queue.lease_seconds * TICK_FRACTION
+            await asyncio.sleep(
+                min(tick_seconds, self._poll_interval_seconds / 4, MAX_CHECK_INTERVAL_SECONDS)
+            )
+            if self._receive_queue.expire_attempts(_now()):
+                self._wake_fetchers()
+            self._notify_if_isolating()
+            if self._dead_letter_tasks and self._is_stalled(connected_at):
+                # Releasing a dead letter that is being published would store it twice.
+                await asyncio.wait(self._dead_letter_tasks.values(), timeout=DEAD_LETTER_WAIT_SECONDS)
+            if self._is_stalled(connected_at):
+                await self._suspend_until_progress()
+
+    @property
+    def _poll_interval_seconds(self) -> float:
+        default_seconds = POLL_INTERVAL_ACK_TIMEOUTS * self._receive_queue.ack_timeout_seconds
+        return self._max_poll_interval_seconds or default_seconds
+
+    def _is_stalled(self, connected_at: float) -> bool:
+        idle_seconds = min(self._poll_timer.idle_seconds, _now() - connected_at)
+        prefetched = self._receive_queue.prefetched()
+        if idle_seconds >= self._poll_interval_seconds:
+            return any(prefetched)
+        # A message that timed out can come back to the consumer that hangs. It must not wait there again.
+        return idle_seconds >= self._receive_queue.ack_timeout_seconds and any(
+            each.suspect or each.message.deliveries > 1 for each in prefetched
+        )
+
+    async def _suspend_until_progress(self) -> None:
+        logger.warning(
+            "Consumer %s of %s has made no progress for %.1f s and releases its messages. If handlers need "
+            "more time, raise ack_timeout_seconds and max_poll_interval_seconds.",
+            self.name,
+            self.topic,
+            self._poll_timer.idle_seconds,
+        )
+        for fetcher in self._fetchers:
+            fetcher.set_suspended(True)
+        await self._poll_timer.wait_for_progress()
+        for fetcher in self._fetchers:
+            fetcher.set_suspended(False)
+
     async def _propagate_watch_failure(self) -> None:
         try:
-            await self._watch.wait_for(lambda _: False)
+            await self._watch.wait_for(lambda _: False, None)
         except Exception as error:
             self._fail(error)
 
@@ -306,7 +385,8 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         try:
             if await dead_letters.publish(message):
                 # Acknowledge last, so that a crash can duplicate the message but never lose it.
-                self.acknowledge(message)
+                self._receive_queue.acknowledge(message)
+                self._wake_fetcher(message)
         finally:
             del self._dead_letter_tasks[location]
 

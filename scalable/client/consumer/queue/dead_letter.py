@@ -9,7 +9,7 @@ from contextlib import suppress
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.connection import Backoff, Urls, logger, requested_delay_seconds
-from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.producer.producer import AsyncProducer
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TopicExists, TopicNotFound
@@ -29,7 +29,7 @@ def default_topic(topic: TopicName, subscription: str) -> TopicName:
 
 
 class DeadLetterPublisher:
-    """Publishes to a dead-letter topic, creating it on first use.
+    """Publishes to a dead-letter topic, creating it on first use unless it was deleted.
 
     A message keeps its key, value, event time and properties. Properties that describe its origin are
     added unless they would make it too large.
@@ -144,6 +144,6 @@ class DeadLetterPublisher:
     def _create_topic(self) -> None:
         with Admin(self._url, self._token) as admin:
             try:
-                admin.create_topic(self.topic)
+                admin.create_topic(self.topic, recreate=False)
             except TopicExists:
                 return

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
 from itertools import count
-from typing import Any
 
-from scalable.client.consumer.base import Membership, locate_batch_errors, permits_due
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    Membership,
+    locate_batch_errors,
+    message_bytes,
+)
+from scalable.client.consumer.queue.isolation import SuspectIsolation
+from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment, Range, Renewal
 from scalable.client.producer.batches import MessageId
-from scalable.domain.names import TopicName
 from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,
@@ -20,138 +24,17 @@ from scalable.wire.frames import (
     QueueDelivery,
     Renew,
 )
-from scalable.wire.records.batch import Record, decode_batch, decode_header
+from scalable.wire.records.batch import decode_batch, decode_header
+from scalable.wire.records.header import peek_uncompressed_bytes
 
-Range = tuple[int, int]
 SEGMENTS_PER_SOCKET = MAX_ATTACHED // 2
 """Half the server's limit, because the server may still count segments that the client has dropped."""
 MAX_AGE_FRACTION = 1 / 2
 """A prefetched message is discarded once this fraction of its lease has passed without renewal."""
-
-
-@dataclass(frozen=True, slots=True)
-class QueueMessage:
-    """A message received from a QUEUE subscription.
-
-    Attributes:
-        topic: The topic that the message was read from.
-        key: The routing key, or `None`.
-        value: The payload as bytes, or as decoded by the consumer's serializer. `None` for a null value.
-        message_id: The segment and offset of the message.
-        published_at_ms: The publish time, as Unix time in milliseconds.
-        event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
-        properties: The properties set by the producer.
-        deliveries: How many times the message has been delivered to any consumer, starting at 1.
-        incarnation: The incarnation of the cursor that delivered it. A seek starts a new one.
-        subscription_id: The id of the subscription. A recreated subscription has a new id.
-    """
-
-    topic: TopicName
-    key: str | None
-    value: Any
-    message_id: MessageId
-    published_at_ms: int
-    event_time_ms: int
-    properties: Mapping[str, str]
-    deliveries: int
-    incarnation: int
-    subscription_id: int = 0
-
-
-@dataclass(slots=True)
-class Claimed:
-    """A prefetched message and the start of its lease, in seconds on the local clock."""
-
-    message: QueueMessage
-    since: float
-
-
-@dataclass(frozen=True, slots=True)
-class Renewal:
-    """A pending request to renew claims. `requested_at` is in seconds on the local clock."""
-
-    requested_at: float
-    ranges: list[Range]
-
-
-@dataclass(slots=True)
-class QueueSegment:
-    """The consumer's state for one segment.
-
-    Acknowledgements stay in `acknowledged` until they are sent, then in `sent` until the server confirms
-    them.
-    """
-
-    segment_id: int
-    socket: int = 0
-    """The index of the socket that attaches this segment."""
-    buffer: OrderedDict[int, Claimed] = field(default_factory=OrderedDict)
-    dead: OrderedDict[int, Claimed] = field(default_factory=OrderedDict)
-    """Messages that exceeded `max_deliveries`."""
-    acknowledged: set[tuple[int, int]] = field(default_factory=set)
-    """Pairs of cursor incarnation and offset."""
-    sent: set[tuple[int, int]] = field(default_factory=set)
-    returned: dict[tuple[int, bool], set[int]] = field(default_factory=dict)
-    """Offsets to release, keyed by the delay in milliseconds and whether the delivery counts."""
-    renewals: dict[int, Renewal] = field(default_factory=dict)
-    """Pending renewals by request id."""
-    incarnation: int = 0
-    owed_permits: int = 0
-    granted_permits: int = 0
-    attached: bool = False
-    paused: bool = False
-    done: bool = False
-    decoded: tuple[int, list[Record]] | None = None
-    """The last decoded batch, cached because consecutive deliveries often share a batch."""
-
-    def drop_claims(self) -> None:
-        """Discard prefetched messages whose claims the server has released."""
-        self.owed_permits += len(self.buffer) + len(self.dead)
-        self.buffer.clear()
-        self.dead.clear()
-        self.returned.clear()
-        self.renewals.clear()
-
-    def on_connection_lost(self) -> None:
-        """Reset the connection state. The server releases all claims of a lost connection."""
-        self.drop_claims()
-        self.attached = self.paused = self.done = False
-        self.owed_permits = 0
-        self.resend_acks()
-
-    def resend_acks(self) -> None:
-        """Queue unconfirmed acknowledgements to be sent again."""
-        self.acknowledged |= self.sent
-        self.sent.clear()
-        self.renewals.clear()
-
-    def initial_permits(self, prefetch: int) -> int:
-        """Reset flow control and return the permits for the `attach` frame."""
-        self.granted_permits, self.owed_permits = prefetch, 0
-        return prefetch
-
-    def take_permits(self, prefetch: int) -> int:
-        """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
-        permits = permits_due(prefetch, self.granted_permits - self.owed_permits)
-        if permits:
-            self.granted_permits, self.owed_permits = prefetch, 0
-        return permits
-
-    def return_message(self, offset: int) -> None:
-        """Release a prefetched message. The application never saw it, so the delivery does not count."""
-        self.buffer.pop(offset, None)
-        self.dead.pop(offset, None)
-        self.owed_permits += 1
-        self.returned.setdefault((0, False), set()).add(offset)
-
-    def is_acknowledged(self, message: QueueMessage) -> bool:
-        ack = message.incarnation, message.message_id.offset
-        return ack in self.acknowledged or ack in self.sent
-
-    @property
-    def has_pending_acks(self) -> bool:
-        """Whether any acknowledgement is not yet confirmed by the server."""
-        return bool(self.acknowledged or self.sent)
+PROCESSING_FRACTION = 3 / 4
+"""The acknowledgement timeout as a fraction of the lease. The rest is the interval between renewals."""
+REPORT_FRACTION = 7 / 8
+"""An unfinished attempt is reported after this fraction of its lease, while the claim is still valid."""
 
 
 class QueueReceiveQueue:
@@ -168,8 +51,14 @@ class QueueReceiveQueue:
         self._rotation: deque[int] = deque()
         self._request_ids = count(1)
         self.lease_seconds = 0.0
+        self.budget_bytes = DEFAULT_RECEIVE_BUFFER_BYTES
+        self.isolation = SuspectIsolation()
         self.segments: dict[int, QueueSegment] = {}
         self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
+
+    @property
+    def ack_timeout_seconds(self) -> float:
+        return self.lease_seconds * PROCESSING_FRACTION
 
     def set_segments(self, segment_ids: Collection[int]) -> None:
         """Add new segments and drop pruned ones."""
@@ -183,6 +72,7 @@ class QueueReceiveQueue:
         socket = self._choose_socket()
         segment = QueueSegment(segment_id, socket)
         self.segments[segment_id] = self._segments_by_socket[socket][segment_id] = segment
+        self.isolation.segments.add(segment)
         self._rotation.append(segment_id)
 
     def _choose_socket(self) -> int:
@@ -203,6 +93,7 @@ class QueueReceiveQueue:
     def discard(self, segment_id: int) -> None:
         segment = self.segments.pop(segment_id, None)
         if segment is not None:
+            segment.on_connection_lost()
             del self._segments_by_socket[segment.socket][segment_id]
             self._rotation.remove(segment_id)
 
@@ -222,15 +113,18 @@ class QueueReceiveQueue:
             return
         if delivery.incarnation > segment.incarnation:
             self._begin_incarnation(segment, delivery.incarnation)
-        for message in self._messages(segment, delivery):
-            self._queue(segment, Claimed(message, since))
+        for claimed in self._decode(segment, delivery, since):
+            self._queue(segment, claimed)
+        if peek_uncompressed_bytes(delivery.batch) * len(self.segments) > self.budget_bytes:
+            segment.decoded = None  # Caching a batch of this size for each segment would exceed the budget.
 
     def _queue(self, segment: QueueSegment, claimed: Claimed) -> None:
-        offset = claimed.message.message_id.offset
+        offset = claimed.offset
+        segment.running.pop(offset, None)
         acknowledged = segment.is_acknowledged(claimed.message)
-        buffered = segment.buffer.pop(offset, None) or segment.dead.pop(offset, None)
+        buffered = segment.buffer.remove(offset) or segment.dead.remove(offset)
         if not acknowledged:
-            (segment.dead if self.is_dead(claimed.message) else segment.buffer)[offset] = claimed
+            (segment.dead if self.is_dead(claimed.message) else segment.buffer).add(claimed)
         if acknowledged or buffered:
             # Discarded messages must free their permits too, or delivery would stall.
             segment.owed_permits += 1
@@ -240,17 +134,19 @@ class QueueReceiveQueue:
         segment.incarnation = incarnation
         segment.drop_claims()
 
-    def _messages(self, segment: QueueSegment, delivery: QueueDelivery) -> Iterator[QueueMessage]:
+    def _decode(self, segment: QueueSegment, delivery: QueueDelivery, since: float) -> Iterator[Claimed]:
         base = delivery.base_offset
         if segment.decoded is None or segment.decoded[0] != base:
             with locate_batch_errors(delivery.segment_id, base):
                 segment.decoded = base, decode_batch(delivery.batch)
         records = segment.decoded[1]
         published_at_ms = decode_header(delivery.batch).published_at_ms
-        for first, end, deliveries in delivery.ranges:
+        for first, end, claims, unreported in delivery.ranges:
+            suspect = unreported > 0 and self._max_deliveries is not None
+            deliveries = claims - unreported if suspect else claims
             for offset in range(first, end):
                 record = records[offset - base]
-                yield QueueMessage(
+                message = QueueMessage(
                     topic=self._membership.topic,
                     key=record.key,
                     value=record.value,
@@ -262,6 +158,8 @@ class QueueReceiveQueue:
                     incarnation=delivery.incarnation,
                     subscription_id=self._membership.subscription_id or 0,
                 )
+                size_bytes = message_bytes(record.key, record.value, record.properties)
+                yield Claimed(message, since, size_bytes, suspect, last=deliveries == self._max_deliveries)
 
     def next_message(self, now: float) -> QueueMessage | None:
         """Return the next prefetched message, if any, rotating through the segments."""
@@ -279,9 +177,15 @@ class QueueReceiveQueue:
 
     def _take(self, segment: QueueSegment, now: float) -> QueueMessage | None:
         while segment.buffer:
-            _, claimed = segment.buffer.popitem(last=False)
+            offset, claimed = next(iter(segment.buffer.items()))
+            valid = now - claimed.since <= self.lease_seconds * MAX_AGE_FRACTION
+            if valid and not self.isolation.admit(segment, claimed, now, self.ack_timeout_seconds):
+                return None
+            segment.buffer.remove(offset)
             segment.owed_permits += 1
-            if now - claimed.since <= self.lease_seconds * MAX_AGE_FRACTION:
+            if valid:
+                if self._max_deliveries is not None:
+                    claimed.started_at, segment.running[offset] = now, claimed
                 return claimed.message
         return None
 
@@ -305,9 +209,10 @@ class QueueReceiveQueue:
         segment = self._find_segment(message)
         if segment is not None and message.incarnation >= segment.incarnation:
             offset = message.message_id.offset
+            segment.running.pop(offset, None)
             segment.acknowledged.add((message.incarnation, offset))
             # If the acknowledgement is late, a redelivered copy may already be buffered.
-            buffered = segment.buffer.pop(offset, None) or segment.dead.pop(offset, None)
+            buffered = segment.buffer.remove(offset) or segment.dead.remove(offset)
             segment.owed_permits += buffered is not None
 
     def return_message(self, message: QueueMessage, *, delay_ms: int) -> None:
@@ -316,8 +221,31 @@ class QueueReceiveQueue:
         offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
-        segment.owed_permits += segment.buffer.pop(offset, None) is not None
-        segment.returned.setdefault((delay_ms, True), set()).add(offset)
+        segment.owed_permits += segment.buffer.remove(offset) is not None
+        segment.fail_attempt(offset, delay_ms=delay_ms)
+
+    def expire_attempts(self, now: float) -> bool:
+        """Report attempts that are timing out, which the server would not count. Return whether there are any.
+
+        The redelivery is delayed until the acknowledgement timeout, so the handler can still finish in time.
+        """
+        expired = False
+        for segment in self.segments.values():
+            for claimed in list(segment.running.values()):
+                age_seconds = now - claimed.since
+                left_seconds = max(0.0, claimed.started_at + self.ack_timeout_seconds - now)
+                if age_seconds >= self.lease_seconds:  # A report could now apply to a newer claim.
+                    del segment.running[claimed.offset]
+                elif not left_seconds or age_seconds >= self.lease_seconds * REPORT_FRACTION:
+                    segment.fail_attempt(claimed.offset, delay_ms=round(left_seconds * 1_000))
+                    expired = True
+        return expired
+
+    def fail_attempts(self, socket: int) -> None:
+        """Release the socket's messages that the application is still processing."""
+        for segment in self._segments_by_socket[socket].values():
+            for offset in list(segment.running):
+                segment.fail_attempt(offset)
 
     def return_buffered(self, socket: int) -> None:
         """Release the socket's prefetched messages without counting their delivery."""
@@ -352,14 +280,26 @@ class QueueReceiveQueue:
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[Frame]:
         """Return frames that renew the claims on buffered messages, unless a renewal is pending."""
-        if segment.renewals:
+        if any(renewal.attempt is None for renewal in segment.renewals.values()):
             return []
         pages = _group_ranges(segment.buffer.keys() | segment.dead.keys())
-        segment.renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
+        renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
+        segment.renewals |= renewals
         return [
             Renew(segment_id=segment.segment_id, ranges=renewal.ranges, request_id=request_id)
-            for request_id, renewal in segment.renewals.items()
+            for request_id, renewal in renewals.items()
         ]
+
+    def take_attempt(self, segment: QueueSegment, now: float) -> Frame | None:
+        """Return the frame that reports the attempt of a suspect, unless it was sent already."""
+        claimed, segment.starting = segment.starting, None
+        if claimed is None or claimed.recorded or segment.buffer.get(claimed.offset) is not claimed:
+            return None
+        if any(renewal.attempt is claimed for renewal in segment.renewals.values()):
+            return None
+        request_id, ranges = next(self._request_ids), [(claimed.offset, claimed.offset + 1)]
+        segment.renewals[request_id] = Renewal(now, ranges, claimed)
+        return Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id, attempt=True)
 
     def on_renewed(self, segment_id: int, request_id: int, *, complete: bool) -> None:
         """Extend the leases from the time of the request. If any claim was lost, release them all."""
@@ -371,6 +311,7 @@ class QueueReceiveQueue:
             claimed = segment.buffer.get(offset) or segment.dead.get(offset)
             if claimed is not None and complete:
                 claimed.since = max(claimed.since, renewal.requested_at)
+                claimed.recorded |= renewal.attempt is claimed
             elif claimed is not None:
                 segment.return_message(offset)
 
@@ -397,6 +338,14 @@ class QueueReceiveQueue:
     def has_pending_acks(self) -> bool:
         """Whether any acknowledgement is not yet confirmed by the server."""
         return any(segment.has_pending_acks for segment in self.segments.values())
+
+    @property
+    def buffered_bytes(self) -> int:
+        return sum(segment.buffer.size_bytes + segment.dead.size_bytes for segment in self.segments.values())
+
+    def prefetched(self) -> Iterator[Claimed]:
+        """Iterate over the messages that wait for the application."""
+        return (claimed for segment in self.segments.values() for claimed in segment.buffer.values())
 
     @property
     def waiting_count(self) -> int:

@@ -23,6 +23,7 @@ from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECOND
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
 from scalable.client.credentials import Token
+from scalable.client.fork import require_process
 from scalable.client.serializers import Serializer
 from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
 from scalable.domain.names import TopicName
@@ -180,6 +181,7 @@ class AsyncCheckpointConsumer(GroupMember):
         return parse_checkpoint_body(committed.checkpoint)
 
     async def _request(self, frame: Commit | Restore) -> Committed:
+        require_process(self._process, "consumer")
         response: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._requests[frame.request_id] = response
         self._pending_frames[frame.request_id] = frame

@@ -24,6 +24,7 @@ from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import Message, StreamReceiveQueue
 from scalable.client.credentials import Token
+from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
 from scalable.domain.errors import (
     ConsumerStalled,
@@ -71,7 +72,7 @@ class GroupMember(BaseConsumer[Message]):
         receive_buffer_bytes: int,
         max_poll_interval_seconds: float,
     ) -> None:
-        super().__init__(serializer=serializer)
+        super().__init__(max_poll_interval_seconds, serializer=serializer)
         self.name = name or f"consumer-{uuid.uuid4().hex[:12]}"
         self.topic = TopicName.resolve(topic)
         self.subscription = subscription
@@ -151,6 +152,8 @@ class GroupMember(BaseConsumer[Message]):
             timeout_seconds: How long to wait for pending acknowledgements. Leaving can take up to 5
                 seconds more.
         """
+        if self._process != current_process():
+            return  # The session belongs to the parent process.
         self._closing = True
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
@@ -370,5 +373,6 @@ class GroupMember(BaseConsumer[Message]):
                     await self._changed.wait()
 
     def _wake_fetchers(self) -> None:
+        require_process(self._process, "consumer")
         for fetcher, _ in self._fetchers.values():
             fetcher.wake()

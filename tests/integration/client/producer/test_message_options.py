@@ -45,7 +45,7 @@ INVALID_OPTIONS: dict[str, tuple[Any, ...]] = {
 }
 INVALID_ARGUMENTS: dict[str, tuple[Any, ...]] = {
     "key": (5, b"k", ["k"], "\ud800", "k" * 65_536),
-    "value": ("text", 5, None, [1]),
+    "value": ("\ud800", 5, {}, [1]),
 }
 
 

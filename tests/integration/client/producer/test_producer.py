@@ -64,8 +64,8 @@ async def test_failures_raise_specific_errors(live_node: LiveNode, admin: Admin,
 
 
 INVALID_MESSAGES: dict[str, tuple[Any, Any, dict[str, Any]]] = {
-    "string value": ("k", "text", {}),
-    "None value": ("k", None, {}),
+    "surrogate in value": ("k", "\ud800", {}),
+    "integer value": ("k", 5, {}),
     "bytes key": (b"k", b"v", {}),
     "surrogate in key": ("\ud800", b"v", {}),
     "overlong key": ("k" * 65_536, b"v", {}),

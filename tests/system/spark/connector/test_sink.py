@@ -147,12 +147,12 @@ def test_failed_batch_resumes_with_other_shuffle_settings(
     first: dict[str, str],
     again: dict[str, str],
 ) -> None:
-    """A null value in the last partition fails the first run after other rows were stored."""
+    """An oversized value in the last partition fails the first run after other rows were stored."""
     rows = numbered(session, 0, 400)
     parts = by_key(rows).select("key", PART).distinct().collect()
     last = max(parts, key=lambda row: row[PART]["part"])["key"]
-    failing = rows.unionByName(session.createDataFrame([(last, None)], "key string, value string"))
-    with override_settings(session, first), pytest.raises(PythonException, match="contains null"):
+    failing = rows.unionByName(oversized(session, last))
+    with override_settings(session, first), pytest.raises(PythonException, match="MessageTooLarge"):
         write(by_key(failing), live_node, target, producer="import")
     stored = len(read(session, live_node, target))
     assert 0 < stored <= 400
@@ -354,9 +354,19 @@ def test_invalid_writer_options_are_rejected(option: str, value: str, message: s
         ScalableTopicSource(raw_options).writer(columns, overwrite=True)
 
 
+def oversized(session: SparkSession, key: str) -> DataFrame:
+    return session.range(1).selectExpr(f"'{key}' AS key", "repeat('z', 6000000) AS value")
+
+
+def test_null_differs_from_empty(session: SparkSession, live_node: LiveNode, target: TopicRecord) -> None:
+    write(session.createDataFrame([("a", None), ("b", "")], "key string, value string"), live_node, target)
+    rows = session.read.format("scalable-topic").options(**options(live_node, target)).load().collect()
+    assert {row["key"]: row["value"] for row in rows} == {"a": None, "b": b""}
+
+
 def test_send_error_fails_job(session: SparkSession, live_node: LiveNode, target: TopicRecord) -> None:
-    with pytest.raises(PythonException, match="contains null"):
-        write(session.createDataFrame([(None,)], "value string"), live_node, target)
+    with pytest.raises(PythonException, match="MessageTooLarge"):
+        write(oversized(session, "k"), live_node, target)
     missing = {**options(live_node, target), "topic": "topic://public/default/missing"}
     frame = session.createDataFrame([("x",)], "value string").write.format("scalable-topic")
     with pytest.raises(PythonException, match="missing"):

@@ -266,7 +266,7 @@ def test_query_fails_on_recreated_topic(stream: Stream, topic: TopicRecord) -> N
         ("starting", '{"incarnation": 1, "positions": {"0": -1}}', "checkpoint"),
         ("maxMessagesPerSegment", 0, "at least 1"),
         ("maxBytesPerRequest", "many", "must be an integer"),
-        ("topic", "flights", "flights"),
+        ("topic", "default/flights", "flights"),
     ],
 )
 def test_invalid_reader_options_are_rejected(option: str, value: object, message: str) -> None:

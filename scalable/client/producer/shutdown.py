@@ -1,0 +1,150 @@
+"""Flush the producers that are still open when the process exits or receives SIGTERM."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import multiprocessing.util
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from scalable.client.connection import logger
+from scalable.client.fork import PerProcess
+
+FLUSH_SECONDS = 10.0
+"""The time for flushing after an exception, a cancellation or a signal, and at exit."""
+POLL_INTERVAL_SECONDS = 0.01
+TERMINATION_SECONDS = 1.0
+
+
+class OpenProducer(NamedTuple):
+    """A running producer. `count_pending` takes a monotonic time and can be called from any thread."""
+
+    label: str
+    loop: asyncio.AbstractEventLoop
+    send_now: Callable[[], None]
+    count_pending: Callable[[float], int]
+
+
+def describe_unconfirmed(label: str, count: int) -> str:
+    return f"{label} has {count} unconfirmed messages, which may not have been stored"
+
+
+class ExitFlusher:
+    """The open producers of one process.
+
+    The flush leaves them open, because other threads and exit handlers may still send. From then on,
+    `submit` waits for its receipt.
+    """
+
+    def __init__(self) -> None:
+        self.producers: dict[object, OpenProducer] = {}
+        self.exiting = False
+        self._hooked = self._terminating = self._flushed = False
+
+    def add(self, key: object, producer: OpenProducer) -> None:
+        self.producers[key] = producer
+        if not self._hooked:
+            self._hooked = True
+            # The children of multiprocessing and Celery end with os._exit, which skips atexit.
+            _add_finalizer(self)
+            multiprocessing.util.register_after_fork(self, _add_finalizer)  # A child drops its finalizers.
+            if celery_signals := sys.modules.get("celery.signals"):
+                celery_signals.worker_process_shutdown.connect(_flush_at_exit)
+        self.update_signal_handler()
+
+    def remove(self, key: object) -> None:
+        self.producers.pop(key, None)
+        self.update_signal_handler()
+
+    def update_signal_handler(self) -> None:
+        """Handle SIGTERM while a producer is open, unless the application handles it."""
+        if _in_main_thread() and signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, _on_sigterm):
+            signal.signal(signal.SIGTERM, _on_sigterm if self.producers else signal.SIG_DFL)
+
+    def flush(self) -> None:
+        """Wait up to FLUSH_SECONDS for all producers together, and report the messages that remain."""
+        self.exiting = True
+        started_at, producers = time.monotonic(), list(self.producers.values())
+        try:
+            for producer in producers:
+                with suppress(RuntimeError):  # The event loop is closed.
+                    producer.loop.call_soon_threadsafe(producer.send_now)
+            for producer in producers:
+                _wait_for_receipts(producer, started_at)
+        finally:
+            for producer in producers:
+                if count := producer.count_pending(started_at):
+                    logger.error("%s. The process is exiting.", describe_unconfirmed(producer.label, count))
+
+    def terminate(self) -> None:
+        """Flush, then let SIGTERM end the process as it would have without a handler."""
+        if self._flushed:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+        elif not self._terminating:
+            self._terminating = True
+            if _in_event_loop():  # The loop may have to send the messages, so it must keep running.
+                threading.Thread(target=self._flush_and_exit, name="scalable-exit").start()
+            else:
+                self._flush_and_exit()
+
+    def _flush_and_exit(self) -> None:
+        try:
+            self.flush()
+        finally:
+            self._flushed = True
+            os.kill(os.getpid(), signal.SIGTERM)
+            # Process 1 of a container survives the signal, and a stuck main thread never handles it.
+            time.sleep(TERMINATION_SECONDS)
+            os._exit(128 + signal.SIGTERM)
+
+
+exit_flusher = PerProcess(ExitFlusher)
+
+
+def _wait_for_receipts(producer: OpenProducer, started_at: float) -> None:
+    loop, deadline = producer.loop, started_at + FLUSH_SECONDS
+    while producer.count_pending(started_at) and not loop.is_closed() and time.monotonic() < deadline:
+        if _in_main_thread() and not loop.is_running():
+            loop.run_until_complete(asyncio.sleep(POLL_INTERVAL_SECONDS))
+        else:
+            time.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _flush_at_exit(**_: object) -> None:
+    if not exit_flusher.get().exiting:
+        exit_flusher.get().flush()
+
+
+def _add_finalizer(_: ExitFlusher) -> None:
+    multiprocessing.util.Finalize(None, _flush_at_exit, exitpriority=100)
+
+
+def _on_sigterm(*_: object) -> None:
+    # An application that replaced this handler may still call it, but decides for itself when to exit.
+    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        exit_flusher.get().terminate()
+
+
+atexit.register(_flush_at_exit)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lambda: exit_flusher.get().update_signal_handler())

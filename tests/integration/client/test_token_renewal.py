@@ -1,0 +1,59 @@
+"""Clients with a token supplier outlive their tokens."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import pytest
+
+from scalable.client import Admin, Producer, StreamConsumer, TokenFile, Unauthenticated, credentials
+from tests.support.processes import LiveNode
+
+
+@pytest.mark.slow
+def test_clients_keep_their_place_until_renewal_fails(
+    live_node: LiveNode, admin: Admin, topic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin.grant_on_topic(topic, "app", ["produce", "consume"])
+    first, second = admin.mint_token("app"), admin.mint_token("app")
+    path, failed = tmp_path / "token", threading.Event()
+    path.write_text(first["token"])
+
+    def supply() -> str:
+        try:
+            return path.read_text()
+        except OSError:
+            failed.set()
+            raise
+
+    url = live_node.url
+    with (
+        Admin(url, TokenFile(path)) as rest,
+        Producer(url, topic, supply) as producer,
+        StreamConsumer(url, topic, "s", TokenFile(path)) as consumer,
+    ):
+        rest.get_topic(topic)
+        producer.send("k", "before")
+        assert consumer.receive(60).value == b"before"
+        path.unlink()
+        admin.revoke_token(first["id"])
+        assert failed.wait(60)
+        pending = producer.submit("k", "during")
+        path.write_text(second["token"])
+        assert pending.result(60).offset == 1
+        assert consumer.receive(60).value == b"during"
+        assert rest.get_topic(topic)["name"] == topic
+        producer.close()
+
+        monkeypatch.setattr(credentials, "RENEWAL_TIMEOUT_SECONDS", 0)
+        admin.revoke_token(second["id"])
+        with pytest.raises(Unauthenticated):
+            consumer.receive(60)
+
+
+def test_supplier_that_never_worked_fails_the_start(live_node: LiveNode, topic: str, tmp_path: Path) -> None:
+    with pytest.raises(Unauthenticated, match="malformed"):
+        Producer(live_node.url, topic, lambda: "wrong")
+    with pytest.raises(Unauthenticated, match="supplier failed"):
+        Producer(live_node.url, topic, TokenFile(tmp_path / "missing"))
