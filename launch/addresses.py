@@ -3,13 +3,14 @@
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from urllib.parse import urlsplit
 
 from environs import ValidationError
 
 from launch.ports import HOST, is_free
 from launch.processes.process import LaunchError
 from launch.tls import LOOPBACK, Tls
-from scalable.utils.env import validate_origin
+from scalable.utils.env import validate_node_url
 
 WILDCARD_HOSTS = {"0.0.0.0": HOST, "::": "::1"}
 """Maps each wildcard address to its loopback address."""
@@ -37,9 +38,9 @@ class Addresses:
         """Return the configured public URLs, or the `local` URLs if there are none."""
         return self.urls or tuple(local)
 
-    def is_behind_tls_proxy(self, tls: Tls | None) -> bool:
-        """Return whether plain HTTP nodes have HTTPS public URLs, which implies a TLS proxy."""
-        return tls is None and any(url.startswith("https:") for url in self.urls)
+    def is_behind_proxy(self, tls: Tls | None) -> bool:
+        """Return whether a public URL implies a proxy: it has a path, or is HTTPS for a plain HTTP node."""
+        return any(urlsplit(url).path or (tls is None and url.startswith("https:")) for url in self.urls)
 
     def is_exposed(self, tls: Tls | None) -> bool:
         """Return whether the nodes accept unencrypted connections from other machines."""
@@ -58,7 +59,7 @@ class Addresses:
             )
         for url in self.urls:
             try:
-                validate_origin(url)
+                validate_node_url(url)
             except ValidationError as error:
                 raise LaunchError(f"invalid --url {url}: {error}") from None
         if self.urls and len(set(self.urls)) != nodes:

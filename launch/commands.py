@@ -148,7 +148,7 @@ def _add_address_options(parser: argparse.ArgumentParser) -> None:
         metavar="URL",
         action="append",
         default=[],
-        help="public URL of a node, such as https://topics.example.com; repeat for each node",
+        help="public URL of a node, such as https://example.com/mq; repeat for each node",
     )
 
 

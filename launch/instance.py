@@ -211,6 +211,7 @@ class Instance:
             service = make_service(directory=self._directory.path / name, port=saved_ports[name])
             self._supervisor.start(service.spec, label=name)
             addresses[variable] = service.url
+            addresses.update(service.settings)
         return addresses
 
     def _secrets(self) -> dict[str, str]:
@@ -223,11 +224,11 @@ class Instance:
         return {"SCALABLE_DATA_DIR": str(self._directory.path), **generated}
 
     def _proxy_settings(self) -> dict[str, str]:
-        """Return the default settings for nodes behind a TLS proxy.
+        """Return the default settings for nodes behind a proxy.
 
         HTTPS redirects are left to the proxy because local processes connect directly over HTTP.
         """
-        if not self._addresses.is_behind_tls_proxy(self._tls):
+        if not self._addresses.is_behind_proxy(self._tls):
             return {}
         defaults = {"SCALABLE_BEHIND_PROXY": "true", "SCALABLE_REDIRECT_TO_HTTPS": "false"}
         return {name: os.environ.get(name) or value for name, value in defaults.items()}

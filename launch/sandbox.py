@@ -54,6 +54,7 @@ class Sandbox:
             "DATABASE_URL": os.environ.get("DATABASE_URL", postgres),
             "REDIS_URL": os.environ.get("REDIS_URL", valkey),
             "SCALABLE_DATA_DIR": str(self.directory),
+            "SCALABLE_RETENTION_SECONDS": "0",  # Tests and benchmarks cannot wait a day for pruning.
             "SCALABLE_SECRET_KEY": "a secret key that only sandboxes know, of more than fifty bytes",
             "SCALABLE_TOKEN_SECRET": TOKEN_SECRET,
         }

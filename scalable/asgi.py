@@ -18,7 +18,7 @@ from django.conf import settings  # noqa: E402
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware  # noqa: E402
 
 from scalable.api.core.access_log import AccessLogMiddleware  # noqa: E402
-from scalable.api.core.request import Utf8Request  # noqa: E402
+from scalable.api.core.request import NodeRequest  # noqa: E402
 from scalable.api.middleware.body_limits import BodyLimitMiddleware, ReleaseConnectionMiddleware  # noqa: E402
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
@@ -30,7 +30,7 @@ Scope = dict[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
-django_application.request_class = Utf8Request
+django_application.request_class = NodeRequest
 http_application = AccessLogMiddleware(BodyLimitMiddleware(ReleaseConnectionMiddleware(django_application)))
 socket_application: Any = URLRouter(websocket_urlpatterns)
 

@@ -5,6 +5,7 @@ configuration. See docs/reference/settings.md.
 """
 
 import os
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -23,7 +24,14 @@ from scalable.domain.autoscale.broker_settings import (
 )
 from scalable.domain.autoscale.broker_settings import PREFIX as POLICY_PREFIX
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
-from scalable.utils.env import SettingsEnv, url_scheme, validate_networks, validate_node_url, validate_origins
+from scalable.utils.env import (
+    SettingsEnv,
+    url_scheme,
+    validate_cors_origins,
+    validate_networks,
+    validate_node_url,
+    validate_origins,
+)
 from scalable.wire.records.header import MAX_BATCH_BYTES
 
 BASE_DIR = Path(__file__).resolve().parent.parent
@@ -52,16 +60,28 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     # A stalled process that holds a lock or an open transaction must not block a takeover.
     lock_ms = env.int("SCALABLE_LOCK_TIMEOUT_MS", 5_000, validate=_NON_NEGATIVE_INT)
     idle_ms = env.int("SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", 10_000, validate=_NON_NEGATIVE_INT)
+    timeouts_ms = {"lock_timeout": lock_ms, "idle_in_transaction_session_timeout": idle_ms}
     options: dict[str, Any] = {
         **TCP_KEEPALIVE_OPTIONS,
         **config.get("OPTIONS", {}),
-        "options": f"-c lock_timeout={lock_ms} -c idle_in_transaction_session_timeout={idle_ms}",
         "connect_timeout": 5,
         "application_name": "scalable",
     }
+    if env.bool("SCALABLE_TRANSACTION_POOLING", False):
+        # Each transaction may run in another session. The pooler sets the timeouts; the engine checks them.
+        config["DISABLE_SERVER_SIDE_CURSORS"] = True
+        options["prepare_threshold"] = None
+    else:
+        options["options"] = " ".join(f"-c {name}={value}" for name, value in timeouts_ms.items())
     if pool_size:
         options["pool"] = {"min_size": 1, "max_size": pool_size, "max_idle": 60}
-    return {**config, "NAME": config["NAME"] or "scalable", "PORT": str(config["PORT"]), "OPTIONS": options}
+    return {
+        **config,
+        "NAME": config["NAME"] or "scalable",
+        "PORT": str(config["PORT"]),
+        "OPTIONS": options,
+        "TIMEOUTS_MS": timeouts_ms,
+    }
 
 
 def _read_broker_settings(read: Callable[[Mapping[str, str]], T]) -> T:
@@ -119,11 +139,18 @@ if SCALABLE_NODE_HEARTBEAT_SECONDS >= SCALABLE_NODE_TIMEOUT_SECONDS:
 SCALABLE_OPERATION_LEASE_SECONDS = env.float("SCALABLE_OPERATION_LEASE_SECONDS", 30, validate=_POSITIVE)
 SCALABLE_OPERATION_SWEEP_SECONDS = env.float("SCALABLE_OPERATION_SWEEP_SECONDS", 5, validate=_POSITIVE)
 SCALABLE_OPERATION_WAIT_SECONDS = env.float("SCALABLE_OPERATION_WAIT_SECONDS", 30, validate=_NON_NEGATIVE)
+SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS = env.int(
+    "SCALABLE_NAMED_PRODUCER_EXPIRY_SECONDS", 604_800, validate=_POSITIVE_INT
+)
+SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS = env.int(
+    "SCALABLE_UNNAMED_PRODUCER_EXPIRY_SECONDS", 21_600, validate=_POSITIVE_INT
+)
 SCALABLE_SESSION_GRACE_SECONDS = env.float("SCALABLE_SESSION_GRACE_SECONDS", 60, validate=_NON_NEGATIVE)
 SCALABLE_HANDOVER_SECONDS = env.float("SCALABLE_HANDOVER_SECONDS", 10, validate=_NON_NEGATIVE)
 SCALABLE_RETENTION_SECONDS = env.int(
-    "SCALABLE_RETENTION_SECONDS", 0, validate=validate.Range(0, _MAX_SECONDS)
+    "SCALABLE_RETENTION_SECONDS", 86_400, validate=validate.Range(0, _MAX_SECONDS)
 )
+SCALABLE_DATABASE_VOLUME = env.str("SCALABLE_DATABASE_VOLUME", "")
 SCALABLE_AUTO_CREATE_TOPICS = env.bool("SCALABLE_AUTO_CREATE_TOPICS", False)
 SCALABLE_RETENTION_SWEEP_SECONDS = env.float("SCALABLE_RETENTION_SWEEP_SECONDS", 30, validate=_POSITIVE)
 SCALABLE_ENTRY_BUCKET_BUDGET = env.int("SCALABLE_ENTRY_BUCKET_BUDGET", 4, validate=_POSITIVE_INT)
@@ -171,6 +198,8 @@ SECRET_KEY = _secret_key or secrets.token_urlsafe(48)
 SCALABLE_SECRET_KEY_CONFIGURED = bool(_secret_key)
 _node = urlsplit(SCALABLE_NODE_URL)
 _is_encrypted = _node.scheme == "https"
+# A proxy removes this prefix from requests, and Django adds it to the URLs that it generates.
+FORCE_SCRIPT_NAME = _node.path or None
 ALLOWED_HOSTS = [*env.csv("SCALABLE_ALLOWED_HOSTS", "127.0.0.1,localhost,[::1]"), _node.hostname or ""]
 ROOT_URLCONF = "scalable.urls"
 ASGI_APPLICATION = "scalable.asgi.application"
@@ -185,6 +214,7 @@ INSTALLED_APPS = [
     "django.contrib.postgres",
     "django_htmx",
     "channels",
+    "corsheaders",
     "rest_framework",
     "drf_spectacular",
     "drf_spectacular_sidecar",
@@ -194,6 +224,7 @@ INSTALLED_APPS = [
 ]
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
+    "corsheaders.middleware.CorsMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",
     "csp.middleware.CSPMiddleware",
     "scalable.api.middleware.security.SecurityHeadersMiddleware",
@@ -236,13 +267,13 @@ TIME_ZONE = "UTC"
 USE_TZ = True
 USE_I18N = False
 
-STATIC_URL = "/static/"
+STATIC_URL = f"{_node.path}/static/"
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_MAX_AGE = 60
 
-LOGIN_URL = "/login"
-LOGIN_REDIRECT_URL = "/"
-LOGOUT_REDIRECT_URL = "/login"
+LOGIN_URL = f"{_node.path}/login"
+LOGIN_REDIRECT_URL = f"{_node.path}/"
+LOGOUT_REDIRECT_URL = f"{_node.path}/login"
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.MinimumLengthValidator", "OPTIONS": {"min_length": 12}},
     {"NAME": "django.contrib.auth.password_validation.CommonPasswordValidator"},
@@ -251,18 +282,36 @@ AUTH_PASSWORD_VALIDATORS = [
 SESSION_ENGINE = "scalable.api.core.sessions"
 # Browsers share cookies across ports, so each instance on a host needs its own cookie name.
 SESSION_COOKIE_NAME = f"scalable_session_{_node.port or _node.scheme}"
+SESSION_COOKIE_PATH = CSRF_COOKIE_PATH = f"{_node.path}/"
+MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"  # Its cookie would have no path.
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
 SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = env.bool("SCALABLE_SECURE_COOKIES", _is_encrypted)
 SESSION_COOKIE_AGE = env.int("SCALABLE_SESSION_SECONDS", 12 * 3600, validate=_POSITIVE_INT)
 CSRF_COOKIE_SAMESITE = "Lax"
 CSRF_TRUSTED_ORIGINS = [
-    SCALABLE_NODE_URL,
+    f"{_node.scheme}://{_node.netloc}",
     *env.csv("SCALABLE_TRUSTED_ORIGINS", "", validate=validate_origins),
 ]
+# Pages on these origins must use a token. CORS_ALLOW_CREDENTIALS stays off, so the session is not shared.
+_cors_origins = env.csv("SCALABLE_CORS_ORIGINS", "", validate=validate_cors_origins)
+CORS_ALLOW_ALL_ORIGINS = "*" in _cors_origins
+CORS_ALLOWED_ORIGINS = [origin.rstrip("/").lower() for origin in _cors_origins if origin != "*"]
+CORS_URLS_REGEX = r"^/(admin/v2/|openapi\.json$)"
+CORS_ALLOW_HEADERS = [
+    "Authorization",
+    "Content-Type",
+    "Idempotency-Key",
+    "If-None-Match",
+    "Prefer",
+    "X-Request-Id",
+]
+CORS_EXPOSE_HEADERS = ["*"]
+CORS_PREFLIGHT_MAX_AGE = 600
 SECURE_REFERRER_POLICY = "same-origin"
 SECURE_SSL_REDIRECT = env.bool("SCALABLE_REDIRECT_TO_HTTPS", _is_encrypted)
-SECURE_REDIRECT_EXEMPT = [r"^livez$", r"^readyz$"]  # Probes bypass the TLS proxy.
+# Probes bypass the TLS proxy.
+SECURE_REDIRECT_EXEMPT = ["^" + re.escape(f"{_node.path}/"[1:]) + "(livez|readyz)$"]
 _use_hsts = _is_encrypted and _node.hostname != "localhost"
 SECURE_HSTS_SECONDS = env.int(
     "SCALABLE_HSTS_SECONDS", 31_536_000 if _use_hsts else 0, validate=_NON_NEGATIVE_INT
@@ -316,6 +365,7 @@ SPECTACULAR_SETTINGS = {
     "DESCRIPTION": "Manage topics whose segments split and merge while producers and consumers run."
     " Methods that are not listed for a path return 405 with an Allow header.",
     "VERSION": "2",
+    "SERVERS": [{"url": _node.path}] if _node.path else [],
     "TAGS": [{"name": name} for name in REST_TAGS],
     "SERVE_INCLUDE_SCHEMA": False,
     "ENABLE_DJANGO_DEPLOY_CHECK": False,  # The schema is static and covered by tests.

@@ -23,7 +23,7 @@ MAX_CATCH_UP_SECONDS = 0.2
 PIPELINE_SECONDS = 360.0
 MERGE_SECONDS = 180.0
 STALL_SECONDS = 60.0
-RETENTION_SECONDS = 24 * 3600
+RETENTION_SECONDS = 3600
 """Keeps sealed segments visible on the dashboard's map."""
 
 

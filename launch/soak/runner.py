@@ -12,7 +12,7 @@ from launch.instance import Instance
 from launch.processes.process import LaunchError
 from launch.soak import verification
 from launch.soak.client_pool import ClientPool
-from launch.soak.faults import Killer, LayoutChanger
+from launch.soak.faults import ApplicationFaults, Killer, LayoutChanger
 from launch.soak.infrastructure_faults import Interrupter
 from launch.soak.inspector import Inspector
 from launch.soak.journal import Journal
@@ -25,7 +25,7 @@ POLL_INTERVAL_SECONDS = 0.2
 WAIT_SECONDS = 60.0
 LAYOUT_CHANGE_SECONDS = 180.0
 """Extra time without faults for a slow machine to complete at least one split and one merge."""
-MUST_BE_POSITIVE = ("produced", "kills", "splits", "merges")
+MUST_BE_POSITIVE = ("produced", "kills", "splits", "merges", "replacement", "hang")
 KINDS: dict[Role, Kind] = {Role.STREAM: "STREAM", Role.QUEUE: "QUEUE", Role.CHECKPOINT: "CHECKPOINT"}
 PROCESSED = {
     Role.STREAM: verification.received,
@@ -50,6 +50,7 @@ class Soak:
         self.clients = ClientPool(plan, services, folder)
         faults = Journal(folder / "faults.journal")
         self.killer = Killer(plan, self.clients, instance, faults)
+        self.application_faults = ApplicationFaults(plan, self.clients, faults)
         self.interrupter = Interrupter(plan, instance, faults)
         self.layout_changer = LayoutChanger(plan, self._admin)
         self.inspector = Inspector(self._admin)
@@ -77,6 +78,7 @@ class Soak:
 
     def _set_up(self) -> None:
         self._admin.create_topic(TOPIC)
+        self._admin.set_retention(TOPIC, 0)  # Pruning and trimming must race with the faults.
         self._admin.set_policy(TOPIC, {"enabled": False})
         for role in CONSUMERS:
             self._admin.create_subscription(TOPIC, role, kind=KINDS[role])
@@ -88,7 +90,8 @@ class Soak:
         restarting = asyncio.create_task(self._restart_clients())
         changing_layout = asyncio.create_task(self.layout_changer.run())
         injecting = [asyncio.create_task(each.run()) for each in (self.killer, self.interrupter)]
-        tasks = [inspecting, restarting, changing_layout, *injecting]
+        disturbing = asyncio.create_task(self.application_faults.run())
+        tasks = [inspecting, restarting, changing_layout, disturbing, *injecting]
         try:
             done, _ = await asyncio.wait(
                 tasks, timeout=self.plan.seconds, return_when=asyncio.FIRST_EXCEPTION
@@ -97,6 +100,9 @@ class Soak:
                 task.result()
             await _until(lambda: any(self.killer.kills.values()), WAIT_SECONDS)
             await _cancel(injecting)
+            await _until(lambda: all(self.application_faults.counts.values()), WAIT_SECONDS)
+            await _cancel([disturbing])
+            await _until(lambda: not any(each.replaced for each in self.clients.members), WAIT_SECONDS)
             await _until(
                 lambda: self.layout_changer.splits > 0 and self.layout_changer.merges > 0,
                 LAYOUT_CHANGE_SECONDS,
@@ -164,7 +170,10 @@ class Soak:
         """Return examples of delivery errors, invariant violations and client crashes."""
         found = [f"{role}: {example}" for role, each in self.reports.items() for example in each.examples]
         found += self.inspector.violations[:10] + self.clients.crashes[:5]
-        result = self.result()
+        for role in CONSUMERS:
+            found += [f"{role}: {each}" for each in verification.violations(self.clients.journals(role))[:5]]
+        found += verification.unfenced_acks(self.clients.journals(Role.STREAM))[:5]
+        result = self.result() | self.application_faults.counts
         return found + [
             f"{name} is 0, so the run is inconclusive" for name in MUST_BE_POSITIVE if not result[name]
         ]

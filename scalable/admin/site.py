@@ -46,7 +46,7 @@ def _record_denied(request: HttpRequest, outcome: str) -> None:
         match = request.resolver_match
         audit_log.record_denied(
             action=f"{request.method} {match.view_name if match else ''}",
-            target=request.path,
+            target=request.path_info,
             outcome=outcome,
             actor=get_actor(request),
         )

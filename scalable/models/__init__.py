@@ -13,7 +13,7 @@ from scalable.models.load import LoadRollup, LoadWatermark, SegmentLoad
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.presence import ClientConnection
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
-from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic
+from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, TopicTombstone
 
 __all__ = [
     "AccessStamp",
@@ -41,4 +41,5 @@ __all__ = [
     "Subscription",
     "Tenant",
     "Topic",
+    "TopicTombstone",
 ]

@@ -2,7 +2,7 @@
 
 from django.contrib.postgres.constraints import ExclusionConstraint
 from django.contrib.postgres.fields import ArrayField, RangeOperators
-from django.contrib.postgres.indexes import GinIndex, OpClass
+from django.contrib.postgres.indexes import GinIndex, HashIndex, OpClass
 from django.db import models
 from django.db.models import F, Func, Q, Value
 from django.db.models.functions import Upper
@@ -23,6 +23,7 @@ class Namespace(models.Model):
     auto_scale_policy = models.JSONField(null=True)
     session_grace_seconds = models.FloatField(null=True)
     retention_seconds = models.BigIntegerField(null=True)
+    quota = models.JSONField(null=True)
     deleting = models.BooleanField(default=False)
     created_at = models.DateTimeField()
 
@@ -46,6 +47,7 @@ class Topic(models.Model):
     """A scalable topic. Its primary key, called the incarnation, is never reused.
 
     The segment counts and `msg_rate_in` are denormalized so that topic lists can be sorted by index.
+    `unsubscribed_at` is when a subscription that retained messages was last deleted.
     """
 
     namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
@@ -66,6 +68,12 @@ class Topic(models.Model):
     active_segments = models.IntegerField(db_default=0)
     sealed_segments = models.IntegerField(db_default=0)
     msg_rate_in = models.FloatField(db_default=0)
+    quota = models.JSONField(null=True)
+    dropped_messages = models.PositiveBigIntegerField(db_default=0)
+    expired_messages = models.PositiveBigIntegerField(db_default=0)
+    trimmed_messages = models.PositiveBigIntegerField(db_default=0)
+    expired_subscriptions = models.PositiveBigIntegerField(db_default=0)
+    unsubscribed_at = models.DateTimeField(null=True)
 
     class Meta:
         constraints = [
@@ -151,3 +159,16 @@ class PrunedSegment(models.Model):
 
     def __str__(self) -> str:
         return f"Segment {self.segment_id} of topic #{self.topic_id}"
+
+
+class TopicTombstone(models.Model):
+    """The full name of a deleted topic. It prevents automatic creation, and outlives the namespace."""
+
+    topic = models.TextField()
+
+    class Meta:
+        # A full name can be too long for a B-tree entry.
+        indexes = [HashIndex(fields=["topic"], name="tombstone_topic")]
+
+    def __str__(self) -> str:
+        return self.topic

@@ -31,7 +31,7 @@ def forward_to_leader(request: Request, url: str | None) -> Response | None:
     headers = {name: request.headers[name] for name in _CREDENTIAL_HEADERS if name in request.headers}
     try:
         response = httpx.get(
-            f"{url}{request.get_full_path()}",
+            f"{url}{request.get_full_path_info()}",
             headers={**headers, FORWARDED_HEADER: "1"},
             timeout=TIMEOUT_SECONDS,
             trust_env=False,

@@ -101,12 +101,24 @@ def validate_origin(url: str) -> None:
 
 
 def validate_node_url(url: str) -> None:
-    validate_origin(url.rstrip("/"))
+    """Accept an origin with an optional path prefix."""
+    parts = _split_url(url)
+    validate_origin(url if parts is None else parts._replace(path="").geturl())
+    if parts is not None and not re.fullmatch(r"(/[\w~-][\w.~-]*)*/*", parts.path, re.ASCII):
+        raise ValidationError("Expected a path prefix like /mq, of letters, digits, '-', '_', '.' and '~'.")
 
 
 def validate_origins(value: str) -> None:
     for url in _split_csv(value):
         validate_origin(url)
+
+
+def validate_cors_origins(value: str) -> None:
+    if value.strip() == "*":
+        return
+    if "*" in value:
+        raise ValidationError("Expected exact origins, or a single * for all origins.")
+    validate_origins(value)
 
 
 def url_scheme(*schemes: str) -> Callable[[str], None]:

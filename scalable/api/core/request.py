@@ -1,9 +1,10 @@
-"""Require UTF-8 in paths, query strings and forms, and reject ambiguous percent escapes."""
+"""Decode requests: require UTF-8, reject ambiguous percent escapes and restore the path prefix."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import IO, Any
 from urllib.parse import unquote_plus, unquote_to_bytes
 
+from django.conf import settings
 from django.core.exceptions import BadRequest
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpRequest
@@ -72,6 +73,17 @@ class Utf8Request(ASGIRequest):
         except _HEADER_PARSE_ERRORS as error:
             self._mark_post_parse_error()  # type: ignore[attr-defined]
             raise MultiPartParserError("A part has malformed header parameters.") from error
+
+
+class NodeRequest(Utf8Request):
+    """Restores the path prefix that the proxy removed. `path` has the prefix and `path_info` does not."""
+
+    def __init__(self, scope: Mapping[str, Any], body_file: IO[bytes]) -> None:
+        super().__init__(scope, body_file)
+        if settings.FORCE_SCRIPT_NAME:
+            # Django expects the prefix in the scope, and would remove `/topics` from `/topics/a/b/c`.
+            self.path_info = self.META["PATH_INFO"] = scope["path"]
+            self.path = settings.FORCE_SCRIPT_NAME + scope["path"]
 
 
 def is_utf8(request: HttpRequest) -> bool:

@@ -131,8 +131,11 @@ def stats(session: Session, admin: Admin, topic: TopicName) -> None:
 
 
 def _show_stats(session: Session, body: dict[str, Any]) -> None:
-    nested = {"layout", "subscriptions", "producers", "segments"}
+    nested = {"layout", "subscriptions", "producers", "connectedProducers", "segments"}
     session.output.document({key: value for key, value in body.items() if key not in nested})
+    loads = [{"segment": segment_id, **rates} for segment_id, rates in body["load"]["segments"].items()]
+    rate_columns = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
+    session.output.rows(loads, rate_columns, empty="No load data.")
     rows = [
         {"subscription": name, **each, "consumers": len(each.get("consumers", []))}
         for name, each in body["subscriptions"].items()
@@ -143,7 +146,7 @@ def _show_stats(session: Session, body: dict[str, Any]) -> None:
 
 @topics.command()
 @topic_argument
-@click.option("-f", "--force", is_flag=True, help="Do not wait for unfinished splits and merges.")
+@click.option("-f", "--force", is_flag=True, help="Disconnect clients and do not wait for splits and merges.")
 @epoch_option
 @yes_option
 @with_admin

@@ -64,13 +64,19 @@ class SubscriptionAdmin(RestClient):
         """
         return self._result(results.SubscriptionStats, "GET", _path(topic, subscription))
 
-    def delete_subscription(self, topic: TopicName | str, subscription: str) -> None:
-        """Delete a subscription and stop its consumers.
+    def delete_subscription(self, topic: TopicName | str, subscription: str, *, force: bool = False) -> None:
+        """Delete a subscription.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            force: Disconnect its consumers.
 
         Raises:
+            SubscriptionInUse: The subscription has consumers and `force` is not set.
             SubscriptionNotFound: The subscription does not exist.
         """
-        self._call("DELETE", _path(topic, subscription))
+        self._call("DELETE", _path(topic, subscription), params={"force": str(force).lower()})
 
     def get_assignments(self, topic: TopicName | str, subscription: str) -> results.Assignments:
         """Return a subscription's consumers with their segments and assignment generations.

@@ -31,6 +31,24 @@ class TopicDeleted(ScalableError):
     topic: str
 
 
+class TopicInUse(ScalableError):
+    """Topic {topic} is in use by {clients}."""
+
+    code = "topic_in_use"
+    hint_template = "Close these clients, or pass force=true (--force) to disconnect them."
+    topic: str
+    clients: str
+
+
+class SubscriptionInUse(ScalableError):
+    """Subscription {subscription} is in use by {clients}."""
+
+    code = "subscription_in_use"
+    hint_template = "Close these consumers, or pass force=true (--force) to disconnect them."
+    subscription: str
+    clients: str
+
+
 class NamespaceNotFound(ScalableError):
     """Namespace {namespace} does not exist."""
 

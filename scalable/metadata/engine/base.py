@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Any, Self
 
 import psycopg
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
@@ -25,6 +26,7 @@ RECONNECT_SECONDS = 5.0
 
 ServerAddress = tuple[str, str]
 _failing_servers: set[ServerAddress] = set()
+_verified_servers: set[ServerAddress] = set()
 _last_acquired_at: dict[ServerAddress, float] = {}
 
 
@@ -70,6 +72,31 @@ class DatabaseWrapper(base.DatabaseWrapper):
             else:
                 _last_acquired_at[address] = monotonic()
                 return connection
+
+    def init_connection_state(self) -> None:
+        super().init_connection_state()
+        address = self.settings_dict["HOST"], self.settings_dict["PORT"]
+        if address in _verified_servers:
+            return
+        try:
+            self._verify_timeouts()
+        except Exception:
+            self.close()
+            raise
+        _verified_servers.add(address)
+
+    def _verify_timeouts(self) -> None:
+        """Raise ImproperlyConfigured if a pooler has dropped the timeouts that failover depends on."""
+        expected = self.settings_dict["TIMEOUTS_MS"]
+        query = "SELECT name, setting::integer FROM pg_settings WHERE name = ANY(%s) ORDER BY name"
+        for name, actual_ms in self.connection.execute(query, [list(expected)]).fetchall():
+            if actual_ms != expected[name]:
+                statements = "; ".join(f"SET {key} = {value}" for key, value in expected.items())
+                raise ImproperlyConfigured(
+                    f"The database session has {name} = {actual_ms} instead of {expected[name]}."
+                    f" Add connect_query='{statements}' to the database's entry in pgbouncer.ini,"
+                    " and set SCALABLE_TRANSACTION_POOLING=true."
+                )
 
 
 def _is_unreachable(address: ServerAddress) -> bool:

@@ -12,6 +12,7 @@ from scalable.domain.errors import (
     InvalidParameter,
     SegmentNotOwned,
     SessionSuperseded,
+    SubscriptionInUse,
     SubscriptionNotFound,
     TopicDeleted,
 )
@@ -25,6 +26,7 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
+from scalable.services.clients import describe_clients
 from scalable.services.subscriptions.cursors import create_cursors, delete_cursors
 from scalable.services.subscriptions.positions import Start, read_extents, resolve_start, validate_position
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
@@ -146,10 +148,10 @@ def _find(
     return found
 
 
-def delete_subscription(*, name: TopicName, subscription: str) -> None:
-    """Delete a subscription and its cursors, which disconnects its consumers.
+def delete_subscription(*, name: TopicName, subscription: str, force: bool = False) -> None:
+    """Delete a subscription and its cursors. `force` is required if it has consumers, and disconnects them.
 
-    Raises TopicNotFound, InvalidName or SubscriptionNotFound.
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionInUse.
     """
     validate_part(subscription, "subscription")
     with transaction.atomic():
@@ -157,6 +159,9 @@ def delete_subscription(*, name: TopicName, subscription: str) -> None:
         found = metadata.find(topic.incarnation, subscription)
         if found is None:
             raise SubscriptionNotFound(subscription=subscription)
+        clients = "" if force else describe_clients(topic.incarnation, subscription_id=found.subscription_id)
+        if clients:
+            raise SubscriptionInUse(subscription=subscription, clients=clients)
         metadata.delete(found.subscription_id)
         audit_log.record(
             "subscription.delete",

@@ -9,17 +9,18 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.access import Scope
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
-from scalable.domain.errors import SegmentClaimed, SegmentsProtected, TopicDeleted, TopicExists
+from scalable.domain.errors import SegmentClaimed, SegmentsProtected, TopicDeleted, TopicExists, TopicInUse
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
-from scalable.metadata.topics import operations, summaries
+from scalable.metadata.topics import operations, summaries, tombstones
 from scalable.metadata.topics import topics as metadata
 from scalable.metadata.topics.summaries import Page, TopicFilter, TopicSummaryRecord
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
+from scalable.services.clients import describe_clients
 from scalable.services.policies.autoscale import resolve
 from scalable.services.topics.provisioning import create_stores, delete_stores
 from scalable.storage.registry import get_storage
@@ -48,11 +49,13 @@ def create_topic(
     name: TopicName,
     initial_segments: int = 1,
     properties: Mapping[str, str] | None = None,
+    recreate: bool = True,
     actor: str,
 ) -> TopicRecord:
     """Create a topic whose initial segments divide the hash space evenly.
 
-    Raises NamespaceNotFound, NamespaceDeleting, TopicExists or InvalidInitialSegments.
+    Raises NamespaceNotFound, NamespaceDeleting, TopicExists or InvalidInitialSegments. If `recreate` is
+    false and a topic with this name was deleted, raises TopicDeleted.
     """
     with transaction.atomic():
         now = database_now()
@@ -60,6 +63,9 @@ def create_topic(
             initial_segments, milliseconds(now), bucket_budget=settings.SCALABLE_ENTRY_BUCKET_BUDGET
         )
         topic = metadata.insert(name=name, layout=layout, properties=properties or {}, created_at=now)
+        # Check after the insert, which succeeds only once a concurrent deletion has committed.
+        if tombstones.delete(name) and not recreate:
+            raise TopicDeleted(topic=str(name))
         create_stores(topic, layout.active)
         audit_log.record(
             "topic.create",
@@ -72,13 +78,13 @@ def create_topic(
 
 
 def ensure_topic(*, name: TopicName, actor: str) -> int:
-    """Return a topic's incarnation, creating the topic with one segment if necessary.
+    """Return a topic's incarnation, creating the topic with one segment if it has never existed.
 
     Raises TopicNotFound, NamespaceNotFound or NamespaceDeleting.
     """
     try:
-        return create_topic(name=name, actor=actor).incarnation
-    except TopicExists:
+        return create_topic(name=name, recreate=False, actor=actor).incarnation
+    except (TopicExists, TopicDeleted):
         return metadata.read(name).incarnation
 
 
@@ -124,11 +130,11 @@ def delete_topic(
 ) -> None:
     """Delete a topic and its messages.
 
-    An unfinished operation blocks the deletion unless `force` is set. If `incarnation` is set, the topic
-    must match it. The stores are deleted in batches after the commit, and `sweep_stores` finishes that
-    after a crash.
+    Clients and unfinished operations block the deletion unless `force` is set. If `incarnation` is set, the
+    topic must match it. The stores are deleted in batches after the commit, and `sweep_stores` finishes
+    that after a crash.
 
-    Raises TopicNotFound, SegmentsProtected, EpochMismatch, SegmentClaimed or TopicDeleted.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, TopicInUse, SegmentClaimed or TopicDeleted.
     """
     with transaction.atomic():
         topic = metadata.lock_to_delete(name)
@@ -137,12 +143,15 @@ def delete_topic(
         if incarnation not in {None, topic.incarnation}:
             raise TopicDeleted(topic=str(name))
         topic.check_epoch(expected_epoch)
+        if not force and (clients := describe_clients(topic.incarnation)):
+            raise TopicInUse(topic=str(name), clients=clients)
         running = operations.unfinished([topic.incarnation])
         if running and not force:
             raise SegmentClaimed(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
         metadata.delete(topic.incarnation)
+        tombstones.insert(name)
         grants.delete_within(scope=Scope(name.tenant, name.namespace, name.name))
         audit_log.record(
             "topic.delete",

@@ -94,7 +94,7 @@ def test_watch_exits_when_stdout_is_full(live_node: LiveNode, what: str) -> None
             timeout=60,
             check=False,
         )
-        admin.delete_topic("topic://public/default/full")
+        admin.delete_topic("topic://public/default/full", force=True)
     assert (done.returncode, json.loads(done.stderr)["code"]) == (1, "failed")
 
 
@@ -116,7 +116,7 @@ def test_namespace_watch_exits_on_broken_pipe(live_node: LiveNode) -> None:
             assert process.wait(timeout=30) == 1
         finally:
             process.kill()
-            admin.delete_topic("topic://public/default/unread")
+            admin.delete_topic("topic://public/default/unread", force=True)
         assert process.stderr.read() == b"", "A broken pipe must be silent."
 
 

@@ -188,7 +188,7 @@ def delete_topic(topic: TopicRecord) -> None:
 
 
 def delete_subscription(topic: TopicRecord) -> None:
-    subscriptions.delete_subscription(name=topic.name, subscription="group")
+    subscriptions.delete_subscription(name=topic.name, subscription="group", force=True)
 
 
 def prune_history(topic: TopicRecord) -> None:

@@ -50,7 +50,7 @@ def recreate_subscription(topic: TopicRecord, name: str) -> None:
     for _ in range(ROUNDS):
         subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.STREAM)
         try:
-            subscriptions.delete_subscription(name=topic.name, subscription=name)
+            subscriptions.delete_subscription(name=topic.name, subscription=name, force=True)
         except SubscriptionNotFound:
             pytest.fail("No other thread deletes this subscription.")
     subscriptions.create_subscription(name=topic.name, subscription=name, kind=SubscriptionType.STREAM)
@@ -185,7 +185,7 @@ def report_load_history(topic: TopicRecord) -> None:
 def delete_subscription(topic: TopicRecord) -> None:
     for _ in range(ROUNDS):
         try:
-            subscriptions.delete_subscription(name=topic.name, subscription="s")
+            subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
         except SubscriptionNotFound:
             continue
 

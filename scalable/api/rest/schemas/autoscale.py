@@ -17,8 +17,8 @@ class DecisionBody(Body):
 
     id: Identifier
     at_ms: int
-    action: str
-    rule: str | None
+    action: str | None
+    rule: str
     segment_ids: list[Identifier]
     explanation: dict[str, Any]
     operation_id: str | None

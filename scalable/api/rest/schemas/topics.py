@@ -50,11 +50,14 @@ class ListSummariesQuery(PageQuery):
 
 
 class CreateTopicQuery(Query):
+    """With `recreate=false`, the request fails if a topic with this name was deleted."""
+
+    recreate: bool = True
     num_initial_segments: Annotated[int, Meta(ge=-MAX_BIGINT, le=MAX_BIGINT)] = 1
 
 
 class DeleteTopicQuery(EpochQuery):
-    """`force` deletes the topic even if clients are connected."""
+    """`force` deletes the topic even if it has clients or unfinished operations."""
 
     force: bool = False
 

@@ -103,7 +103,7 @@ class EndpointView(APIView):
         match = self.request._request.resolver_match
         audit_log.record_denied(
             action=f"{method} {match.url_name if match else ''}",
-            target=self.request.path,
+            target=self.request.path_info,
             outcome=str((response.data or {}).get("code", response.status_code)),
         )
 

@@ -80,7 +80,11 @@ def finish(row_id: int, response: Any) -> None:
 
 def _fingerprint(request: Request) -> str:
     http_request = request._request
-    parts = (http_request.method or "", http_request.get_full_path(), http_request.headers.get("Prefer", ""))
+    parts = (
+        http_request.method or "",
+        http_request.get_full_path_info(),
+        http_request.headers.get("Prefer", ""),
+    )
     digest = hashlib.sha256("\n".join(parts).encode())
     digest.update(b"\n" + http_request.body)
     return digest.hexdigest()

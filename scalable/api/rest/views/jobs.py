@@ -3,6 +3,7 @@
 from csp.constants import NONE, UNSAFE_INLINE
 from csp.decorators import csp_replace
 from django.http import HttpResponse
+from django.urls import reverse
 from django.utils.decorators import method_decorator
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -70,7 +71,9 @@ class JobsView(EndpointView):
     def post(self, request: Request) -> Response:
         body = parse_body(request, StartJobBody)
         job = jobs.start_job(kind=JobKind(body.kind), options=body.options(), actor=get_actor(request))
-        return Response(serialize_job(job), status=202, headers={"Location": f"/admin/v2/jobs/{job.job_id}"})
+        return Response(
+            serialize_job(job), status=202, headers={"Location": reverse("job", args=[job.job_id])}
+        )
 
 
 class JobView(EndpointView):

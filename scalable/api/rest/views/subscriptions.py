@@ -1,5 +1,7 @@
 """Create, inspect, seek and delete subscriptions, and read topic statistics."""
 
+from functools import partial
+
 from msgspec import UNSET
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -9,6 +11,7 @@ from scalable.api.rest.schemas.stats import ExtendedStatsBody, serialize_autosca
 from scalable.api.rest.schemas.subscriptions import (
     AssignmentsBody,
     CreateSubscriptionQuery,
+    DeleteSubscriptionQuery,
     PeekQuery,
     PeekResultBody,
     PreviewQuery,
@@ -27,13 +30,16 @@ from scalable.api.rest.schemas.subscriptions import (
     serialize_topic_stats,
 )
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_topic
+from scalable.api.rest.views.waiting import retry_while_in_use
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
+    DatabaseRolledBack,
     InvalidParameter,
     PositionInvalid,
     ScalableError,
     SegmentNotFound,
     SegmentStoreMissing,
+    SubscriptionInUse,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicNotFound,
@@ -51,7 +57,12 @@ from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics import lifecycle as topics
 
-POSITION_ERRORS: tuple[type[ScalableError], ...] = (SegmentNotFound, PositionInvalid, SegmentStoreMissing)
+POSITION_ERRORS: tuple[type[ScalableError], ...] = (
+    SegmentNotFound,
+    PositionInvalid,
+    DatabaseRolledBack,
+    SegmentStoreMissing,
+)
 SEEK_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionTypeMismatch)
 
 
@@ -94,10 +105,11 @@ class SubscriptionView(EndpointView):
         ),
         "DELETE": Endpoint(
             operation_id="deleteSubscription",
-            summary="Delete a subscription and disconnect its consumers",
+            summary="Delete a subscription",
             permission=Permission.CONSUME,
+            query=DeleteSubscriptionQuery,
             responses={204: None},
-            errors=(TopicNotFound, SubscriptionNotFound),
+            errors=(TopicNotFound, SubscriptionNotFound, SubscriptionInUse),
         ),
     }
 
@@ -121,7 +133,13 @@ class SubscriptionView(EndpointView):
         return forwarded or Response(serialize_subscription_stats(stats, _session_lookup(stats.subscription)))
 
     def delete(self, request: Request, **path: str) -> Response:
-        subscriptions.delete_subscription(name=parse_topic(path), subscription=path["subscription"])
+        delete = partial(
+            subscriptions.delete_subscription,
+            name=parse_topic(path),
+            subscription=path["subscription"],
+            force=self.query(DeleteSubscriptionQuery).force,
+        )
+        retry_while_in_use(delete)
         return Response(status=204)
 
 
@@ -288,7 +306,9 @@ def _parse_start(request: Request, query: CreateSubscriptionQuery | SeekQuery) -
     if request._request.body.strip():
         body = parse_body(request, StartPositionsBody)
         positions = {int(key): position for key, position in body.positions.items()}
-        starts.append(AtPositions(positions, None if body.incarnation is UNSET else body.incarnation))
+        starts.append(
+            AtPositions(positions, None if body.incarnation is UNSET else body.incarnation, body.timeline)
+        )
     if len(starts) > 1:
         problem = "timestamp, initialPosition and positions are mutually exclusive"
         by_time = query.timestamp is not UNSET

@@ -30,7 +30,7 @@ from scalable.api.rest.schemas.topics import (
     serialize_segment_node,
 )
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace, parse_topic
-from scalable.api.rest.views.waiting import retry_while_claimed
+from scalable.api.rest.views.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     EpochMismatch,
@@ -44,6 +44,7 @@ from scalable.domain.errors import (
     SegmentsProtected,
     TopicDeleted,
     TopicExists,
+    TopicInUse,
     TopicNotFound,
 )
 from scalable.domain.keyspace import key_hash
@@ -120,7 +121,7 @@ class TopicView(EndpointView):
             body=Properties,
             body_required=False,
             responses={204: None},
-            errors=(NamespaceNotFound, NamespaceDeleting, TopicExists, InvalidInitialSegments),
+            errors=(NamespaceNotFound, NamespaceDeleting, TopicExists, TopicDeleted, InvalidInitialSegments),
         ),
         "GET": Endpoint(
             operation_id="getTopic",
@@ -135,14 +136,23 @@ class TopicView(EndpointView):
             permission=Permission.ADMIN,
             query=DeleteTopicQuery,
             responses={204: None},
-            errors=(TopicNotFound, TopicDeleted, SegmentsProtected, SegmentClaimed, EpochMismatch),
+            errors=(
+                TopicNotFound,
+                TopicDeleted,
+                TopicInUse,
+                SegmentsProtected,
+                SegmentClaimed,
+                EpochMismatch,
+            ),
         ),
     }
 
     def put(self, request: Request, **path: str) -> Response:
+        query = self.query(CreateTopicQuery)
         topics.create_topic(
             name=parse_topic(path),
-            initial_segments=self.query(CreateTopicQuery).num_initial_segments,
+            initial_segments=query.num_initial_segments,
+            recreate=query.recreate,
             properties=parse_body(request, Properties, default={}),
             actor=get_actor(request),
         )
@@ -161,7 +171,7 @@ class TopicView(EndpointView):
             expected_epoch=query.epoch,
             actor=get_actor(request),
         )
-        retry_while_claimed(request, name, delete)
+        retry_while_claimed(request, name, partial(retry_while_in_use, delete))
         return Response(status=204)
 
 

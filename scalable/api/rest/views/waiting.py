@@ -3,7 +3,7 @@
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from django.conf import settings
@@ -16,8 +16,10 @@ from scalable.domain.errors import (
     OperationAborted,
     OperationNotFound,
     SegmentClaimed,
+    SubscriptionInUse,
     TooManyRequests,
     TopicDeleted,
+    TopicInUse,
     error_from_json,
 )
 from scalable.domain.names import TopicName
@@ -26,6 +28,7 @@ from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
 
+IN_USE_DELAYS_SECONDS = (0.05, 0.2, 0.5, 1.0)
 WAITING_REQUESTS_MAX = 64
 RETRY_AFTER_SECONDS = 1.0
 PREFERENCE_HEADER = "Preference-Applied"
@@ -58,6 +61,15 @@ def prefers_async(request: Request) -> bool:
     """Return whether the request has `Prefer: respond-async` (RFC 7240)."""
     preferences = str(request.headers.get("Prefer", "")).split(",")
     return any(each.partition(";")[0].strip().lower() == RESPOND_ASYNC for each in preferences)
+
+
+def retry_while_in_use(delete: Callable[[], None]) -> None:
+    """Retry a deletion briefly, because a node records a disconnect only after the client has closed."""
+    for delay_seconds in IN_USE_DELAYS_SECONDS:
+        with suppress(TopicInUse, SubscriptionInUse):
+            return delete()
+        time.sleep(delay_seconds)
+    return delete()
 
 
 def retry_while_claimed(request: Request, name: TopicName, action: Callable[[], object]) -> None:

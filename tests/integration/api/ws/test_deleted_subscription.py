@@ -27,7 +27,7 @@ async def test_subscription_deletion_closes_both_sockets(subscribed: LiveNode) -
         await reader.expect(Welcome)
         await session.send(Register())
         await session.expect(Assignment)
-        rest(subscribed, "DELETE", "public/default/orders/subscriptions/s")
+        rest(subscribed, "DELETE", "public/default/orders/subscriptions/s?force=true")
         for peer in (session, reader):
             assert (await peer.wait_for(ErrorFrame)).fields == {"subscription": "s"}
             assert await peer.close_code() == ENDED
@@ -36,5 +36,5 @@ async def test_subscription_deletion_closes_both_sockets(subscribed: LiveNode) -
 async def test_topic_deletion_has_distinct_close_code(subscribed: LiveNode) -> None:
     async with socket(subscribed, CONSUME, consumer="a") as reader:
         await reader.expect(Welcome)
-        rest(subscribed, "DELETE", "public/default/orders")
+        rest(subscribed, "DELETE", "public/default/orders?force=true")
         assert await reader.close_code() == ERROR_RESPONSES["topic_deleted"].close_code

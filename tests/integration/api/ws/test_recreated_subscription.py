@@ -71,7 +71,7 @@ def create_all() -> tuple[TopicRecord, dict[str, SubscriptionRecord]]:
 def recreate_all(topic: TopicRecord, kind: SubscriptionType | None) -> set[SubscriptionRecord]:
     """Delete all subscriptions, and recreate them unless `kind` is None."""
     for name in ENDPOINTS:
-        subscriptions.delete_subscription(name=topic.name, subscription=name)
+        subscriptions.delete_subscription(name=topic.name, subscription=name, force=True)
         if kind is not None:
             create(topic, name, kind)
     return existing(topic)

@@ -61,7 +61,7 @@ class Scenario:
 
     async def delete(self, names: Iterable[str], *, recreate: bool) -> None:
         for name in names:
-            await asyncio.to_thread(self.admin.delete_subscription, TOPIC, name)
+            await asyncio.to_thread(self.admin.delete_subscription, TOPIC, name, force=True)
             if recreate:
                 await asyncio.to_thread(self.admin.create_subscription, TOPIC, name, **KINDS[name])
 

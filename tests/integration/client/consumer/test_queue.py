@@ -281,7 +281,7 @@ async def test_seek_reopens_drained_segments(
 
 async def test_subscription_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
-        await asyncio.to_thread(admin.delete_subscription, topic, "tasks")
+        await asyncio.to_thread(admin.delete_subscription, topic, "tasks", force=True)
         with pytest.raises(SubscriptionNotFound):
             await consumer.receive(timeout_seconds=WAIT_SECONDS)
     assert admin.list_subscriptions(topic) == []
@@ -289,7 +289,7 @@ async def test_subscription_deletion_stops_consumer(live_node: LiveNode, admin: 
 
 async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
-        await asyncio.to_thread(admin.delete_topic, topic)
+        await asyncio.to_thread(admin.delete_topic, topic, force=True)
         with pytest.raises(TopicDeleted):
             await consumer.receive(timeout_seconds=WAIT_SECONDS)
         with pytest.raises(TopicDeleted):

@@ -86,7 +86,7 @@ async def test_subscription_deletion_stops_consumer(live_node: LiveNode, topic: 
     await fill(live_node, topic, 0, 5)
     async with member(live_node, topic, "a") as consumer:
         await read(consumer, 5)
-        await asyncio.to_thread(admin.delete_subscription, topic, "group")
+        await asyncio.to_thread(admin.delete_subscription, topic, "group", force=True)
         with pytest.raises(SubscriptionNotFound):
             await consumer.receive(timeout_seconds=LIMIT_SECONDS)
     assert await asyncio.to_thread(admin.list_subscriptions, topic) == []

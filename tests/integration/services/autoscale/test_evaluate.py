@@ -229,7 +229,7 @@ def test_evaluating_a_deleted_topic_is_not_an_error(caplog: pytest.LogCaptureFix
     topic = make_topic("gone")
     evaluations.schedule(topic.incarnation)
     assert evaluations.is_due(topic.incarnation)
-    topics.delete_topic(name=topic.name, actor=ACTOR)
+    topics.delete_topic(name=topic.name, actor=ACTOR, force=True)
     assert not autoscaler.evaluate_if_due(incarnation=topic.incarnation)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 

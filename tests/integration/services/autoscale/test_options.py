@@ -169,7 +169,7 @@ def test_deleted_subscription_no_longer_counts() -> None:
     subscribe(topic, "stream", consumers=2)
     evaluate_topic(incarnation=topic.incarnation)
     assert rules(topic)[0] == "MAX_SEGMENTS"
-    subscriptions.delete_subscription(name=topic.name, subscription="stream")
+    subscriptions.delete_subscription(name=topic.name, subscription="stream", force=True)
     assert evaluate_due_topics() == [topic.incarnation]
     assert rules(topic)[0] != "MAX_SEGMENTS"
 

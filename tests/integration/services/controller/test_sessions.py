@@ -318,7 +318,7 @@ def test_recreated_subscription_rejects_old_acks() -> None:
     group.join("a")
     append(topic, 0, "only")
     generation = group.generation(0)
-    subscriptions.delete_subscription(name=topic.name, subscription="s")
+    subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
     group.join("a")
     with pytest.raises(GenerationSuperseded):
         group.acknowledge(0, 1, generation=generation)
@@ -328,6 +328,6 @@ def test_recreated_subscription_rejects_old_acks() -> None:
 def test_deleting_subscription_deletes_cursors() -> None:
     group = Group(make_topic(segments=2))
     group.join("a")
-    subscriptions.delete_subscription(name=group.topic.name, subscription="s")
+    subscriptions.delete_subscription(name=group.topic.name, subscription="s", force=True)
     assert get_storage().cursors(group.key(0)) == []
     assert subscriptions.list_subscriptions(name=group.topic.name) == []

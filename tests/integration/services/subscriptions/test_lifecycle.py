@@ -96,7 +96,7 @@ def test_key_shared_subscription_has_a_cursor_per_bucket() -> None:
     topic = make_topic(segments=1)
     create(topic, key_shared=True)
     assert cursor_names(topic) == {0: ["s/0000-3fff", "s/4000-7fff", "s/8000-bfff", "s/c000-ffff"]}
-    subscriptions.delete_subscription(name=topic.name, subscription="s")
+    subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
     assert cursor_names(topic) == {0: []}
 
 
@@ -308,10 +308,10 @@ def test_deletion_removes_cursors_and_frees_the_name(kind: SubscriptionType, key
     topic = make_topic(segments=1)
     grow(topic)
     create(topic, kind=kind, key_shared=key_shared, start="latest")
-    subscriptions.delete_subscription(name=topic.name, subscription="s")
+    subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
     assert set(map(tuple, cursor_names(topic).values())) == {()}
     with pytest.raises(SubscriptionNotFound):
-        subscriptions.delete_subscription(name=topic.name, subscription="s")
+        subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
     create(topic, kind=kind, key_shared=key_shared)
     assert sum(backlog(topic).values()) == 20
 
@@ -322,7 +322,7 @@ def test_recreated_subscription_rejects_old_acks() -> None:
     group = Group(topic)
     group.join("a")
     former = group.generation(0)
-    subscriptions.delete_subscription(name=topic.name, subscription="s")
+    subscriptions.delete_subscription(name=topic.name, subscription="s", force=True)
     assert list(read_layout(topic).segments) == [0]
     group.join("a")
     with pytest.raises(GenerationSuperseded):

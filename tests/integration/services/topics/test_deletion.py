@@ -43,8 +43,8 @@ from tests.support.topology import ACTOR, append_everywhere, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-KEPT = {"scalable_auditevent", "scalable_topicchange", "scalable_retiredcount"}
-"""Tables that outlive a topic: the audit log, retired counters and the namespace change log."""
+KEPT = {"scalable_auditevent", "scalable_topicchange", "scalable_retiredcount", "scalable_topictombstone"}
+"""Tables that outlive a topic: the audit log, retired counters, tombstones and the namespace change log."""
 
 
 def counts() -> dict[str, int]:
@@ -160,6 +160,7 @@ def test_populate_covers_every_topic_table() -> None:
     """When you add a table, extend `populate` or list the table here."""
     shared_tables = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
+    unrelated_tables.add("scalable_clientconnection")  # A node deletes these rows when the sockets close.
     before = {table for table, count in counts().items() if table.startswith("scalable_") and count}
     populate(make("full"), new_node())
     filled = {table for table, count in counts().items() if table.startswith("scalable_") and count}
@@ -193,7 +194,7 @@ def test_row_counts_are_stable_across_layout_changes(monkeypatch: pytest.MonkeyP
     after_ten = counts()
     churn(topic, group, generations=10)
     assert counts() == after_ten
-    topics.delete_topic(name=topic.name, actor=ACTOR)
+    topics.delete_topic(name=topic.name, actor=ACTOR, force=True)
     assert counts() == before
 
 

@@ -207,7 +207,7 @@ async def test_topic_deletion_closes_sockets(live_node: LiveNode, topic: TopicRe
     ):
         await producer.expect(Welcome)
         await consumer.expect(Welcome)
-        await run_sync(topics.delete_topic, name=topic.name, actor=ACTOR)
+        await run_sync(topics.delete_topic, name=topic.name, actor=ACTOR, force=True)
         for peer in (producer, consumer):
             assert await peer.expect(TopicDeletedFrame) == TopicDeletedFrame(
                 topic=str(topic.name), incarnation=topic.incarnation

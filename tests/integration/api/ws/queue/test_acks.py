@@ -71,7 +71,7 @@ def recreate(topic: TopicRecord, what: str) -> TopicRecord:
     if what == "topic":
         topics.delete_topic(name=topic.name, actor=ACTOR, force=True)
         return make_queue()
-    subscriptions.delete_subscription(name=topic.name, subscription="q")
+    subscriptions.delete_subscription(name=topic.name, subscription="q", force=True)
     subscriptions.create_subscription(name=topic.name, subscription="q", kind=SubscriptionType.QUEUE)
     return topic
 

@@ -331,7 +331,7 @@ async def test_deleting_subscription_or_topic_closes_consumers(
 ) -> None:
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as idle:
         await a.attach()
-        await run_sync(subscriptions.delete_subscription, name=topic.name, subscription="q")
+        await run_sync(subscriptions.delete_subscription, name=topic.name, subscription="q", force=True)
         for consumer in (a, idle):
             assert (await consumer.wait_for(ErrorFrame)).code == "subscription_not_found"
             assert await consumer.peer.close_code() == 4404
@@ -341,7 +341,7 @@ async def test_deleting_subscription_or_topic_closes_consumers(
     async with queue_peer(live_node, "a") as a:
         await a.attach()
         await a.assert_no_delivery(0.2)
-        await run_sync(topics.delete_topic, name=topic.name, actor=ACTOR)
+        await run_sync(topics.delete_topic, name=topic.name, actor=ACTOR, force=True)
         await a.wait_for(TopicDeletedFrame)
         assert await a.peer.close_code() == 4410
 
