@@ -66,6 +66,12 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.topic }} cannot merge because it has reached maxDagDepth"
+      - alert: ScalableConsumerStalled
+        expr: increase(scalable_consumer_stalls_total[15m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} removed a consumer that stopped processing messages"
       - alert: ScalableConsumersIdle
         expr: |
           max by (topic, subscription) (scalable_subscription_consumers{type="STREAM"})

@@ -11,7 +11,7 @@ from pathlib import Path
 from launch.data_directory import RunningServices
 from launch.processes.logs import RotatingLog
 from launch.processes.process import ManagedProcess, ProcessSpec, Watchdog
-from launch.soak.journal import Entry, JournalReader
+from launch.soak.journal import Entry, EntryKind, JournalReader
 from launch.soak.plan import CONSUMERS, PRODUCERS, Role, SoakPlan
 
 STOP_SECONDS = 45.0
@@ -27,6 +27,16 @@ class ClientProcess:
     process: ManagedProcess | None = None
     restart_at: float = 0.0
     retired: bool = False
+    spawned_at: float = 0.0
+    replaced: ManagedProcess | None = None
+    """The previous process with this name, until it exits."""
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the current process has begun its work and is the only one with this name."""
+        self.journal.read()
+        starts = (line.at for line in reversed(self.journal.lines) if line.kind is EntryKind.STARTED)
+        return self.process is not None and self.replaced is None and next(starts, 0.0) > self.spawned_at
 
 
 class ClientPool:
@@ -52,15 +62,32 @@ class ClientPool:
         return [member.journal.lines for member in self.with_role(role)]
 
     def kill(self, member: ClientProcess, *, downtime_seconds: float) -> bool:
-        """Kill a client and schedule its restart. Return False if it is not running."""
+        """Kill a client and schedule its restart. Return False if it is not running or is being replaced."""
         with self._lock:
             process = member.process
-            if process is None or process.returncode is not None:
+            if process is None or process.returncode is not None or member.replaced is not None:
                 return False
             member.process, member.restart_at = None, time.monotonic() + downtime_seconds
             process.kill_group()
         process.wait(STOP_SECONDS)
         return True
+
+    def replace(self, member: ClientProcess) -> bool:
+        """Start a second process under a working client's name, as a rolling deployment does."""
+        with self._lock:
+            if not member.is_working:
+                return False
+            member.replaced = member.process
+            self._start(member)
+            return True
+
+    def hang(self, member: ClientProcess) -> bool:
+        """Make a working stream consumer's handler hang until the consumer loses its segments."""
+        with self._lock:
+            if member.process is None or not member.is_working:
+                return False
+            member.process.send_signal(signal.SIGUSR1)
+            return True
 
     def restart_due(self) -> None:
         """Start the clients that have crashed or whose downtime is over."""
@@ -70,6 +97,10 @@ class ClientPool:
                     self._restart_if_due(member)
 
     def _restart_if_due(self, member: ClientProcess) -> None:
+        if member.replaced is not None and member.replaced.returncode is not None:
+            if member.replaced.returncode != 0:
+                self._record_crash(member.replaced)
+            member.replaced = None
         process = member.process
         if process is not None and process.returncode is not None:
             self._record_crash(process)
@@ -98,9 +129,9 @@ class ClientPool:
     def close(self) -> None:
         """Kill all remaining clients."""
         for member in self.members:
-            if member.process is not None:
-                member.process.kill_group()
-                member.process.stop()
+            for process in filter(None, (member.process, member.replaced)):
+                process.kill_group()
+                process.stop()
         self._watchdog.close()
 
     def _start(self, member: ClientProcess) -> None:
@@ -118,6 +149,7 @@ class ClientPool:
             stop_timeout_seconds=STOP_SECONDS,
         )
         member.process = ManagedProcess(spec, log=log, watchdog=self._watchdog)
+        member.spawned_at = time.monotonic()
         member.process.spawn()
 
 

@@ -37,6 +37,9 @@ def collect_stats(soak: Soak) -> dict[str, str]:
         "produced": f"{produced:,}",
         **{f"received by {role}": f"{len(soak.received(role)):,}" for role in CONSUMERS},
         "killed": kills,
+        "application faults": ", ".join(
+            f"{count} {kind}s" for kind, count in soak.application_faults.counts.items()
+        ),
         "interrupted": interruptions,
         "splits, merges": f"{soak.layout_changer.splits}, {soak.layout_changer.merges}",
         "assignments checked": f"{soak.inspector.snapshots:,}, {len(soak.inspector.violations)} violations",

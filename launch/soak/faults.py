@@ -1,8 +1,9 @@
-"""Random process kills, splits and merges, chosen from the soak test's seed."""
+"""Random process kills, application faults, splits and merges, chosen from the soak test's seed."""
 
 import asyncio
 import random
 from collections.abc import Callable
+from itertools import cycle
 from typing import Any
 
 import httpx
@@ -11,7 +12,7 @@ from launch.instance import Instance
 from launch.services import is_healthy
 from launch.soak.client_pool import ClientPool
 from launch.soak.journal import Journal
-from launch.soak.plan import CONSUMERS, MAX_ACTIVE_SEGMENTS, MIN_ACTIVE_SEGMENTS, TOPIC, SoakPlan
+from launch.soak.plan import CONSUMERS, MAX_ACTIVE_SEGMENTS, MIN_ACTIVE_SEGMENTS, TOPIC, Role, SoakPlan
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
@@ -63,6 +64,31 @@ class Killer:
     def _kill_process(self, name: str) -> bool:
         self._journal.record_fault(name)
         return self._instance.kill(name)
+
+
+class ApplicationFaults:
+    """Replaces consumers under the same name and makes handlers hang."""
+
+    def __init__(self, plan: SoakPlan, clients: ClientPool, journal: Journal) -> None:
+        self._random = random.Random(f"{plan.seed}/applications")
+        self._pause_seconds = plan.mean_application_fault_pause_seconds
+        self._clients, self._journal = clients, journal
+        self.counts = {"replacement": 0, "hang": 0}
+
+    async def run(self) -> None:
+        actions = [
+            ("replacement", self._clients.replace, Role.STREAM),
+            ("hang", self._clients.hang, Role.STREAM),
+            ("replacement", self._clients.replace, Role.CHECKPOINT),
+        ]
+        for kind, action, role in cycle(actions):
+            await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
+            members = self._clients.with_role(role)
+            for member in self._random.sample(members, len(members)):
+                if action(member):
+                    self._journal.record_fault(f"{kind} of {member.name}")
+                    self.counts[kind] += 1
+                    break
 
 
 class LayoutChanger:

@@ -1,5 +1,6 @@
 """Append-only journals of client activity that survive SIGKILL."""
 
+import fcntl
 import json
 import os
 import time
@@ -13,18 +14,22 @@ from typing import Any
 class EntryKind(StrEnum):
     """The kind of a journal entry.
 
-    * STARTED: the client process started.
+    * JOINED: a consumer process registered. Until STARTED, entries come from the process that it replaces.
+    * STARTED: the client process began its work.
     * SENT: the producer got a receipt for a message.
     * RECEIVED: the consumer received and processed a message.
     * COMMITTED: these messages must not be delivered again.
     * FAULT: the soak test injected a fault.
+    * VIOLATION: the client observed a broken guarantee.
     """
 
+    JOINED = "joined"
     STARTED = "started"
     SENT = "sent"
     RECEIVED = "received"
     COMMITTED = "committed"
     FAULT = "fault"
+    VIOLATION = "violation"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,14 @@ class Journal:
 
     def write(self, kind: EntryKind, data: Any) -> None:
         os.write(self._descriptor, json.dumps([time.monotonic(), kind, data]).encode() + b"\n")
+
+    def try_lock(self) -> bool:
+        """Lock the journal until this process exits. Return False if another process has locked it."""
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
 
     def record_sent(self, key: str, number: int) -> None:
         self.write(EntryKind.SENT, [key, number])

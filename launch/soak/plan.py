@@ -15,6 +15,9 @@ DRAIN_SECONDS = 600.0
 """Total time limit of the final drain."""
 NODE_TIMEOUT_SECONDS = 5
 QUEUE_ACK_TIMEOUT_SECONDS = 5
+MAX_POLL_INTERVAL_SECONDS = 4.0
+FENCING_SECONDS = 45.0
+"""The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
 SETTINGS = {
     "SCALABLE_SESSION_GRACE_SECONDS": "6",
     "SCALABLE_OPERATION_LEASE_SECONDS": "6",
@@ -46,5 +49,6 @@ class SoakPlan:
     messages_per_second: float = 100.0
     """The combined rate of all producers."""
     mean_kill_pause_seconds: float = 3.0
+    mean_application_fault_pause_seconds: float = 6.0
     mean_layout_change_pause_seconds: float = 2.0
     mean_interruption_pause_seconds: float = 4.0

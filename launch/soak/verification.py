@@ -42,6 +42,31 @@ def checkpointed(journals: Iterable[Sequence[Entry]]) -> set[MessageKey]:
     return {effect for lines in journals for effect in _checkpointed(lines)}
 
 
+def violations(journals: Iterable[Sequence[Entry]]) -> list[str]:
+    """Return the broken guarantees that the clients observed themselves."""
+    return [text for lines in journals for text in _select(lines, EntryKind.VIOLATION)]
+
+
+def unfenced_acks(journals: Iterable[Sequence[Entry]]) -> list[str]:
+    """Report messages that a stream consumer received and durably acknowledged after it was replaced."""
+    found = []
+    for lines in journals:
+        replaced = False
+        late: set[Position] = set()
+        for line in lines:
+            if line.kind in (EntryKind.JOINED, EntryKind.STARTED):
+                replaced, late = line.kind is EntryKind.JOINED, set()
+            elif replaced and line.kind is EntryKind.RECEIVED:
+                late.add((line.data[2], line.data[3]))
+            elif line.kind is EntryKind.COMMITTED:
+                found += [
+                    f"a replaced consumer acknowledged {segment_id}:{end - 1}"
+                    for segment_id, end in line.data
+                    if (segment_id, end - 1) in late
+                ]
+    return found
+
+
 def _select(lines: Sequence[Entry], kind: EntryKind) -> Iterator[Any]:
     return (line.data for line in lines if line.kind is kind)
 

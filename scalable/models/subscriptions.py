@@ -24,6 +24,8 @@ class Subscription(models.Model):
     holds_pruning = models.BooleanField(default=True)
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)
+    missed_messages = models.PositiveBigIntegerField(db_default=0)
+    idle_since = models.DateTimeField(null=True)
     created_at = models.DateTimeField()
 
     class Meta:

@@ -26,7 +26,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import pubsub
+from scalable.node import pubsub, storage_metrics
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.stats.cluster import (
@@ -131,7 +131,7 @@ class ClusterCollector(Collector):
 
     def _read(self) -> None:
         try:
-            self._metrics = [*_metrics(read_metrics())]
+            self._metrics = [*_metrics(read_metrics()), *storage_metrics.cluster_metrics()]
         except DatabaseError:
             logger.warning("Could not read the cluster metrics", exc_info=True)
             self._metrics = []
@@ -238,6 +238,7 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
+        yield from storage_metrics.node_metrics()
         totals = sampler.totals
         for name, text, value in (
             ("scalable_messages_in", "Messages stored by this node.", totals.messages_in),
@@ -260,6 +261,11 @@ def _gauges() -> Iterator[Metric]:
         "scalable_node_heartbeat_age_seconds",
         "Time since the last heartbeat.",
         value=node.heartbeat_age_seconds,
+    )
+    yield GaugeMetricFamily(
+        "scalable_timeline_start_seconds",
+        "Unix time of the last database restart, restore or failover.",
+        value=node.timeline / 1e6,
     )
     yield GaugeMetricFamily("scalable_node_led_topics", "Topics led by this node.", value=node.leader.led)
     yield GaugeMetricFamily(

@@ -10,6 +10,8 @@ from typing import ParamSpec, TypeVar
 
 from django.conf import settings
 
+from scalable.domain.errors import Unavailable
+from scalable.metadata.timelines import current_timeline
 from scalable.node import pubsub
 from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import connection_registry
@@ -18,6 +20,7 @@ from scalable.node.leader import SessionTracker
 from scalable.node.presence import RECONCILE_SECONDS, PresenceTracker
 from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import sampler
+from scalable.services import timelines
 from scalable.services.controller import sessions as controller
 from scalable.services.subscriptions import balance, reconcile
 
@@ -28,6 +31,7 @@ logger = logging.getLogger(__name__)
 
 RESTART_SECONDS = 1.0
 SESSIONS_SECONDS = 1.0
+TIMELINE_SECONDS = 1.0
 
 
 class Node:
@@ -41,6 +45,10 @@ class Node:
         self._executor: ServiceExecutor | None = None
         self._sample_publisher: SamplePublisher | None = None
         self._reconciled_up_to = 0
+        self.timeline = 0
+        """The database timeline to which all sockets and cached state belong, or 0 while stopped."""
+        self.changing_timeline = False
+        self._timeline_task: asyncio.Task[None] | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._heartbeat_at = 0.0
         self._not_ready_reason: str | None = "the node has not started"
@@ -79,34 +87,66 @@ class Node:
         self.coalesced = CoalescedServices(self.call)
         self.presence = PresenceTracker(self.id, self.call)
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
+        self.timeline = await self._executor.call(current_timeline, refresh=True)
         await self.call(controller.register_node, node_id=self.id, url=self.url)
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
+        if settings.SCALABLE_TOPICS_ENABLED:
+            self._sample_publisher = SamplePublisher(node_id=str(self.id))
+        self._start_tasks()
+        follow = partial(self._follow_timeline, self._executor)
+        self._timeline_task = asyncio.create_task(
+            _forever("timeline", follow, TIMELINE_SECONDS), name="timeline"
+        )
+
+    def _start_tasks(self) -> None:
         self._start_task("pubsub", pubsub.run)
         self._start_task("connection_registry", partial(connection_registry.run, self.call))
         self._start_task("heartbeat", self._heartbeat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
-        if settings.SCALABLE_TOPICS_ENABLED:
-            self._start_topic_tasks()
+        if self._sample_publisher is not None:
+            self._start_topic_tasks(self._sample_publisher)
 
-    def _start_topic_tasks(self) -> None:
+    def _start_topic_tasks(self, publisher: SamplePublisher) -> None:
         self._start_task("presence", self.presence.reconcile, every_seconds=RECONCILE_SECONDS)
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
         self._start_task("sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS)
         self._start_task(
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
         )
-        self._sample_publisher = SamplePublisher(node_id=str(self.id))
-        self._start_task("sampler", partial(sampler.run, self._sample_publisher, self.call))
+        self._start_task("sampler", partial(sampler.run, publisher, self.call))
 
     async def stop(self) -> None:
         """Stop the background tasks and deregister the node, which releases its leaderships."""
         self._not_ready_reason = "the node is stopping"
+        if self._timeline_task is not None:
+            self._tasks.append(self._timeline_task)
+        await self._stop_tasks()
+        if self._executor is not None:
+            await self._deregister(self._executor)
+        self._executor = self._sample_publisher = self._timeline_task = None
+        self.timeline, self.changing_timeline = 0, False
+
+    async def _stop_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
-        if self._executor is not None:
-            await self._deregister(self._executor)
-        self._executor = self._sample_publisher = None
+
+    async def _follow_timeline(self, executor: ServiceExecutor) -> None:
+        """Discard all state after a database restart or failover, because it may describe lost data."""
+        timeline = await executor.call(current_timeline, refresh=True)
+        if timeline == self.timeline:
+            return
+        logger.warning("The database has started timeline %s. Asking all clients to reconnect", timeline)
+        self.changing_timeline = True
+        await self._stop_tasks()
+        # The watch feeds and dispatchers end with their sockets.
+        await connection_registry.evict_all(Unavailable(reference=f"timeline {timeline}"))
+        self.leader = SessionTracker(call=self.call, clock=time.monotonic)
+        self.coalesced = CoalescedServices(self.call)
+        sampler.reset()
+        reconcile.clear_bucket_cache()
+        self.timeline, self.changing_timeline = timeline, False
+        self._start_tasks()
 
     async def _deregister(self, executor: ServiceExecutor) -> None:
         try:
@@ -121,6 +161,9 @@ class Node:
         """Run a synchronous service on the executor. Raises TooManyRequests if its queue is full."""
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
+        if self.timeline:
+            work = partial(function, *args, **kwargs)
+            return await self._executor.call(timelines.run_on_timeline, self.timeline, work)
         return await self._executor.call(function, *args, **kwargs)
 
     async def _heartbeat(self) -> None:

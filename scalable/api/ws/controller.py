@@ -13,6 +13,7 @@ from scalable.domain.access import Permission
 from scalable.domain.errors import (
     CheckpointSuperseded,
     ConsumerStalled,
+    DatabaseRolledBack,
     FrameInvalid,
     GenerationSuperseded,
     InvalidParameter,
@@ -275,7 +276,7 @@ class ControllerSocket(TopicSocket):
                 checkpoint=checkpoint,
                 session=self._session,
             )
-        except (InvalidParameter, PositionInvalid, CheckpointSuperseded) as error:
+        except (InvalidParameter, PositionInvalid, CheckpointSuperseded, DatabaseRolledBack) as error:
             self.send_error(error, request_id=frame.request_id)
         else:
             self.push(_committed_frame(frame.request_id, held))
@@ -342,7 +343,10 @@ def _committed_frame(request_id: int, held: CheckpointResult) -> Committed:
     return Committed(
         request_id=request_id,
         checkpoint=HeldCheckpoint(
-            incarnation=held.checkpoint.incarnation, positions=positions, restored=held.checkpoint.restored
+            incarnation=held.checkpoint.incarnation,
+            positions=positions,
+            restored=held.checkpoint.restored,
+            timeline=node.timeline,
         ),
         generation=held.generation,
         skipped=[(item.segment_id, list(item.successor_ids)) for item in held.skipped],
@@ -351,13 +355,13 @@ def _committed_frame(request_id: int, held: CheckpointResult) -> Committed:
 
 def _parse_checkpoint(body: CheckpointBody) -> Checkpoint:
     positions = {int(key): position for key, position in body.positions.items()}
-    return Checkpoint(body.incarnation, positions, body.restored)
+    return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
 
 
 def _parse_start(frame: Register) -> Start:
     if frame.checkpoint is not None:
         checkpoint = _parse_checkpoint(frame.checkpoint)
-        return AtPositions(checkpoint.positions, checkpoint.incarnation)
+        return AtPositions(checkpoint.positions, checkpoint.incarnation, checkpoint.timeline)
     return frame.initial_position if frame.start_time_ms is None else AtTime(frame.start_time_ms)
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import base64
+from functools import partial
+from math import inf
 from typing import Any
 
 import click
 
+from scalable.cli.browsing import WHOLE_VALUE_BYTES, MessageReader, format_message
+from scalable.cli.pagination import MAX_PAGE_SIZE
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
@@ -31,12 +34,14 @@ from scalable.client import (
     MultiTopicQueueMessage,
     QueueMessage,
 )
-from scalable.client._utils import time_limit
 from scalable.client.connection import RETRIABLE_ERRORS
+from scalable.client.consumer.poll_timer import MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
+from scalable.wire.json_messages import value_to_json
 
 TYPES = ("stream", "key-shared", "queue", "checkpoint")
+AUTO_COMMIT_SECONDS = 1.0
 INTERRUPTED_SECONDS = 10.0  # Bounds the final commit after Ctrl-C.
 
 AnyConsumer = (
@@ -53,7 +58,7 @@ AnyConsumer = (
 @click.argument("topic", type=TOPIC, required=False)
 @click.option("--namespace", type=NAMESPACE, help="Read all current and future topics of a namespace.")
 @filter_option
-@click.option("-s", "--subscription", required=True, help="Subscription or checkpoint group name.")
+@click.option("-s", "--subscription", help="Subscription or checkpoint group that records the position.")
 @click.option(
     "--type", "kind", type=click.Choice(TYPES), default="stream", show_default=True, help="Consumer type."
 )
@@ -65,9 +70,14 @@ AnyConsumer = (
     type=START,
     default="earliest",
     show_default=True,
-    help="Initial position of a new subscription.",
+    help="Where to start, unless the subscription already exists.",
 )
 @click.option("--name", help="Consumer name. Reuse it to keep the same segments after a restart.")
+@click.option(
+    "--max-poll-interval",
+    type=DURATION,
+    help="Give the work to other consumers while the output is blocked for longer than this.",
+)
 @click.option("--ack/--no-ack", default=True, help="Acknowledge printed messages (the default).")
 @click.pass_obj
 def consume(
@@ -75,17 +85,19 @@ def consume(
     topic: TopicName | None,
     namespace: str | None,
     properties: tuple[tuple[str, str], ...],
-    subscription: str,
+    subscription: str | None,
     kind: str,
     count: int | None,
     idle: float | None,
     start: Any,
     name: str | None,
+    max_poll_interval: float | None,
     ack: bool,
 ) -> None:
     """Print and acknowledge messages.
 
-    Creates the subscription if it does not exist. Runs until Ctrl-C unless --count or --idle is set.
+    Creates the subscription if it does not exist. Without --subscription, the command changes nothing on
+    the server. Runs until Ctrl-C unless --count or --idle is set.
     """
     if kind == "checkpoint" and not ack:
         raise click.UsageError("--no-ack cannot be used with --type checkpoint.")
@@ -93,28 +105,63 @@ def consume(
         raise click.UsageError("Pass either TOPIC or --namespace.")
     if properties and namespace is None:
         raise click.UsageError("--property requires --namespace.")
+    if subscription is None:
+        if topic is None or kind != "stream" or name or isinstance(start, Checkpoint):
+            raise click.UsageError("--namespace, --type, --name and checkpoints require --subscription.")
+        session.output.note(f"Messages consumed: {_browse(session, topic, start, count=count, idle=idle)}")
+        return
+    options: dict[str, Any] = {"name": name}
+    if max_poll_interval is not None:
+        if not MIN_INTERVAL_SECONDS <= max_poll_interval <= MAX_INTERVAL_SECONDS:
+            raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
+        options["max_poll_interval_seconds"] = max_poll_interval
     consumer = (
-        _topic_consumer(session, topic, subscription, kind, start, name)
+        _topic_consumer(session, topic, subscription, kind, start, options)
         if topic is not None
         else _namespace_consumer(
-            session, str(namespace), pairs_to_dict(properties), subscription, kind, start, name
+            session, str(namespace), pairs_to_dict(properties), subscription, kind, start, options
         )
     )
     read = asyncio.run(_read(session, consumer, count=count, idle=idle, acknowledge=ack))
     session.output.note(f"Messages consumed: {read}")
 
 
+def _browse(
+    session: Session, topic: TopicName, start: str | int, *, count: int | None, idle: float | None
+) -> int:
+    read = 0
+    with session.admin() as admin:
+        fetch = partial(admin.browse_messages, topic, since_ms=start if isinstance(start, int) else None)
+        for message in MessageReader(fetch, warn=session.output.warn).read(
+            cursor=fetch(count=1)["tailCursor"] if start == "latest" else None,
+            idle_seconds=inf if idle is None else idle,
+            count=min(count or MAX_PAGE_SIZE, MAX_PAGE_SIZE),
+            max_value_bytes=WHOLE_VALUE_BYTES,
+        ):
+            session.output.event({"topic": str(topic), **message}, format_message(message))
+            read += 1
+            if read == count:
+                break
+    return read
+
+
 def _topic_consumer(
-    session: Session, topic: TopicName, subscription: str, kind: str, start: Any, name: str | None
+    session: Session, topic: TopicName, subscription: str, kind: str, start: Any, options: dict[str, Any]
 ) -> AnyConsumer:
     if kind == "checkpoint":
         return AsyncCheckpointConsumer(
-            session.url, topic, session.token, group=subscription, name=name, start=start
+            session.url,
+            topic,
+            session.token,
+            group=subscription,
+            start=start,
+            auto_commit_interval_seconds=AUTO_COMMIT_SECONDS,
+            **options,
         )
     if kind == "queue":
-        return AsyncQueueConsumer(session.url, topic, subscription, session.token, name=name, start=start)
+        return AsyncQueueConsumer(session.url, topic, subscription, session.token, start=start, **options)
     consumer_class = AsyncKeySharedConsumer if kind == "key-shared" else AsyncStreamConsumer
-    return consumer_class(session.url, topic, subscription, session.token, name=name, initial_position=start)
+    return consumer_class(session.url, topic, subscription, session.token, initial_position=start, **options)
 
 
 def _namespace_consumer(
@@ -124,11 +171,11 @@ def _namespace_consumer(
     subscription: str,
     kind: str,
     start: Any,
-    name: str | None,
+    options: dict[str, Any],
 ) -> AnyConsumer:
     if isinstance(start, Checkpoint):
         raise click.UsageError("A checkpoint applies to one topic. With --namespace, pass a time to --from.")
-    common: dict[str, Any] = {"properties": properties, "name": name}
+    common: dict[str, Any] = {"properties": properties, **options}
     arguments = (session.url, namespace, subscription, session.token)
     if kind == "queue":
         return AsyncMultiTopicQueueConsumer(*arguments, **common, start=start)
@@ -165,8 +212,7 @@ async def _commit(consumer: AnyConsumer, timeout_seconds: float) -> None:
     if not isinstance(consumer, AsyncCheckpointConsumer):
         return
     try:
-        async with time_limit(timeout_seconds):
-            await consumer.commit(consumer.checkpoint())
+        await consumer.commit(consumer.checkpoint(), timeout_seconds)
     except TimeoutError:
         raise ConnectionLost(1006, "commit timed out; the last messages will be redelivered") from None
 
@@ -196,22 +242,15 @@ def _format_message(message: Message | QueueMessage) -> tuple[dict[str, Any], st
     body: dict[str, Any] = {
         "topic": str(message.topic),
         "key": message.key,
-        **_value(message.value),
+        **value_to_json(message.value),
         "segmentId": message_id.segment_id,
         "offset": message_id.offset,
         "publishedAtMs": message.published_at_ms,
+        "eventTimeMs": message.event_time_ms,
         "properties": dict(message.properties),
     }
     if isinstance(message, QueueMessage):
         body["deliveries"] = message.deliveries
-    text = body.get("value", f"base64:{body.get('valueBase64')}")
-    line = f"{message_id.segment_id}:{message_id.offset}\t{message.key or '-'}\t{text}"
+    line = format_message(body)
     multi_topic = isinstance(message, MultiTopicMessage | MultiTopicQueueMessage)
     return body, f"{message.topic}\t{line}" if multi_topic else line
-
-
-def _value(value: bytes) -> dict[str, str]:
-    try:
-        return {"value": value.decode()}
-    except UnicodeDecodeError:
-        return {"valueBase64": base64.b64encode(value).decode()}

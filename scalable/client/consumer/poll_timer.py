@@ -37,6 +37,15 @@ class PollTimer:
         self._was_reset.set()
 
     @property
+    def idle_seconds(self) -> float:
+        """The time since the application last made progress."""
+        return self.interval_seconds - self.remaining_seconds
+
+    async def wait_for_progress(self) -> None:
+        self._was_reset.clear()
+        await self._was_reset.wait()
+
+    @property
     def remaining_seconds(self) -> float:
         """The time until the deadline. It is negative afterwards."""
         return self.interval_seconds - (0.0 if self._waiters else monotonic() - self._reset_at)

@@ -219,6 +219,18 @@ class CheckpointSuperseded(ScalableError):
     checkpoint_restored: int
 
 
+class DatabaseRolledBack(ScalableError):
+    """A database restore or failover lost data of {topic} that this client or checkpoint saw: {problem}."""
+
+    code = "database_rolled_back"
+    hint_template = (
+        "Create a new client and resend any lost messages. "
+        "Replace a checkpoint with one from before the restore point, or start from a time."
+    )
+    topic: str
+    problem: str
+
+
 class CursorReset(ScalableError):
     """The cursor of {subscription} on segment {segment_id} was reset or recreated (its incarnation is
     {current}, not {incarnation}).

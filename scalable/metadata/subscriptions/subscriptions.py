@@ -197,6 +197,8 @@ def delete(subscription_id: int) -> None:
     row = rows.select_for_update().first()
     rows.delete()
     if row is not None:
+        if row.holds_pruning:
+            Topic.objects.filter(pk=row.topic_id).update(unsubscribed_at=ClockTimestamp())
         evaluations.schedule(row.topic_id)  # The topic's consumer count changed.
 
 

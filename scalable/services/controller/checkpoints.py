@@ -26,6 +26,7 @@ from scalable.metadata.subscriptions import checkpoints as metadata
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
+from scalable.services import timelines
 from scalable.services.controller.sessions import (
     ConsumerSession,
     Leader,
@@ -183,6 +184,12 @@ def _lock_and_resume(
     """Lock the topic (to block pruning), the lease and the group, then resolve the checkpoint."""
     _check_incarnation(checkpoint, leader.incarnation)
     topic = topics.lock_incarnation(leader.incarnation)
+    timelines.verify_positions(
+        name=topic.name,
+        timeline=checkpoint.timeline,
+        incarnation=topic.incarnation,
+        positions=checkpoint.positions,
+    )
     require_leader(leader)
     locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
     if session is not None:

@@ -322,6 +322,11 @@ def find_bucket(subscription: SubscriptionRecord, segment_id: int, bucket: int) 
     return ranges[bucket]
 
 
+def clear_bucket_cache() -> None:
+    """Discard the cached bucket ranges. A restored database can reuse segment ids."""
+    _bucket_ranges.cache_clear()
+
+
 @lru_cache(maxsize=1_024)
 def _bucket_ranges(incarnation: int, segment_id: int) -> tuple[HashRange, ...]:
     """Return a segment's bucket ranges. They never change, and every acknowledgement needs them."""

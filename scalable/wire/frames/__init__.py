@@ -162,7 +162,9 @@ ControllerClientFrame = (
 )
 ProduceClientFrame = Hello | Close
 ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Close
-QueueClientFrame = Hello | QueueAttach | QueueDetach | QueueFlow | QueueAck | NegativeAck | Renew | Close
+QueueClientFrame = (
+    Hello | QueueAttach | QueueDetach | QueueFlow | Window | QueueAck | NegativeAck | Renew | Close
+)
 ServerFrame = (
     Welcome
     | ErrorFrame

@@ -17,6 +17,7 @@ class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
     incarnation: Number
     positions: Annotated[Mapping[SegmentIdText, Number], msgspec.Meta(max_length=100_000)]
     restored: Number = 0
+    timeline: Number = 0
 
 
 class HeldCheckpoint(CheckpointBody, forbid_unknown_fields=False, frozen=True, kw_only=True):

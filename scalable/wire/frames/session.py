@@ -4,11 +4,21 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from scalable.domain.producers import DeduplicationExpiry
 from scalable.wire.frames.base import Frame, Number, ServerSent
 
 PROTOCOL_VERSION = 1
+MAX_OBSERVED_COUNTERS = 4_096
 SUBPROTOCOL = "scalable.v1"
 TOKEN_SUBPROTOCOL_PREFIX = "bearer."
+
+
+class Observed(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The highest counters of a topic that a client has seen. See `scalable.domain.timelines`."""
+
+    timeline: Number
+    incarnation: Number
+    counters: Annotated[dict[str, Number], msgspec.Meta(max_length=MAX_OBSERVED_COUNTERS)]
 
 
 class Hello(Frame, frozen=True, tag="hello"):
@@ -28,6 +38,8 @@ class Hello(Frame, frozen=True, tag="hello"):
     consumer: str | None = None
     incarnation: Number | None = None
     subscription_id: Number | None = None
+    deduplication_expiry: DeduplicationExpiry | None = None
+    observed: Observed | None = None
     window_bytes: Number | None = None
     """A consumer's first delivery limit; see `Window`. There is no limit by default."""
 
@@ -37,8 +49,13 @@ class Hello(Frame, frozen=True, tag="hello"):
         return self.subscription_id or None
 
 
-class Close(Frame, frozen=True, tag="close"):
-    """Client request to end the session. The server closes the socket with code 1000."""
+class Close(Frame, frozen=True, tag="close", omit_defaults=True):
+    """Client request to end the session. The server closes the socket with code 1000.
+
+    A producer sets `final` if none of its batches can arrive again.
+    """
+
+    final: bool = False
 
 
 class Welcome(ServerSent, frozen=True, tag="welcome"):
@@ -54,6 +71,7 @@ class Welcome(ServerSent, frozen=True, tag="welcome"):
     last_sequence: int = -1
     incarnation: int = 0
     subscription_id: int = 0
+    timeline: int = 0
 
 
 class ErrorFrame(ServerSent, frozen=True, tag="error"):

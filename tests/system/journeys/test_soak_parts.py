@@ -17,6 +17,7 @@ from launch.soak.verification import (
     checkpointed,
     received,
     sent,
+    unfenced_acks,
     verify_checkpoint,
     verify_queue,
     verify_stream,
@@ -51,6 +52,13 @@ def error_counts(report: DeliveryReport) -> tuple[int, int, int]:
 def test_ordered_handover_passes() -> None:
     assert error_counts(verify_stream(PRODUCED, [ONE, OTHER])) == (0, 0, 0)
     assert received([ONE, OTHER]) == PRODUCED
+
+
+def test_acknowledgement_by_replaced_consumer_is_reported() -> None:
+    joined, started = Entry(0, EntryKind.JOINED, None), Entry(0, EntryKind.STARTED, None)
+    assert unfenced_acks([[joined, *ONE, started]]) == ["a replaced consumer acknowledged 0:1"]
+    assert not unfenced_acks([[joined, started, *ONE]])
+    assert not unfenced_acks([[*ONE[:2], joined, ONE[2], started]])  # confirmed just before the takeover
 
 
 def test_lost_message_is_reported() -> None:

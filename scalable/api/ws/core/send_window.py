@@ -27,6 +27,11 @@ class SendWindow:
     def on_delivery(self, batch: bytes) -> None:
         self._sent_bytes += peek_uncompressed_bytes(batch)
 
+    def on_discarded(self, batch: bytes) -> None:
+        """Undo `on_delivery` for a batch that was never sent."""
+        self._sent_bytes -= peek_uncompressed_bytes(batch)
+        self._moved.set()
+
     async def wait_until_open(self) -> None:
         while not self.is_open:
             self._moved.clear()

@@ -18,8 +18,9 @@ from scalable.client.connection import (
     race,
     run_with_retries,
 )
-from scalable.client.consumer.base import Membership, Prefetch
-from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue, QueueSegment
+from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
+from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
+from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound
 from scalable.wire.frames import (
     Detached,
@@ -31,13 +32,12 @@ from scalable.wire.frames import (
     Renewed,
     SegmentDone,
     SegmentReopened,
+    Window,
 )
 
 ACK_DELAY_SECONDS = 0.005
 """Acknowledgements made within this interval are sent together."""
 RETRY_SECONDS = 1.0
-PROCESSING_FRACTION = 3 / 4
-"""The minimum fraction of a claim's lease that is left for the application to process the message."""
 TICK_FRACTION = 1 / 32
 """The interval between event loop liveness checks, as a fraction of the lease."""
 
@@ -67,7 +67,7 @@ class QueueFetcher:
         self._backoff = Backoff()
         self._renew_at = 0.0
         self._last_tick = self._arrived_after = 0.0
-        self._leaving = False
+        self._leaving = self._suspended = False
         self.has_connected = False
         self.interruptions = 0
 
@@ -80,18 +80,37 @@ class QueueFetcher:
         self._leaving = True
         self._wake.set()
 
+    def set_suspended(self, suspended: bool) -> None:
+        """Release all messages and disconnect, or connect again."""
+        self._suspended = suspended
+        self._wake.set()
+
     async def run(self) -> None:
         """Run until `leave` is called or a non-retriable error occurs."""
-        await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self._consumer}")
+        while not self._leaving:
+            if self._suspended:
+                self._wake.clear()
+                await self._wake.wait()
+            else:
+                await run_with_retries(
+                    self._session, backoff=self._backoff, label=f"consumer {self._consumer}"
+                )
 
     async def _session(self) -> None:
         member = self._membership
+        window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
         connection = await open_connection(
-            self._address, "queue", member.topic, member.subscription, hello=member.hello()
+            self._address,
+            "queue",
+            member.topic,
+            member.subscription,
+            hello=member.hello(window_bytes=window.limit_bytes),
         )
         try:
             self._on_welcome(connection)
-            await race(self._send(connection), self._receive(connection), self._track_arrival_time())
+            await race(
+                self._send(connection, window), self._receive(connection, window), self._track_arrival_time()
+            )
         finally:
             self.interruptions += 1
             self._receive_queue.on_connection_lost(self._socket)
@@ -115,24 +134,34 @@ class QueueFetcher:
 
     # Sending
 
-    async def _send(self, connection: Connection) -> None:
-        while not self._leaving:
+    async def _send(self, connection: Connection, window: ReceiveWindow) -> None:
+        while not (self._leaving or self._suspended):
             self._wake.clear()
+            self._receive_queue.budget_bytes = self._prefetch.bytes_per_topic
+            if window.update(self._receive_queue.buffered_bytes):
+                await connection.send(Window(limit_bytes=window.limit_bytes))
             renew = _now() >= self._renew_at
             if renew:
                 self._renew_at = _now() + self._renewal_seconds
             for segment in self._receive_queue.socket_segments(self._socket):
                 await self._sync_segment(connection, segment, renew=renew)
+            next_send_at = _now() + ACK_DELAY_SECONDS
             with suppress(TimeoutError):
                 async with time_limit(max(0.0, self._renew_at - _now())):
                     await self._wake.wait()
-                    await asyncio.sleep(ACK_DELAY_SECONDS)
+                    if not self._receive_queue.isolation.is_active:  # Otherwise the application is waiting.
+                        await asyncio.sleep(next_send_at - _now())
+        # Stop deliveries first, or the server could send the released messages straight back.
+        await connection.send(Window(limit_bytes=0))
+        self._receive_queue.fail_attempts(self._socket)
         self._receive_queue.return_buffered(self._socket)
         for segment in self._receive_queue.socket_segments(self._socket):
             await self._send_outcomes(connection, segment)
 
     async def _sync_segment(self, connection: Connection, segment: QueueSegment, *, renew: bool) -> None:
         await self._send_outcomes(connection, segment)
+        if attempt := self._receive_queue.take_attempt(segment, _now()):
+            await connection.send(attempt)
         if renew:
             for frame in self._receive_queue.take_renewals(segment, _now()):
                 await connection.send(frame)
@@ -168,10 +197,11 @@ class QueueFetcher:
             await asyncio.sleep(self._receive_queue.lease_seconds * TICK_FRACTION)
             self._arrived_after, self._last_tick = self._last_tick, _now()
 
-    async def _receive(self, connection: Connection) -> None:
+    async def _receive(self, connection: Connection, window: ReceiveWindow) -> None:
         while True:
             frame = await connection.receive()
             if isinstance(frame, QueueDelivery):
+                window.on_delivery(frame.batch)
                 self._receive_queue.deliver(frame, self._arrived_after)
             elif isinstance(frame, QueueAcked):
                 self._receive_queue.on_acked(frame.segment_id, frame.incarnation, frame.ranges)

@@ -11,6 +11,7 @@ from scalable.domain.errors import (
     InvalidParameter,
     PositionInvalid,
     SegmentNotOwned,
+    SessionSuperseded,
     TermSuperseded,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -22,6 +23,7 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services import retention
 from scalable.services.controller import checkpoints, membership
 from scalable.services.controller import sessions as controller
+from scalable.services.controller.sessions import ConsumerSession, register_consumer
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
@@ -154,6 +156,21 @@ def test_next_owner_resumes_at_released_position() -> None:
     group.leave("a")
     group.join("b")
     assert [owned.position for owned in group.view("b").segments] == [2]
+
+
+def test_replaced_session_cannot_commit_or_restore() -> None:
+    group = split_group()
+    leader, key = group.leader, group.subscription_id
+    register_consumer(leader=leader, subscription_id=key, consumer="a", session_id="new")
+    for move in (checkpoints.commit, checkpoints.restore):
+        with pytest.raises(SessionSuperseded):
+            move(
+                leader=leader,
+                subscription_id=key,
+                checkpoint=group.at(s0=2),
+                session=ConsumerSession("a", "old"),
+            )
+    assert [owned.position for owned in group.view("a").segments] == [0]
 
 
 def test_only_first_member_restores_the_group() -> None:
