@@ -303,6 +303,8 @@ class AsyncProducer:
         self._accumulator.add(entry)
         self._wake.set()
         await self._yielder.yield_if_due()
+        if exit_flusher.get().exiting:
+            await self.flush(FLUSH_SECONDS)
         return handle
 
     def _require_open(self) -> None:

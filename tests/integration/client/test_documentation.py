@@ -25,7 +25,7 @@ def test_examples_print_documented_output(
         page = ROOT / "docs" / "how-to" / f"{guide}.md"
         blocks = CODE_BLOCK.findall(page.read_text())
         assert any(language == "text" for language, _ in blocks), guide
-        namespace = {"URL": live_node.url, "TOKEN": live_node.admin_token}
+        namespace: dict[str, object] = {}
         printed = ""
         for language, text in blocks:
             if language == "text":

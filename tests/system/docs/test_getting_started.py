@@ -17,10 +17,15 @@ def join_blocks(text: str, language: str) -> str:
 
 @pytest.mark.usefixtures("celery_worker_process")
 @pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
-def test_example_prints_documented_output(page: str, live_node: LiveNode, tmp_path: Path) -> None:
+def test_example_prints_documented_output(
+    page: str, live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = (ROOT / page).read_text()
-    script = join_blocks(text, "python").replace("http://127.0.0.1:8080", live_node.url)
+    script = join_blocks(text, "python")
     assert script
+    monkeypatch.setenv("SCALABLE_URL", live_node.url)
+    monkeypatch.setenv("SCALABLE_TOKEN_FILE", ".data/admin-token")
+    monkeypatch.delenv("SCALABLE_TOKEN", raising=False)
     (tmp_path / ".data").mkdir()
     (tmp_path / ".data" / "admin-token").write_text(live_node.admin_token)
 
