@@ -104,6 +104,7 @@ REQUEST_SECONDS = Histogram(
 CONSUMER_STALLS = Counter(
     "scalable_consumer_stalls", "Consumers removed for missing their progress deadline.", registry=REGISTRY
 )
+REDRIVEN = Counter("scalable_redriven_messages", "Dead letters that were published again.", registry=REGISTRY)
 SOCKETS = Gauge("scalable_sockets", "Open WebSockets.", ["socket"], registry=REGISTRY)
 SOCKET_CLOSES = Counter(
     "scalable_socket_closes", "Closed WebSockets, by close code.", ["socket", "code"], registry=REGISTRY

@@ -1,6 +1,6 @@
 """The segment storage interface, split by role.
 
-A store holds one segment's messages, cursors and deduplication state. Every method joins the caller's
+A store holds one segment's messages and cursors. Every method joins the caller's
 database transaction, so storage and metadata changes commit together.
 
 Unless documented otherwise, a method that takes a `SegmentKey` raises SegmentStoreMissing if the store
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from scalable.domain.keyspace import HashRange
+from scalable.domain.producers import DeduplicationExpiry
 
 MAX_ACKNOWLEDGED_RANGES = 1_000
 """The maximum length of `CursorState.acknowledged`."""
@@ -22,6 +23,9 @@ MAX_PENDING_RANGES = 100_000
 
 STORE_BATCH_SIZE = 500
 """The batch size for creating or deleting all stores of a topic."""
+
+MAX_TRIM_BYTES = 8 * 1024 * 1024
+"""One trim deletes at most this much, plus one batch. This bounds its WAL and its lock time."""
 
 Ranges = Sequence[tuple[int, int]]
 """Half-open offset ranges [first, end)."""
@@ -33,6 +37,15 @@ class SegmentKey:
 
     incarnation: int
     segment_id: int
+
+
+class ProducerRecord(NamedTuple):
+    """A producer that has deduplication state. `used_at_ms` can lag its last append by 10 seconds."""
+
+    name: str
+    last_sequence: int
+    expiry: DeduplicationExpiry
+    used_at_ms: int
 
 
 class NewStore(NamedTuple):
@@ -71,6 +84,17 @@ class StoredBatch:
     base_offset: int
     count: int
     payload: bytes
+
+
+class BatchSummary(NamedTuple):
+    """A batch without its payload. `stored_at_us` is Unix time on the database clock."""
+
+    segment_id: int
+    base_offset: int
+    end_offset: int
+    hash_min: int
+    hash_max: int
+    stored_at_us: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,11 +160,15 @@ class CursorUsage(NamedTuple):
 
 
 class ClaimedRange(NamedTuple):
-    """A claimed offset range [first, end) and its delivery count."""
+    """A claimed offset range [first, end) and its delivery count.
+
+    `unreported` counts the earlier deliveries that may never have reached the application.
+    """
 
     first: int
     end: int
     deliveries: int
+    unreported: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,16 +219,10 @@ class SegmentLifecycle(Protocol):
     def terminate(self, key: SegmentKey) -> int:
         """Reject all further appends and return the final end offset."""
 
-    def inherit_producer_sequences(self, parents: Sequence[SegmentKey], child: SegmentKey) -> None:
-        """Copy the parents' deduplication state for the child's hash range to the child.
-
-        Raises ValueError if a parent is not terminated.
-        """
-
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Delete up to `max_batches` complete batches below an offset and return the new start offset.
 
-        Deduplication state is preserved.
+        Deduplication state is preserved. `MAX_TRIM_BYTES` also limits the call.
         """
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
@@ -214,7 +236,12 @@ class SegmentLog(Protocol):
     """Append and read messages."""
 
     def append(
-        self, key: SegmentKey, batches: Sequence[bytes], *, producer: str | None
+        self,
+        key: SegmentKey,
+        batches: Sequence[bytes],
+        *,
+        producer: str | None,
+        expiry: DeduplicationExpiry = "idle",
     ) -> list[AppendResult]:
         """Append encoded batches atomically and in order.
 
@@ -227,6 +254,17 @@ class SegmentLog(Protocol):
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
         """Read batches, starting with the one that contains `offset`. The first may exceed the limits."""
+
+    def retained_offsets(self, *, incarnation: int) -> Mapping[int, range]:
+        """Map each segment id to the offsets of its retained messages."""
+
+    def list_batches(
+        self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int
+    ) -> Sequence[BatchSummary]:
+        """List up to `limit` batches per segment, in reading order. Missing stores are ignored.
+
+        The batches hold the messages from the segment's position onward, or those before it if `backward`.
+        """
 
     def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
         """Map each segment id to the first offset appended at or after `time_ms`, or to its end offset.
@@ -291,6 +329,13 @@ class CursorStore(Protocol):
         last claimed or acknowledged message.
         """
 
+    def discard_trimmed(self, key: SegmentKey, *, count_from: int) -> Mapping[str, int]:
+        """Move all cursors past the trimmed messages, without fencing their consumers.
+
+        Return how many of these, from offset `count_from`, each subscription had not acknowledged.
+        A key-shared subscription reports the count of its slowest entry bucket.
+        """
+
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
         """Move a cursor in either direction and increment its incarnation.
 
@@ -337,8 +382,12 @@ class QueueDispatch(Protocol):
         session: str,
         lease_seconds: float,
         ranges: Ranges | None = None,
+        attempt: bool = False,
     ) -> int:
-        """Restart the lease on a session's claims in `ranges` (default: all). Return the message count."""
+        """Restart the lease on a session's claims in `ranges` (default: all). Return the message count.
+
+        `attempt` reports that the application is about to process the messages.
+        """
 
     def return_claims(
         self,
@@ -353,7 +402,8 @@ class QueueDispatch(Protocol):
         """Release a session's claims in `ranges` (None: all) and return the message count.
 
         The messages can be claimed again after `delay_seconds`. If `count_delivery` is false, this
-        delivery does not add to their delivery count.
+        delivery does not add to their delivery count. If it is true and `ranges` is None, the delivery
+        counts as unreported, like an expired claim, unless `renew` has reported an attempt.
         """
 
 
@@ -366,6 +416,17 @@ class StorageStats(Protocol):
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         """Return the stored bytes of each of a topic's segments."""
 
+    def topic_sizes(self, *, incarnations: Sequence[int] | None = None) -> Mapping[int, int]:
+        """Return the stored bytes of these topics (default: all), largest first."""
+
+    def oldest_batches(
+        self, *, incarnation: int, ranges: Mapping[int, tuple[int, int]], size_bytes: int, max_batches: int
+    ) -> Mapping[int, int]:
+        """Select a topic's oldest batches until they total `size_bytes`. Return their end by segment id.
+
+        A batch qualifies if its last message is in its segment's offset range [first, end).
+        """
+
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
         """Return the backlog of each of a topic's cursors, sorted by segment id and cursor name.
 
@@ -375,9 +436,26 @@ class StorageStats(Protocol):
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
 
-    def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
-        """Return the last sequence of a topic's first `limit` deduplicating producers, by name."""
+
+class ProducerStore(Protocol):
+    """Inspect and delete a topic's deduplication state."""
+
+    def producers(self, *, incarnation: int, limit: int, offset: int = 0) -> Sequence[ProducerRecord]:
+        """Return a page of the producers that have deduplication state, sorted by name."""
+
+    def last_sequence(self, *, incarnation: int, producer: str) -> int:
+        """Return a producer's highest stored sequence, or -1."""
+
+    def delete_producer(
+        self, *, incarnation: int, producer: str, expiry: DeduplicationExpiry | None = None
+    ) -> bool:
+        """Delete a producer's state, unless `expiry` is set and differs. Return whether it was deleted."""
+
+    def expire_producers(self, *, expiry: DeduplicationExpiry, idle_seconds: float, limit: int) -> int:
+        """Delete the state of up to `limit` idle producers of any topic. Return the count."""
 
 
-class SegmentStorage(SegmentLifecycle, SegmentLog, CursorStore, QueueDispatch, StorageStats, Protocol):
+class SegmentStorage(
+    ProducerStore, SegmentLifecycle, SegmentLog, CursorStore, QueueDispatch, StorageStats, Protocol
+):
     """All storage roles combined."""

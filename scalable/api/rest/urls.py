@@ -9,9 +9,13 @@ from scalable.api.rest.views import (
     docs,
     jobs,
     load,
+    messages,
     namespaces,
     nodes,
     operations,
+    producers,
+    quotas,
+    redrive,
     retention,
     segments,
     subscriptions,
@@ -94,6 +98,8 @@ urlpatterns: list[URLPattern] = [
         retention.NamespaceSessionGraceView.as_view(),
         name="namespace-session-grace",
     ),
+    path(f"{TOPIC}/quota", quotas.TopicQuotaView.as_view(), name="quota"),
+    path(f"{NAMESPACE}/quota", quotas.NamespaceQuotaView.as_view(), name="namespace-quota"),
     # Subscriptions
     path(f"{TOPIC}/stats", subscriptions.TopicStatsView.as_view(), name="topic-stats"),
     path(f"{TOPIC}/subscriptions", subscriptions.SubscriptionsView.as_view(), name="subscriptions"),
@@ -102,8 +108,15 @@ urlpatterns: list[URLPattern] = [
     path(f"{SUBSCRIPTION}/seek", subscriptions.SeekView.as_view(), name="seek"),
     path(f"{SUBSCRIPTION}/skip-all", subscriptions.SkipAllView.as_view(), name="skip-all"),
     path(f"{SUBSCRIPTION}/skip", subscriptions.SkipView.as_view(), name="skip"),
+    path(f"{SUBSCRIPTION}/redrive", redrive.RedriveView.as_view(), name="redrive"),
     path(f"{SUBSCRIPTION}/peek", subscriptions.PeekView.as_view(), name="peek"),
+    # Messages
+    path(f"{TOPIC}/messages", messages.MessagesView.as_view(), name="messages"),
+    # Producers
+    path(f"{TOPIC}/producers", producers.ProducersView.as_view(), name="producers"),
+    path(f"{TOPIC}/producers/<str:producer>", producers.ProducerView.as_view(), name="producer"),
     # Segments
+    path(f"{TOPIC}/verifyCheckpoint", segments.VerifyCheckpointView.as_view(), name="verify-checkpoint"),
     path(f"{TOPIC}/positions", segments.PositionsView.as_view(), name="positions"),
     path(f"{TOPIC}/segments/<str:segment_id>/batches", segments.BatchesView.as_view(), name="batches"),
     path(
@@ -155,5 +168,7 @@ def is_topic_route(entry: URLPattern) -> bool:
     route = str(entry.pattern)
     has_topic_prefix = route.startswith((TOPICS, SUMMARIES, LOAD, "admin/v2/segments"))
     return (
-        has_topic_prefix or "scalableTopic" in route or route.endswith(("/retentionPolicy", "/sessionGrace"))
+        has_topic_prefix
+        or "scalableTopic" in route
+        or route.endswith(("/retentionPolicy", "/sessionGrace", "/quota"))
     )

@@ -10,6 +10,7 @@ import click
 from scalable.cli.params import (
     START,
     TIMESTAMP,
+    TOPIC,
     preview_option,
     topic_argument,
     yes_option,
@@ -183,6 +184,36 @@ def clear_backlog(session: Session, admin: Admin, topic: TopicName, subscription
         f"Cleared the backlog of {subscription}",
         admin.clear_backlog(topic, subscription, preview=preview),
     )
+
+
+@subscriptions.command()
+@topic_argument
+@subscription_option
+@click.option("--dead-letter-topic", type=TOPIC, help="Defaults to TOPIC-SUBSCRIPTION-DLQ.")
+@click.option("-n", "--count", type=click.IntRange(1), help="The most messages to publish. Defaults to all.")
+@with_admin
+def redrive(
+    session: Session,
+    admin: Admin,
+    topic: TopicName,
+    subscription: str,
+    dead_letter_topic: TopicName | None,
+    count: int | None,
+) -> None:
+    """Publish a queue's dead letters to TOPIC again.
+
+    Every subscription of the topic gets the messages. The command is safe to interrupt and to repeat.
+    """
+    result = admin.redrive(
+        topic,
+        subscription,
+        dead_letter_topic=dead_letter_topic,
+        max_messages=count,
+        on_progress=lambda totals: session.output.note(
+            f"{totals['redriven']:,} redriven, {totals['remaining']:,} remaining"
+        ),
+    )
+    session.output.document(result)
 
 
 def _show_result(session: Session, message: str, preview: dict[str, Any] | None) -> None:

@@ -28,6 +28,7 @@ from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 
 SEGMENT_COLUMNS = ("segment", "state", "range", "parents", "children", "created epoch", "sealed epoch")
 SUMMARY_COLUMNS = ("name", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
@@ -132,7 +133,10 @@ def stats(session: Session, admin: Admin, topic: TopicName) -> None:
 
 def _show_stats(session: Session, body: dict[str, Any]) -> None:
     nested = {"layout", "subscriptions", "producers", "connectedProducers", "segments"}
-    session.output.document({key: value for key, value in body.items() if key not in nested})
+    session.output.document(
+        {key: value for key, value in body.items() if key not in nested}
+        | {"connectedProducers": len(body["connectedProducers"])}
+    )
     loads = [{"segment": segment_id, **rates} for segment_id, rates in body["load"]["segments"].items()]
     rate_columns = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
     session.output.rows(loads, rate_columns, empty="No load data.")
@@ -298,6 +302,16 @@ def lineage(session: Session, admin: Admin, topic: TopicName, pruned: int) -> No
 def positions(session: Session, admin: Admin, topic: TopicName) -> None:
     """Show the start and end offset of each segment."""
     session.output.document(admin.get_positions(topic))
+
+
+@topics.command("verify-checkpoint")
+@topic_argument
+@click.argument("checkpoint")
+@with_admin
+def verify_checkpoint(session: Session, admin: Admin, topic: TopicName, checkpoint: str) -> None:
+    """Check a saved checkpoint after a database restore."""
+    admin.verify_checkpoint(topic, checkpoint_from_text(checkpoint))
+    session.output.done("No rollback affects the checkpoint", topic=str(topic))
 
 
 @topics.command()

@@ -143,11 +143,21 @@ class SegmentPosition(TypedDict):
     childIds: list[int]
 
 
+class ProducerState(TypedDict):
+    """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds."""
+
+    producerName: str
+    lastSequence: int
+    expiry: Literal["close", "idle", "never"]
+    lastUsedAtMs: int
+
+
 class TopicPositions(TypedDict):
     """The offsets of all segments, keyed by segment id."""
 
     incarnation: int
     epoch: int
+    timeline: int
     segments: dict[str, SegmentPosition]
 
 
@@ -661,3 +671,15 @@ class MessagePage(TypedDict):
     tailCursor: str
     hasMore: bool
     skipped: bool
+
+
+class Redrive(TypedDict):
+    """The progress of a redrive, which covers the dead letters stored before `beforeMs`.
+
+    `skipped` counts dead letters that came from another subscription.
+    """
+
+    redriven: int
+    skipped: int
+    remaining: int
+    beforeMs: int

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Literal, cast
 
 from scalable.client.admin import results
@@ -11,6 +12,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 Kind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
 Edge = Literal["earliest", "latest"]
+REDRIVE_PAGE_MESSAGES = 1_000
 
 
 class SubscriptionAdmin(RestClient):
@@ -170,6 +172,52 @@ class SubscriptionAdmin(RestClient):
         """
         params = {"count": count}
         return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
+
+    def redrive(
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        *,
+        dead_letter_topic: TopicName | str | None = None,
+        max_messages: int | None = None,
+        on_progress: Callable[[results.Redrive], None] | None = None,
+    ) -> results.Redrive:
+        """Publish a queue subscription's dead letters to its topic again.
+
+        Each dead letter is published once, even if the call is interrupted or repeated. Dead letters that
+        arrive during the call are left for the next one. Every subscription of the topic gets the messages.
+
+        Args:
+            topic: The topic on which the messages failed.
+            subscription: The subscription on which they failed.
+            dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
+            max_messages: The most messages to publish. The default is all.
+            on_progress: Called with the totals after each request. `AsyncAdmin` calls it in a worker thread.
+
+        Returns:
+            The totals of this call.
+
+        Raises:
+            TopicNotFound: The topic or the dead-letter topic does not exist.
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionTypeMismatch: It is not a QUEUE subscription.
+            Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
+        """
+        params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
+        redriven = skipped = 0
+        while True:
+            if max_messages is not None:
+                params["maxMessages"] = min(max_messages - redriven, REDRIVE_PAGE_MESSAGES)
+            result = self._result(
+                results.Redrive, "POST", _path(topic, subscription, "redrive"), params=params
+            )
+            result["redriven"] = redriven = redriven + result["redriven"]
+            result["skipped"] = skipped = skipped + result["skipped"]
+            if on_progress is not None:
+                on_progress(result)
+            if not result["remaining"] or redriven == max_messages:
+                return result
+            params["beforeMs"] = result["beforeMs"]
 
     def get_stats(self, topic: TopicName | str) -> results.TopicStats:
         """Return a topic's layout and rates, and the backlog and consumers of each subscription."""

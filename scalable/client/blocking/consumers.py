@@ -539,11 +539,11 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         """
         self._portal.call(self._consumer.negative_acknowledge, message)
 
-    def flush(self, timeout_seconds: float | None = 30.0) -> None:
+    def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably.
 
         Args:
-            timeout_seconds: How long to wait. `None` waits indefinitely.
+            timeout_seconds: How long to wait.
 
         Raises:
             TimeoutError: The server did not confirm them in time. The consumer keeps trying.

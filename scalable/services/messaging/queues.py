@@ -109,7 +109,13 @@ def release(
 
 
 def renew(
-    *, subscription: SubscriptionRecord, segment_id: int, session: str, ranges: Ranges, lease_seconds: float
+    *,
+    subscription: SubscriptionRecord,
+    segment_id: int,
+    session: str,
+    ranges: Ranges,
+    lease_seconds: float,
+    attempt: bool = False,
 ) -> int:
     """Extend the session's claims on these messages and return how many it still holds."""
     with suppress(SegmentStoreMissing, SubscriptionNotFound):
@@ -119,6 +125,7 @@ def renew(
             session=session,
             ranges=ranges,
             lease_seconds=lease_seconds,
+            attempt=attempt,
         )
     return 0
 

@@ -82,7 +82,10 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         leader_url=_url(lease),
         rates={key: record.rates.by_metric() for key, record in topic_loads(name=name).loads.items()},
         sizes=storage.sizes(incarnation=topic.incarnation),
-        last_sequences=storage.last_sequences(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT),
+        last_sequences={
+            producer.name: producer.last_sequence
+            for producer in storage.producers(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT)
+        },
         connected_producers=presence.list_producers(topic.incarnation),
         subscriptions=tuple(
             SubscriptionStats(

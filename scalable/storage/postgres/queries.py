@@ -11,23 +11,10 @@ TERMINATE = """
 SELECT error, final_offset FROM segment_terminate(
     %(incarnation)s::bigint, %(segment_id)s::bigint)
 """
-# The first key is the child. Each log yields at least one row, and a parent yields one per sequence range.
-PARENT_SEQUENCES = """
-SELECT log.incarnation, log.segment_id, log.hash_start, log.hash_end, log.end_offset IS NOT NULL,
-       m.producer, m.hash_start, m.hash_end, m.last_sequence
-FROM unnest(%(incarnations)s::bigint[], %(segment_ids)s::bigint[])
-     WITH ORDINALITY AS requested (incarnation, segment_id, number)
-JOIN segment_log log USING (incarnation, segment_id)
-LEFT JOIN LATERAL segment_all_sequences(log.log_id) m ON requested.number > 1
-"""
-INHERIT = """
-SELECT error FROM segment_inherit_sequences(
-    %(incarnation)s::bigint, %(segment_id)s::bigint,
-    %(producers)s::text[], %(starts)s::integer[], %(ends)s::integer[], %(lasts)s::bigint[])
-"""
 TRIM = """
 SELECT error, new_start FROM segment_trim(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(before)s::bigint, %(max_batches)s::integer)
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(before)s::bigint, %(max_batches)s::integer,
+    %(max_bytes)s::bigint)
 """
 DELETE = "SELECT segment_delete(%(incarnation)s::bigint, %(segment_ids)s::bigint[])"
 KEYS = """
@@ -40,7 +27,8 @@ WHERE incarnation = coalesce(%(incarnation)s::bigint, incarnation) ORDER BY inca
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
 SELECT error, error_index, base_offsets, duplicates FROM segment_append(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(producer)s::text, %(counts)s::integer[],
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(producer)s::text, %(expiry)s::text,
+    %(counts)s::integer[],
     %(hash_lows)s::integer[], %(hash_highs)s::integer[], %(firsts)s::bigint[], %(lasts)s::bigint[],
     %(sizes)s::integer[], %(deliver_ats_ms)s::bigint[], %(payloads)b::bytea[])
 """
@@ -48,6 +36,17 @@ READ = """
 SELECT start_offset, end_offset, terminated, base_offset, count, payload FROM segment_read(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint, %(max_bytes)s::bigint,
     %(max_batches)s::integer)
+"""
+RETAINED_OFFSETS = """
+SELECT l.segment_id, l.start_offset, segment_end_offset(l)
+FROM segment_log l WHERE l.incarnation = %(incarnation)s
+"""
+LIST_BATCHES = """
+SELECT l.segment_id, b.base_offset, b.end_offset, b.hash_min, b.hash_max,
+       (extract(epoch FROM b.appended_at) * 1000000)::bigint
+FROM unnest(%(segment_ids)s::bigint[], %(positions)s::bigint[]) AS requested (segment_id, position)
+JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+CROSS JOIN segment_list_batches(l.log_id, requested.position, %(backward)s, %(limit)s::integer) b
 """
 OFFSETS_AT = """
 SELECT l.segment_id, segment_offset_at(l, to_timestamp(%(time_ms)s::bigint / 1000.0))
@@ -59,8 +58,37 @@ SELECT log_id, hash_start, hash_end, end_offset IS NOT NULL
 FROM segment_log WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
 """
 PRODUCER_SEQUENCES = """
-SELECT producer, hash_start, hash_end, last_sequence
-FROM segment_producer_sequences(%(log_id)s::bigint, %(producer)s::text)
+SELECT lower(s.hashes), upper(s.hashes) - 1, s.last_sequence
+FROM segment_log l JOIN segment_producer p USING (incarnation)
+CROSS JOIN LATERAL segment_producer_sequences(l.log_id, p.producer_id, l.hash_start, l.hash_end) s
+WHERE l.log_id = %(log_id)s AND p.name = %(producer)s
+"""
+
+# Producers
+
+PRODUCERS = """
+SELECT p.name,
+       (SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s
+        WHERE s.producer_id = p.producer_id),
+       p.expiry, floor(extract(epoch FROM p.used_at) * 1000)::bigint
+FROM (SELECT * FROM segment_producer WHERE incarnation = %(incarnation)s
+      ORDER BY name LIMIT %(limit)s OFFSET %(offset)s) p
+ORDER BY p.name
+"""
+LAST_SEQUENCE = """
+SELECT coalesce(max(segment_last_sequence(s)), -1) FROM segment_sequence s WHERE s.producer_id = (
+    SELECT producer_id FROM segment_producer WHERE incarnation = %(incarnation)s AND name = %(producer)s)
+"""
+DELETE_PRODUCER = """
+DELETE FROM segment_producer
+WHERE incarnation = %(incarnation)s AND name = %(producer)s AND expiry = coalesce(%(expiry)s::text, expiry)
+"""
+EXPIRE_PRODUCERS = """
+DELETE FROM segment_producer WHERE producer_id = ANY (ARRAY(
+    SELECT producer_id FROM segment_producer
+    WHERE expiry = %(expiry)s
+      AND used_at < statement_timestamp() - make_interval(secs => %(idle_seconds)s) - segment_used_at_lag()
+    LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 
 # Cursors
@@ -104,6 +132,10 @@ FROM segment_acknowledge_ranges(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
     %(cursor_incarnation)s::bigint, %(firsts)s::bigint[], %(ends)s::bigint[], %(max_ahead)s::integer)
 """
+DISCARD_TRIMMED = """
+SELECT split_part(cursor_name, '/', 1), max(missed) FROM segment_advance_cursors(
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(count_from)s::bigint) GROUP BY 1
+"""
 SEEK = """
 SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(position)s::bigint)
@@ -120,8 +152,8 @@ SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM seg
 # Queues
 
 CLAIM = """
-SELECT rejected, claimed_log_id, batch_offsets, firsts, ends, delivery_counts, cursor_incarnation,
-       at_end, drained, next_due_seconds
+SELECT rejected, claimed_log_id, batch_offsets, firsts, ends, delivery_counts, unreported_counts,
+       cursor_incarnation, at_end, drained, next_due_seconds
 FROM segment_claim(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
     %(consumer)s::text, %(max_messages)s::bigint, %(max_bytes)s::bigint, %(lease_seconds)s::float8,
@@ -135,7 +167,7 @@ UPDATE_CLAIMS = """
 SELECT rejected, messages FROM segment_update_claims(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
     %(firsts)s::bigint[], %(ends)s::bigint[], %(due_in_seconds)s::float8,
-    %(keep_claims)s::boolean, %(delivery_decrement)s::integer)
+    %(keep_claims)s::boolean, %(delivery_decrement)s::integer, %(reported)s::boolean)
 """
 
 # Statistics
@@ -156,6 +188,31 @@ SELECT l.segment_id, coalesce((SELECT b.end_bytes FROM segment_batch b
                             - (SELECT b.end_bytes - octet_length(b.payload) FROM segment_batch b
                                WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1), 0)
 FROM segment_log l WHERE l.incarnation = %(incarnation)s
+"""
+TOPIC_SIZES = """
+SELECT l.incarnation, coalesce(sum((SELECT b.end_bytes FROM segment_batch b
+                                    WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
+                                 - (SELECT b.end_bytes - octet_length(b.payload) FROM segment_batch b
+                                    WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)), 0)::bigint
+FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
+GROUP BY 1 ORDER BY 2 DESC, 1
+"""
+OLDEST_BATCHES = """
+SELECT segment_id, max(end_offset) FROM (
+    SELECT l.segment_id, b.end_offset,
+           sum(b.size) OVER (ORDER BY b.appended_at, l.segment_id, b.end_offset) - b.size AS older_bytes
+    FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
+         AS requested (segment_id, low, high)
+    JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+    CROSS JOIN LATERAL (
+        SELECT base_offset + count AS end_offset, appended_at, octet_length(payload) AS size
+        FROM segment_batch
+        WHERE log_id = l.log_id AND base_offset >= greatest(l.start_offset, segment_batch_at(l.log_id, low))
+          AND base_offset < high AND base_offset + count > low AND base_offset + count <= high
+        ORDER BY base_offset LIMIT %(max_batches)s
+    ) b
+    ORDER BY b.appended_at, l.segment_id, b.end_offset LIMIT %(max_batches)s
+) AS oldest WHERE older_bytes < %(size_bytes)s::bigint GROUP BY segment_id
 """
 # If the position was trimmed, count only the acknowledged messages that are still retained.
 BACKLOGS = """
@@ -195,11 +252,4 @@ CROSS JOIN LATERAL (
 WHERE l.incarnation = %(incarnation)s
   AND (%(subscription)s::text IS NULL OR split_part(c.subscription, '/', 1) = %(subscription)s)
 ORDER BY l.segment_id, c.subscription
-"""
-# Children inherit their parents' sequences, so terminated logs can be skipped.
-LAST_SEQUENCES = """
-SELECT seq.producer, max(seq.last_sequence)
-FROM segment_log l CROSS JOIN LATERAL segment_all_sequences(l.log_id) AS seq
-WHERE l.incarnation = %(incarnation)s AND l.end_offset IS NULL AND seq.last_sequence >= 0
-GROUP BY seq.producer ORDER BY seq.producer LIMIT %(limit)s
 """

@@ -28,7 +28,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         max_bytes: int,
         lease_seconds: float,
     ) -> ClaimResult:
-        rejected, log_id, batch_offsets, firsts, ends, deliveries, *state = self._call(
+        rejected, log_id, batch_offsets, firsts, ends, deliveries, unreported, *state = self._call(
             queries.CLAIM,
             key,
             subscription=subscription,
@@ -43,7 +43,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         if rejected:
             self._raise_missing(key, subscription)
         ranges: dict[int, list[ClaimedRange]] = {}
-        for batch_offset, *bounds in zip(batch_offsets, firsts, ends, deliveries, strict=True):
+        for batch_offset, *bounds in zip(batch_offsets, firsts, ends, deliveries, unreported, strict=True):
             ranges.setdefault(batch_offset, []).append(ClaimedRange(*bounds))
         return ClaimResult(self._fetch_claimed(log_id, ranges), *state)
 
@@ -55,8 +55,11 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         session: str,
         lease_seconds: float,
         ranges: Ranges | None = None,
+        attempt: bool = False,
     ) -> int:
-        return self._update_claims(key, subscription, session, ranges, lease_seconds, keep_claims=True)
+        return self._update_claims(
+            key, subscription, session, ranges, lease_seconds, keep_claims=True, reported=attempt
+        )
 
     def return_claims(
         self,
@@ -76,6 +79,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             ranges,
             delay_seconds,
             keep_claims=False,
+            reported=ranges is not None or not count_delivery,
             delivery_decrement=delivery_decrement,
         )
 
@@ -99,6 +103,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         due_in_seconds: float,
         *,
         keep_claims: bool,
+        reported: bool,
         delivery_decrement: int = 0,
     ) -> int:
         rejected, messages = self._call(
@@ -108,6 +113,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             session=session,
             due_in_seconds=due_in_seconds,
             keep_claims=keep_claims,
+            reported=reported,
             delivery_decrement=delivery_decrement,
             **range_parameters(ranges),
         )

@@ -20,7 +20,7 @@ MAX_DELAY_MS = 7 * 24 * 3_600_000
 MIN_ACK_TIMEOUT_MS = 100
 MAX_ACK_TIMEOUT_MS = 24 * 3_600_000
 _HEADER = struct.Struct(">BHQQQ")
-_RANGE = struct.Struct(">QQI")
+_RANGE = struct.Struct(">QQII")
 _MAX_DELIVERIES = 2**32 - 1
 
 Offsets = tuple[Number, Number]
@@ -79,6 +79,8 @@ class Renew(Frame, frozen=True, tag="renew"):
     segment_id: Number
     ranges: Ranges
     request_id: Number = 0
+    attempt: bool = False
+    """True if the application is about to process the messages, so that a crash counts against them."""
 
 
 class Renewed(ServerSent, frozen=True, tag="renewed"):
@@ -110,11 +112,15 @@ class SegmentReopened(ServerSent, frozen=True, tag="segment_reopened"):
 
 
 class DeliveredRange(NamedTuple):
-    """A claimed offset range [first, end) and its delivery count."""
+    """A claimed offset range [first, end) and its delivery count.
+
+    `unreported` counts the earlier deliveries that may never have reached the application.
+    """
 
     first: int
     end: int
     deliveries: int
+    unreported: int = 0
 
 
 class QueueDelivery(msgspec.Struct, frozen=True):
@@ -134,13 +140,14 @@ def encode_queue_delivery(frame: QueueDelivery) -> bytes:
     """Encode a queue delivery frame.
 
     The fields are kind (u8), range count (u16), segment ID, incarnation and base offset (u64 each), the
-    ranges (u64, u64, u32 each) and the batch.
+    ranges (u64, u64, u32, u32 each) and the batch.
     """
     header = _HEADER.pack(
         *(QUEUE_DELIVERY, len(frame.ranges), frame.segment_id, frame.incarnation, frame.base_offset)
     )
     ranges = [
-        _RANGE.pack(claim.first, claim.end, min(claim.deliveries, _MAX_DELIVERIES)) for claim in frame.ranges
+        _RANGE.pack(claim.first, claim.end, min(claim.deliveries, _MAX_DELIVERIES), claim.unreported)
+        for claim in frame.ranges
     ]
     return b"".join((header, *ranges, frame.batch))
 

@@ -13,6 +13,7 @@ import pytest
 from scalable.api.rest.views.docs import openapi_schema
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import InvalidName
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 NAMESPACE, TOPIC, SUBSCRIPTION = "t/n", "topic://t/n/x", "s"
 SEGMENT = "segment://t/n/x/0000-ffff-0"
@@ -66,6 +67,9 @@ CALLS: dict[str, Call] = {
     "removeNamespaceSessionGrace": lambda admin: admin.remove_namespace_session_grace(NAMESPACE),
     "getLoads": lambda admin: admin.get_loads(TOPIC),
     "getLoadHistory": lambda admin: admin.get_load_history(TOPIC, from_ms=0, to_ms=1),
+    "verifyCheckpoint": lambda admin: admin.verify_checkpoint(TOPIC, Checkpoint(1, {0: 1}, timeline=1)),
+    "listProducers": lambda admin: admin.list_producers(TOPIC),
+    "deleteProducer": lambda admin: admin.delete_producer(TOPIC, "p"),
     "getPositions": lambda admin: admin.get_positions(TOPIC),
     "readBatches": lambda admin: admin.read_batches(TOPIC, 0, offset=0),
     "getSegmentStats": lambda admin: admin.get_segment_stats(TOPIC, 0),
@@ -78,6 +82,11 @@ CALLS: dict[str, Call] = {
     "seek": lambda admin: admin.seek(TOPIC, SUBSCRIPTION, 1),
     "clearBacklog": lambda admin: admin.clear_backlog(TOPIC, SUBSCRIPTION),
     "skip": lambda admin: admin.skip(TOPIC, SUBSCRIPTION, 1),
+    "publishMessages": lambda admin: admin.publish_messages(TOPIC, [{"value": "a"}]),
+    "browseMessages": lambda admin: admin.browse_messages(
+        TOPIC, segment_id=0, key="k", since_ms=1, until_ms=2, cursor="c"
+    ),
+    "redrive": lambda admin: admin.redrive(TOPIC, SUBSCRIPTION),
     "peek": lambda admin: admin.peek(TOPIC, SUBSCRIPTION),
     "listTenants": lambda admin: admin.list_tenants(),
     "getTenant": lambda admin: admin.get_tenant("t"),

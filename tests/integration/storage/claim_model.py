@@ -64,7 +64,7 @@ class ClaimModel:
         )
         offsets: list[int] = []
         for claimed in result.batches:
-            for first, end, deliveries in claimed.ranges:
+            for first, end, deliveries, _ in claimed.ranges:
                 assert claimed.base_offset <= first < end <= claimed.base_offset + claimed.count
                 for offset in range(first, end):
                     message = self.messages[offset]

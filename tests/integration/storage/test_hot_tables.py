@@ -32,7 +32,7 @@ SELECT (SELECT array_agg((c.ctid, c.xmin)::text) FROM segment_cursor c WHERE c.l
 FROM segment_log l WHERE l.incarnation = %s
 """
 INDEX_ONLY = re.compile(r"CREATE FUNCTION (\w+)[^$]*SET enable_seqscan = off")
-TABLES = ("log", "batch", "sequence", "cursor", "position", "pending")
+TABLES = ("log", "batch", "producer", "sequence", "cursor", "position", "pending")
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ class Load:
             max_bytes=10_000,
             lease_seconds=60,
         )
-        found = [(first, end) for each in claimed.batches for first, end, _ in each.ranges]
+        found = [(first, end) for each in claimed.batches for first, end, *_ in each.ranges]
         for first, end in found:
             if first == 0:
                 self.storage.return_claims(
@@ -87,6 +87,7 @@ class Load:
         sequence, self.sequence = self.sequence, self.sequence + 1
         return {
             "producer": "p",
+            "expiry": "idle",
             "counts": [1],
             "hash_lows": [0],
             "hash_highs": [0],

@@ -53,7 +53,7 @@ def claim(
 def ranges(result: ClaimResult) -> list[tuple[int, int, int]]:
     """Return the claimed ranges as (first, end, deliveries)."""
     return [
-        (first, end, deliveries) for claimed in result.batches for first, end, deliveries in claimed.ranges
+        (first, end, deliveries) for claimed in result.batches for first, end, deliveries, _ in claimed.ranges
     ]
 
 
@@ -294,7 +294,9 @@ def test_empty_store_has_no_usage(storage: SegmentStorage) -> None:
     key = new_store(storage, "s")
     assert [each[2:] for each in storage.usage(incarnation=key.incarnation)] == [(0, 0, 0)]
     assert storage.sizes(incarnation=key.incarnation) == {0: 0}
-    assert storage.last_sequences(incarnation=key.incarnation, limit=10) == {}
+    assert {
+        each.name: each.last_sequence for each in storage.producers(incarnation=key.incarnation, limit=10)
+    } == {}
 
 
 def test_last_sequences_include_inherited_producers(storage: SegmentStorage) -> None:
@@ -305,7 +307,10 @@ def test_last_sequences_include_inherited_producers(storage: SegmentStorage) -> 
     child = SegmentKey(key.incarnation, 1)
     create_store(storage, child, hash_range=FULL_RANGE, subscriptions=())
     storage.terminate(key)
-    storage.inherit_producer_sequences([key], child)
     storage.append(child, [batch(5, 25)], producer="b")
-    assert storage.last_sequences(incarnation=key.incarnation, limit=10) == {"a": 9, "b": 24}
-    assert storage.last_sequences(incarnation=key.incarnation, limit=1) == {"a": 9}
+    assert {
+        each.name: each.last_sequence for each in storage.producers(incarnation=key.incarnation, limit=10)
+    } == {"a": 9, "b": 24}
+    assert {
+        each.name: each.last_sequence for each in storage.producers(incarnation=key.incarnation, limit=1)
+    } == {"a": 9}

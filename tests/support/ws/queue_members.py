@@ -118,7 +118,7 @@ def unpack_delivery(delivery: QueueDelivery) -> list[ReceivedMessage]:
             delivery.incarnation,
             records[offset - delivery.base_offset].value,
         )
-        for first, end, deliveries in delivery.ranges
+        for first, end, deliveries, _ in delivery.ranges
         for offset in range(first, end)
     ]
 

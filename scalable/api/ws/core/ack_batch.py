@@ -16,9 +16,8 @@ class AckBatch:
     """Keyed by cursor incarnation."""
     returned: dict[tuple[int, bool], list[Range]] = field(default_factory=dict)
     """Keyed by (redelivery delay in milliseconds, whether the delivery counts)."""
-    renewed: list[Range] = field(default_factory=list)
-    renewals: list[int] = field(default_factory=list)
-    """Request ids of the renewals that expect a response."""
+    renewals: dict[bool, list[Renew]] = field(default_factory=dict)
+    """Keyed by whether they report an attempt."""
 
     def acknowledge(self, frame: QueueAck) -> None:
         self.acknowledged.setdefault(frame.incarnation, []).extend(frame.ranges)
@@ -27,9 +26,7 @@ class AckBatch:
         self.returned.setdefault((frame.delay_ms, frame.count_delivery), []).extend(frame.ranges)
 
     def renew(self, frame: Renew) -> None:
-        self.renewed.extend(frame.ranges)
-        if frame.request_id:
-            self.renewals.append(frame.request_id)
+        self.renewals.setdefault(frame.attempt, []).append(frame)
 
 
 def merge_ranges(ranges: Iterable[Range]) -> list[Range]:

@@ -16,6 +16,7 @@ from scalable.api.ws.core.ack_batch import AckBatch, Range, merge_ranges
 from scalable.api.ws.core.concurrency import run_limited
 from scalable.api.ws.core.consumer import TopicSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
+from scalable.api.ws.core.send_window import SendWindow
 from scalable.api.ws.queue.dispatcher import PageLimiter, QueueContext, QueueReader, dispatch_queues
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
@@ -49,6 +50,7 @@ from scalable.wire.frames import (
     Renewed,
     SegmentDone,
     SegmentReopened,
+    Window,
     decoder,
 )
 
@@ -79,6 +81,7 @@ class QueueSocket(TopicSocket):
         self._waiting_ranges = 0
         self._session = uuid.uuid4().hex
         self._attachments = 0
+        self._window = SendWindow()
         self._context: QueueContext | None = None
         self._node_stopping = False
 
@@ -95,11 +98,13 @@ class QueueSocket(TopicSocket):
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
         )
+        self._window.set_limit(hello.window_bytes)
         self._context = QueueContext(
             topic=self.topic,
             subscription=self.subscription,
             consumer=consumer,
             pages=PageLimiter(MAX_PAGES),
+            window=self._window,
             deliver=self.push_when_ready,
         )
         await node.presence.add(
@@ -128,6 +133,8 @@ class QueueSocket(TopicSocket):
                 reader = self._readers.get(frame.segment_id)
                 if reader is not None:  # The segment may have been detached while the frame was in flight.
                     self._grant(reader, frame.permits)
+            case Window():
+                self._window.set_limit(frame.limit_bytes)
             case QueueDetach():
                 self._detach(frame.segment_id)
             case QueueAck():
@@ -274,11 +281,13 @@ class QueueSocket(TopicSocket):
                 segment_id, self._acknowledge(segment_id, incarnation, merge_ranges(ranges))
             )
         if reader is None:  # The claims were already returned, or the segment is drained.
-            self._confirm_renewals(segment_id, acks.renewals, complete=False)
+            for renewals in acks.renewals.values():
+                self._confirm_renewals(renewals, complete=False)
             return
         for (delay_ms, counted), ranges in acks.returned.items():
             await self._report_errors(segment_id, self._return_claims(reader, ranges, delay_ms, counted))
-        await self._report_errors(segment_id, self._renew(reader, merge_ranges(acks.renewed), acks.renewals))
+        for attempt, renewals in acks.renewals.items():
+            await self._report_errors(segment_id, self._renew(reader, renewals, attempt=attempt))
 
     async def _report_errors(self, segment_id: int, writing: Awaitable[None]) -> None:
         try:
@@ -314,22 +323,25 @@ class QueueSocket(TopicSocket):
             count_delivery=count_delivery,
         )
 
-    async def _renew(self, reader: QueueReader, ranges: list[Range], renewals: list[int]) -> None:
-        if ranges:
-            held = await node.call(
-                queues.renew,
-                subscription=self.subscription,
-                segment_id=reader.segment_id,
-                session=reader.session,
-                ranges=ranges,
-                lease_seconds=reader.lease_seconds,
-            )
-            complete = held == sum(end - first for first, end in ranges)
-            self._confirm_renewals(reader.segment_id, renewals, complete=complete)
+    async def _renew(self, reader: QueueReader, renewals: list[Renew], *, attempt: bool) -> None:
+        ranges = merge_ranges(each for frame in renewals for each in frame.ranges)
+        held = await node.call(
+            queues.renew,
+            subscription=self.subscription,
+            segment_id=reader.segment_id,
+            session=reader.session,
+            ranges=ranges,
+            lease_seconds=reader.lease_seconds,
+            attempt=attempt,
+        )
+        self._confirm_renewals(renewals, complete=held == sum(end - first for first, end in ranges))
 
-    def _confirm_renewals(self, segment_id: int, renewals: list[int], *, complete: bool) -> None:
-        for request_id in renewals:
-            self.push(Renewed(segment_id=segment_id, request_id=request_id, complete=complete))
+    def _confirm_renewals(self, renewals: list[Renew], *, complete: bool) -> None:
+        for frame in renewals:
+            if frame.request_id:
+                self.push(
+                    Renewed(segment_id=frame.segment_id, request_id=frame.request_id, complete=complete)
+                )
 
 
 def _default_timeout_ms() -> int:

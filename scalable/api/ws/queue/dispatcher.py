@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from django.conf import settings
 
 from scalable.api.ws.core.send_queue import ExpiringFrame
+from scalable.api.ws.core.send_window import SendWindow
 from scalable.domain.errors import TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
@@ -199,6 +200,7 @@ class QueueContext:
     subscription: SubscriptionRecord
     consumer: str
     pages: PageLimiter
+    window: SendWindow
     deliver: Callable[[ExpiringFrame], Awaitable[None]]
 
 
@@ -234,10 +236,11 @@ class QueueReader:
     async def _take_turn(self, queue: DispatchQueue) -> bool:
         """Claim and deliver one chunk. Return True if the segment is drained."""
         await self._wait_for_permits()
+        await self._context.window.wait_until_open()
         pages, claimed = self._context.pages, None
         async with queue.turn() as turn:
             # Do not wait for a page during the turn: a slow consumer would block the others.
-            if pages.take():
+            if self._context.window.is_open and pages.take():
                 try:
                     await self._wait_for_returns()
                     claimed = await self._claim(turn)
@@ -308,11 +311,14 @@ class QueueReader:
     async def _deliver_all(self, claimed: "_Claimed") -> None:
         """Deliver the batches before their deadline. After a long pause, another consumer may hold them."""
         deadline = claimed.at + self.lease_seconds * MAX_LEASE_FRACTION
+        unsent: list[ClaimedRange] = []
         for batch in claimed.result.batches:
-            if monotonic() < deadline:
+            if monotonic() < deadline and self._context.window.is_open:
                 await self._deliver(batch, claimed, deadline)
             else:
-                await self._return_ranges(batch.ranges)
+                unsent += batch.ranges
+        if unsent:
+            await self._return_ranges(unsent)
 
     async def _return_ranges(self, ranges: Sequence[ClaimedRange]) -> None:
         await node.call(
@@ -324,15 +330,16 @@ class QueueReader:
             count_delivery=False,
         )
 
-    def _on_send_expired(self, ranges: Sequence[ClaimedRange], count: int, ends_at: float) -> None:
+    def _on_send_expired(self, batch: ClaimedBatch, count: int, ends_at: float) -> None:
         """Return the claims of messages that missed their send deadline, and refund their permits.
 
         An expired claim is not returned, because this reader may have claimed the same messages again.
         """
         if monotonic() < ends_at:
-            returning = asyncio.create_task(self._return_ranges(ranges))
+            returning = asyncio.create_task(self._return_ranges(batch.ranges))
             self._returning.add(returning)
             returning.add_done_callback(self._returned)
+        self._context.window.on_discarded(batch.payload)
         self.grant(count)
 
     def _returned(self, returning: asyncio.Task[None]) -> None:
@@ -354,8 +361,13 @@ class QueueReader:
         delivery = QueueDelivery(
             self.segment_id, claimed.result.incarnation, batch.base_offset, ranges, batch.payload
         )
-        on_late = partial(self._on_send_expired, batch.ranges, count, claimed.at + self.lease_seconds)
-        await self._context.deliver(ExpiringFrame(encode_queue_delivery(delivery), deadline, on_late))
+        on_late = partial(self._on_send_expired, batch, count, claimed.at + self.lease_seconds)
+        self._context.window.on_delivery(batch.payload)
+        try:
+            await self._context.deliver(ExpiringFrame(encode_queue_delivery(delivery), deadline, on_late))
+        except asyncio.CancelledError:
+            self._context.window.on_discarded(batch.payload)
+            raise
         sampler.count_out(
             self._context.topic,
             self._context.subscription.incarnation,

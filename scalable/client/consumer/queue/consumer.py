@@ -10,9 +10,15 @@ from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
-from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES, BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.base import (
+    DEFAULT_RECEIVE_BUFFER_BYTES,
+    DEFAULT_TIMEOUT_SECONDS,
+    BaseConsumer,
+    Membership,
+    Prefetch,
+)
 from scalable.client.consumer.poll_timer import PollTimer
-from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher, default_topic
+from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueMessage
@@ -23,6 +29,7 @@ from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.dead_letters import default_topic
 
 DEFAULT_QUEUE_PREFETCH_MESSAGES = 200
 MIN_ACK_TIMEOUT_SECONDS = 0.1
@@ -258,7 +265,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         if segment is not None and segment.socket < len(self._fetchers):
             self._fetchers[segment.socket].wake()
 
-    async def flush(self, timeout_seconds: float | None = 30.0) -> None:
+    async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably. See `QueueConsumer.flush`."""
         require_process(self._process, "consumer")
         async with time_limit(timeout_seconds):

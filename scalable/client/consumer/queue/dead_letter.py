@@ -14,18 +14,15 @@ from scalable.client.credentials import Token
 from scalable.client.producer.producer import AsyncProducer
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TopicExists, TopicNotFound
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import (
+    DELIVERIES,
+    ORIGINAL_MESSAGE_ID,
+    ORIGINAL_SUBSCRIPTION,
+    ORIGINAL_TOPIC,
+)
 
-ORIGINAL_TOPIC = "original-topic"
-ORIGINAL_SUBSCRIPTION = "original-subscription"
-ORIGINAL_MESSAGE_ID = "original-message-id"
-DELIVERIES = "deliveries"
 MAX_RETRY_SECONDS = 30.0
 CLOSE_TIMEOUT_SECONDS = 1.0
-
-
-def default_topic(topic: TopicName, subscription: str) -> TopicName:
-    """Return the default dead-letter topic, `<topic>-<subscription>-DLQ`."""
-    return TopicName.parse(f"topic://{topic.tenant}/{topic.namespace}/{topic.name}-{subscription}-DLQ")
 
 
 class DeadLetterPublisher:

@@ -104,6 +104,7 @@ class QueueFetcher:
             "queue",
             member.topic,
             member.subscription,
+            history=member.history,
             hello=member.hello(window_bytes=window.limit_bytes),
         )
         try:

@@ -225,7 +225,7 @@ class QueueReceiveQueue:
         segment.fail_attempt(offset, delay_ms=delay_ms)
 
     def expire_attempts(self, now: float) -> bool:
-        """Report attempts that are timing out, which the server would not count. Return whether there are any.
+        """Report attempts that are timing out, which the server would not count. Return True if any are.
 
         The redelivery is delayed until the acknowledgement timeout, so the handler can still finish in time.
         """

@@ -146,6 +146,35 @@ BEGIN
 END
 $$;
 
+-- Move every cursor of a log past the trimmed messages. Return how many of them, starting at count_from, each
+-- cursor had not acknowledged. The fencing tokens stay, so connected consumers continue undisturbed.
+CREATE FUNCTION segment_advance_cursors(p_incarnation bigint, p_segment_id bigint, count_from bigint)
+RETURNS TABLE (cursor_name text, missed bigint) LANGUAGE plpgsql AS $$
+DECLARE
+    log       segment_log;
+    untrimmed segment_log;
+    target_id bigint;
+    before    segment_position;
+    counted   segment_position;
+    after     segment_position;
+BEGIN
+    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
+    untrimmed := log;
+    untrimmed.start_offset := count_from;
+    FOR target_id, cursor_name IN
+        SELECT c.cursor_id, c.subscription FROM segment_cursor c WHERE c.log_id = log.log_id
+        ORDER BY c.cursor_id FOR NO KEY UPDATE
+    LOOP
+        before := segment_current_position(target_id);
+        counted := segment_discard_trimmed(before, untrimmed);
+        after := segment_discard_trimmed(counted, log);
+        missed := counted.pending - after.pending + after.frontier - counted.frontier;
+        PERFORM segment_save_position(before, after);
+        RETURN NEXT;
+    END LOOP;
+END
+$$;
+
 -- Return the lowest acknowledged ranges above the position, which are the gaps between pending ranges.
 CREATE FUNCTION segment_acknowledged_ranges(state segment_position, max_ranges integer) RETURNS int8range[]
 LANGUAGE plpgsql STABLE
@@ -292,13 +321,16 @@ CREATE FUNCTION segment_skip_below(
     before segment_position, INOUT state segment_position, log segment_log, target bigint, new_incarnation bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    revoked_at timestamptz := clock_timestamp();
 BEGIN
     target := greatest(target, state.position);
     state := segment_remove_pending(state, log.log_id, state.position, target);
     state.frontier := greatest(state.frontier, target);
     state.incarnation := new_incarnation;
     UPDATE segment_pending p
-    SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > clock_timestamp())::integer,
+    SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > revoked_at)::integer,
+        reported = p.reported OR p.due_at > revoked_at,
         due_at = greatest(clock_timestamp(), state.due_floor)
     WHERE p.cursor_id = state.cursor_id AND p.session IS NOT NULL AND p.first_offset >= target;
     state := segment_save_position(before, state);

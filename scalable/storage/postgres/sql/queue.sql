@@ -11,8 +11,8 @@ CREATE FUNCTION segment_claim(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_session text, p_consumer text,
     max_messages bigint, max_bytes bigint, lease_seconds float8, max_ranges integer, max_ahead integer,
     OUT rejected boolean, OUT claimed_log_id bigint, OUT batch_offsets bigint[], OUT firsts bigint[], OUT ends bigint[],
-    OUT delivery_counts integer[], OUT cursor_incarnation bigint, OUT at_end boolean, OUT drained boolean,
-    OUT next_due_seconds float8
+    OUT delivery_counts integer[], OUT unreported_counts integer[], OUT cursor_incarnation bigint,
+    OUT at_end boolean, OUT drained boolean, OUT next_due_seconds float8
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
@@ -45,9 +45,11 @@ BEGIN
     firsts := '{}';
     ends := '{}';
     delivery_counts := '{}';
+    unreported_counts := '{}';
     -- Claim pending ranges that are due.
     FOR candidate IN
-        SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, octet_length(b.payload) AS size
+        SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, octet_length(b.payload) AS size,
+               p.unreported + (NOT p.reported)::integer AS unreported
         FROM segment_pending p JOIN segment_batch b ON b.log_id = log.log_id AND b.base_offset = p.batch_offset
         WHERE p.cursor_id = cursor.cursor_id AND p.due_at >= state.due_floor AND p.due_at <= now_at
         ORDER BY p.due_at, p.first_offset
@@ -65,12 +67,14 @@ BEGIN
         claim_end := least(candidate.end_offset, candidate.first_offset + remaining);
         state := segment_split_pending(state, log.log_id, claim_end);
         UPDATE segment_pending p
-        SET session = p_session, consumer = p_consumer, due_at = lease_end, deliveries = candidate.deliveries + 1
+        SET session = p_session, consumer = p_consumer, due_at = lease_end, deliveries = candidate.deliveries + 1,
+            reported = false, unreported = candidate.unreported
         WHERE p.cursor_id = cursor.cursor_id AND p.first_offset = candidate.first_offset;
         batch_offsets := batch_offsets || candidate.batch_offset;
         firsts := firsts || candidate.first_offset;
         ends := ends || claim_end;
         delivery_counts := delivery_counts || candidate.deliveries + 1;
+        unreported_counts := unreported_counts || candidate.unreported;
         remaining := remaining - (claim_end - candidate.first_offset);
     END LOOP;
     IF remaining > 0 THEN
@@ -101,11 +105,12 @@ BEGIN
             claim_end := least(claim_end, candidate.first_offset + remaining);
             INSERT INTO segment_pending VALUES (
                 cursor.cursor_id, candidate.first_offset, claim_end, candidate.base_offset, lease_end, 1,
-                p_session, p_consumer);
+                p_session, p_consumer, false);
             batch_offsets := batch_offsets || candidate.base_offset;
             firsts := firsts || candidate.first_offset;
             ends := ends || claim_end;
             delivery_counts := delivery_counts || 1;
+            unreported_counts := unreported_counts || 0;
             remaining := remaining - (claim_end - candidate.first_offset);
         END IF;
         state.frontier := claim_end;
@@ -134,7 +139,8 @@ $$;
 -- Return the number of messages affected.
 CREATE FUNCTION segment_update_claims(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_session text, firsts bigint[], ends bigint[],
-    due_in_seconds float8, keep_claims boolean, delivery_decrement integer, OUT rejected boolean, OUT messages bigint
+    due_in_seconds float8, keep_claims boolean, delivery_decrement integer, p_reported boolean,
+    OUT rejected boolean, OUT messages bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
@@ -165,7 +171,7 @@ BEGIN
         state := segment_split_pending(state, log.log_id, ends[i]);
         WITH held AS (
             UPDATE segment_pending p
-            SET due_at = due, deliveries = p.deliveries - delivery_decrement,
+            SET due_at = due, deliveries = p.deliveries - delivery_decrement, reported = p.reported OR p_reported,
                 session = CASE WHEN keep_claims THEN p.session END, consumer = CASE WHEN keep_claims THEN p.consumer END
             WHERE p.cursor_id = cursor.cursor_id AND p.session = p_session
               AND p.first_offset >= greatest(firsts[i], state.position) AND p.first_offset < ends[i]

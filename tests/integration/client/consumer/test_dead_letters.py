@@ -7,11 +7,12 @@ import asyncio
 import pytest
 
 from scalable.client import Admin, AsyncProducer, AsyncQueueConsumer
-from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher, default_topic
-from scalable.client.consumer.queue.receive_queue import QueueMessage
+from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
 from scalable.domain.errors import Forbidden, InvalidName
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import default_topic
 from tests.integration.client.consumer.test_queue import (
     LONG_ACK_TIMEOUT,
     WAIT_SECONDS,
@@ -84,9 +85,9 @@ async def test_consumer_crashes_count_towards_max_deliveries(
 ) -> None:
     await fill(live_node, topic, 0, 1)
     async with TcpProxy(live_node.url) as proxy:
-        for deliveries in (1, 2):
+        for deliveries in (1, 1, 2):  # The first crash only makes the message a suspect.
             consumer = AsyncQueueConsumer(
-                proxy.url, topic, "tasks", live_node.admin_token, **LONG_ACK_TIMEOUT
+                proxy.url, topic, "tasks", live_node.admin_token, max_deliveries=2, **LONG_ACK_TIMEOUT
             )
             await consumer.start()
             (message,) = await take(consumer, 1)

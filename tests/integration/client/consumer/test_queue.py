@@ -212,7 +212,14 @@ async def test_consumer_fails_over_to_another_node(processes: ProcessFactory) ->
 async def test_ack_timeout_does_not_apply_to_prefetched_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with (  # `slow` has no free permits, so the redelivery goes to `quick`
-        member(live_node, topic, "slow", ack_timeout_seconds=1.5, prefetch_messages=10) as slow,
+        member(
+            live_node,
+            topic,
+            "slow",
+            ack_timeout_seconds=1.5,
+            prefetch_messages=10,
+            max_poll_interval_seconds=600,
+        ) as slow,
         member(live_node, topic, "quick") as quick,
     ):
         (forgotten,) = await take(slow, 1)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from scalable.client.consumer.base import Prefetch, SharedPrefetch
 from scalable.client.consumer.multi_topic.stream import DeliveryTracker, Ownership
-from scalable.client.consumer.queue.receive_queue import QueueSegment
+from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.client.consumer.stream.receive_queue import OwnedSegment
 from scalable.wire.frames import AssignedSegment
 

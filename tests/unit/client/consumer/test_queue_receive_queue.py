@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.client.consumer.base import Membership
-from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET, QueueMessage, QueueReceiveQueue
+from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET, QueueReceiveQueue
+from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.domain.names import TopicName
 from scalable.wire.frames import (
     MAX_ATTACHED,
@@ -36,7 +37,7 @@ def make_queue(
 
 
 def delivery(
-    *ranges: tuple[int, int, int], base: int = 0, segment_id: int = 0, incarnation: int = 1
+    *ranges: tuple[int, ...], base: int = 0, segment_id: int = 0, incarnation: int = 1
 ) -> QueueDelivery:
     records = [Record("k", str(base + index).encode(), sequence=base + index) for index in range(10)]
     batch = encode_batch(records, published_at_ms=7)

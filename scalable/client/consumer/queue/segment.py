@@ -1,0 +1,186 @@
+"""A queue consumer's messages, claims and pending acknowledgements in one segment."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from scalable.client.consumer.base import permits_due
+from scalable.client.producer.batches import MessageId
+from scalable.domain.names import TopicName
+from scalable.wire.records.batch import Record
+
+Range = tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class QueueMessage:
+    """A message received from a QUEUE subscription.
+
+    Attributes:
+        topic: The topic that the message was read from.
+        key: The routing key, or `None`.
+        value: The payload as bytes, or as decoded by the consumer's serializer. `None` for a null value.
+        message_id: The segment and offset of the message.
+        published_at_ms: The publish time, as Unix time in milliseconds.
+        event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
+        properties: The properties set by the producer.
+        deliveries: How many times the message has been delivered to any consumer, starting at 1. With
+            `max_deliveries`, only deliveries that are known to have reached the application count.
+        incarnation: The incarnation of the cursor that delivered it. A seek starts a new one.
+        subscription_id: The id of the subscription. A recreated subscription has a new id.
+    """
+
+    topic: TopicName
+    key: str | None
+    value: Any
+    message_id: MessageId
+    published_at_ms: int
+    event_time_ms: int
+    properties: Mapping[str, str]
+    deliveries: int
+    incarnation: int
+    subscription_id: int = 0
+
+
+@dataclass(slots=True)
+class Claimed:
+    """A prefetched message and the start of its lease, in seconds on the local clock."""
+
+    message: QueueMessage
+    since: float
+    size_bytes: int
+    suspect: bool = False
+    """Whether an earlier delivery may have crashed a worker."""
+    last: bool = False
+    """Whether another failure makes the message a dead letter."""
+    recorded: bool = False
+    """Whether the server has recorded this delivery as an attempt."""
+    started_at: float = 0.0
+    """When the application received the message."""
+
+    @property
+    def offset(self) -> int:
+        return self.message.message_id.offset
+
+
+class MessageBuffer(OrderedDict[int, Claimed]):
+    """Messages by offset, oldest first. `add`, `remove` and `clear` keep `size_bytes` up to date."""
+
+    size_bytes = 0
+
+    def add(self, claimed: Claimed) -> None:
+        self[claimed.offset] = claimed
+        self.size_bytes += claimed.size_bytes
+
+    def remove(self, offset: int) -> Claimed | None:
+        claimed = self.pop(offset, None)
+        if claimed is not None:
+            self.size_bytes -= claimed.size_bytes
+        return claimed
+
+    def clear(self) -> None:
+        super().clear()
+        self.size_bytes = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Renewal:
+    """A pending request to renew claims. `requested_at` is in seconds on the local clock."""
+
+    requested_at: float
+    ranges: list[Range]
+    attempt: Claimed | None = None
+    """The suspect whose attempt this request reports."""
+
+
+@dataclass(eq=False)
+class QueueSegment:
+    """The consumer's state for one segment.
+
+    Acknowledgements stay in `acknowledged` until they are sent, then in `sent` until the server confirms
+    them.
+    """
+
+    segment_id: int
+    socket: int = 0
+    """The index of the socket that attaches this segment."""
+    buffer: MessageBuffer = field(default_factory=MessageBuffer)
+    dead: MessageBuffer = field(default_factory=MessageBuffer)
+    """Messages that exceeded `max_deliveries`."""
+    starting: Claimed | None = None
+    """A suspect whose attempt the fetcher must report."""
+    running: dict[int, Claimed] = field(default_factory=dict)
+    """Messages that the application is processing. Tracked only if `max_deliveries` is set."""
+    acknowledged: set[tuple[int, int]] = field(default_factory=set)
+    """Pairs of cursor incarnation and offset."""
+    sent: set[tuple[int, int]] = field(default_factory=set)
+    returned: dict[tuple[int, bool], set[int]] = field(default_factory=dict)
+    """Offsets to release, keyed by the delay in milliseconds and whether the delivery counts."""
+    renewals: dict[int, Renewal] = field(default_factory=dict)
+    """Pending renewals by request id."""
+    incarnation: int = 0
+    owed_permits: int = 0
+    granted_permits: int = 0
+    attached: bool = False
+    paused: bool = False
+    done: bool = False
+    decoded: tuple[int, list[Record]] | None = None
+    """The last decoded batch, cached because consecutive deliveries often share a batch."""
+
+    def drop_claims(self) -> None:
+        """Discard prefetched messages whose claims the server has released."""
+        self.owed_permits += len(self.buffer) + len(self.dead)
+        self.buffer.clear()
+        self.dead.clear()
+        self.running.clear()
+        self.returned.clear()
+        self.renewals.clear()
+
+    def on_connection_lost(self) -> None:
+        """Reset the connection state. The server releases all claims of a lost connection."""
+        self.drop_claims()
+        self.attached = self.paused = self.done = False
+        self.owed_permits = 0
+        self.resend_acks()
+
+    def resend_acks(self) -> None:
+        """Queue unconfirmed acknowledgements to be sent again."""
+        self.acknowledged |= self.sent
+        self.sent.clear()
+        self.renewals.clear()
+
+    def initial_permits(self, prefetch: int) -> int:
+        """Reset flow control and return the permits for the `attach` frame."""
+        self.granted_permits, self.owed_permits = prefetch, 0
+        return prefetch
+
+    def take_permits(self, prefetch: int) -> int:
+        """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
+        permits = permits_due(prefetch, self.granted_permits - self.owed_permits)
+        if permits:
+            self.granted_permits, self.owed_permits = prefetch, 0
+        return permits
+
+    def return_message(self, offset: int) -> None:
+        """Release a prefetched message. The application never saw it, so the delivery does not count."""
+        self.buffer.remove(offset)
+        self.dead.remove(offset)
+        self.owed_permits += 1
+        self.returned.setdefault((0, False), set()).add(offset)
+
+    def fail_attempt(self, offset: int, *, delay_ms: int = 0) -> None:
+        """Release a message that the application received. The delivery counts."""
+        self.running.pop(offset, None)
+        self.returned.setdefault((delay_ms, True), set()).add(offset)
+
+    def is_acknowledged(self, message: QueueMessage) -> bool:
+        ack = message.incarnation, message.message_id.offset
+        return ack in self.acknowledged or ack in self.sent
+
+    @property
+    def has_pending_acks(self) -> bool:
+        """Whether any acknowledgement is not yet confirmed by the server."""
+        return bool(self.acknowledged or self.sent)

@@ -1,0 +1,30 @@
+"""The names and message properties that link a dead letter to the subscription where it failed."""
+
+from hashlib import sha256
+
+from scalable.domain.names import TopicName
+
+ORIGINAL_TOPIC = "original-topic"
+ORIGINAL_SUBSCRIPTION = "original-subscription"
+ORIGINAL_MESSAGE_ID = "original-message-id"
+DELIVERIES = "deliveries"
+ORIGIN_PROPERTIES = frozenset({ORIGINAL_TOPIC, ORIGINAL_SUBSCRIPTION, ORIGINAL_MESSAGE_ID, DELIVERIES})
+REDRIVE_PREFIX = "dlq-redrive-"
+
+
+def default_topic(topic: TopicName, subscription: str) -> TopicName:
+    """Return the default dead-letter topic, `<topic>-<subscription>-DLQ`, or raise InvalidName."""
+    return TopicName(topic.tenant, topic.namespace, _default_name(topic, subscription))
+
+
+def is_default_topic(candidate: TopicName, topic: TopicName, subscription: str) -> bool:
+    return candidate.path == f"{topic.tenant}/{topic.namespace}/{_default_name(topic, subscription)}"
+
+
+def redrive_subscription(topic: TopicName, subscription: str) -> str:
+    """Return the name of the subscription that tracks redrives. Origins can share a dead-letter topic."""
+    return REDRIVE_PREFIX + sha256(f"{topic}/{subscription}".encode()).hexdigest()[:16]
+
+
+def _default_name(topic: TopicName, subscription: str) -> str:
+    return f"{topic.name}-{subscription}-DLQ"

@@ -1,0 +1,75 @@
+"""Redriving dead letters through the CLI, the SDK and REST."""
+
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+import pytest
+
+from scalable.client import Admin
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.models import AuditEvent
+from scalable.services.messaging.publish import NewMessage, publish
+from scalable.services.messaging.redrive import redrive
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.topics.lifecycle import create_topic
+from scalable.wire.records.batch import Record
+from tests.integration.cli.conftest import Command
+from tests.support.processes import LiveNode
+from tests.support.rest.client import NAMESPACE, Rest
+
+JOBS, DEAD = TopicName.resolve("jobs"), TopicName.resolve("jobs-s-DLQ")
+PATH = f"{NAMESPACE}/jobs/subscriptions/s"
+
+
+@pytest.fixture(autouse=True)
+def topics(transactional_db: None) -> None:
+    for name in (JOBS, DEAD):
+        create_topic(name=name, initial_segments=2, properties={}, actor="test")
+    create_subscription(name=JOBS, subscription="s", kind=SubscriptionType.QUEUE)
+
+
+def add_dead_letters(keys: Iterable[int], subscription: str = "s") -> None:
+    properties = {"a": "b", "original-topic": str(JOBS), "original-subscription": subscription}
+    records = [Record(str(key), b"job", event_time_ms=5, properties=properties) for key in keys]
+    publish(name=DEAD, messages=[NewMessage(record) for record in records])
+
+
+def test_concurrent_redrives_publish_each_dead_letter_once(live_node: LiveNode) -> None:
+    add_dead_letters(range(100, 105), "other")
+    add_dead_letters(range(30))
+    with Admin(live_node.url, live_node.admin_token) as admin, ThreadPoolExecutor(4) as pool:
+        counts = list(pool.map(lambda _: admin.redrive(JOBS, "s", max_messages=4)["redriven"], range(10)))
+        messages = admin.peek(JOBS, "s", count=100)
+    assert (sum(counts), max(counts)) == (30, 4)
+    assert sorted(int(each["key"] or "") for each in messages) == list(range(30))
+    assert all((each["properties"], each["eventTimeMs"]) == ({"a": "b"}, 5) for each in messages)
+
+
+def test_new_dead_letters_wait_for_the_next_redrive(live_node: LiveNode, command: Command) -> None:
+    add_dead_letters(range(1_001))
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        assert admin.redrive(JOBS, "s", on_progress=lambda _: add_dead_letters([0]))["redriven"] == 1_001
+    assert (
+        "1 redriven, 1 remaining" in command("subscriptions", "redrive", str(JOBS), "-s", "s", "-n", "1").err
+    )
+
+
+def test_failed_redrive_changes_nothing() -> None:
+    add_dead_letters(range(3))
+    redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD, max_messages=1)
+    with patch("scalable.services.audit.log.record", side_effect=RuntimeError), pytest.raises(RuntimeError):
+        redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)
+    assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD).redriven == 2
+    assert Rest().json(PATH)["msgBacklog"] == 3
+
+
+def test_redrive_needs_both_permissions_and_is_audited() -> None:
+    add_dead_letters([1])
+    for topic, action in ((JOBS, "produce"), (DEAD, "consume")):
+        for role in (action, "both"):
+            Rest().call("POST", f"{NAMESPACE}/{topic.name}/permissions/{role}", [action])
+        assert Rest(action).error("POST", f"{PATH}/redrive") == (403, "forbidden")
+    assert Rest("both").call("POST", f"{PATH}/redrive").json()["redriven"] == 1
+    assert AuditEvent.objects.get(action="subscription.redrive").actor == "both"

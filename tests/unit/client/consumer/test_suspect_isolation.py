@@ -1,0 +1,54 @@
+"""Which queue messages the application receives after a worker has crashed, and which attempts count."""
+
+from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.wire.frames import NegativeAck, Renew
+from tests.unit.client.consumer.test_queue_receive_queue import delivery, make_queue, offsets, outcomes, take
+
+
+def record_attempt(queue: QueueReceiveQueue, now: float = 0.0, *, complete: bool = True) -> None:
+    assert take(queue, now) == []
+    frame = queue.take_attempt(queue.segments[0], now)
+    assert isinstance(frame, Renew)
+    assert frame.attempt
+    queue.on_renewed(0, frame.request_id, complete=complete)
+
+
+def test_last_attempt_of_a_suspect_runs_alone() -> None:
+    queue = make_queue(0, max_deliveries=1)
+    queue.segments[0].attached = True
+    queue.deliver(delivery((0, 1, 1), (1, 2, 8, 7), (2, 3, 1)), since=0.0)
+    (before,) = take(queue)
+    assert queue.take_attempt(queue.segments[0], 0.0) is None
+    queue.acknowledge(before)
+    record_attempt(queue)
+    (suspect,) = take(queue)
+    assert (suspect.message_id.offset, suspect.deliveries) == (1, 1)
+    queue.acknowledge(suspect)
+    outcomes(queue)
+    assert take(queue) == []
+    queue.on_acked(0, 1, [(0, 2)])
+    assert offsets(take(queue)) == [2]
+
+
+def test_unfinished_suspect_does_not_block_until_its_timeout() -> None:
+    queue = make_queue(0, max_deliveries=1)
+    queue.deliver(delivery((0, 1, 2, 1), (1, 3, 1)), since=0.0)
+    record_attempt(queue)
+    assert offsets(take(queue)) == [0]
+    assert offsets(take(queue, queue.ack_timeout_seconds / 4)) == [1, 2]
+
+
+def test_suspect_with_a_lost_claim_blocks_nothing() -> None:
+    queue = make_queue(0, max_deliveries=1)
+    queue.deliver(delivery((0, 1, 2, 1), (1, 2, 1)), since=0.0)
+    record_attempt(queue, complete=False)
+    assert offsets(take(queue)) == [1]
+
+
+def test_timeout_counts_only_against_the_received_message() -> None:
+    queue = make_queue(0, max_deliveries=1)
+    queue.deliver(delivery((0, 5, 1)), since=0.0)
+    queue.next_message(8.0)
+    assert not queue.expire_attempts(34.0)
+    assert queue.expire_attempts(36.0)
+    assert outcomes(queue) == [NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=2_000)]
