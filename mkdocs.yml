@@ -49,6 +49,7 @@ nav:
       - how-to/consume.md
       - how-to/work-queues.md
       - how-to/manage-topics.md
+      - how-to/quotas.md
       - how-to/handle-errors.md
       - how-to/cli.md
       - how-to/autoscaling.md
@@ -88,6 +89,7 @@ nav:
       - design/rest-api.md
       - design/access-control.md
       - design/retention.md
+      - design/quotas.md
       - design/autoscaling.md
       - design/load-pipeline.md
       - design/launcher.md

@@ -12,6 +12,7 @@ from django.contrib.auth import get_user_model
 from django.core.management import CommandError, call_command
 
 from launch.embedded.service import write_private_file
+from scalable.storage.postgres import disk
 
 SUPERUSER = "admin"
 PASSWORD_FILE = "admin-password"
@@ -47,6 +48,8 @@ def main(directory: Path) -> None:
         call_command("migrate", interactive=False, verbosity=1)
     except CommandError as error:
         sys.exit(str(error))
+    if disk.is_monitored():
+        disk.install_extension()
     write_tokens(directory)
     ensure_superuser(directory)
 

@@ -16,10 +16,12 @@ logger = logging.getLogger(__name__)
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
 
 STORE_SWEEP_SECONDS = 60
+DISK_SWEEP_SECONDS = 3
 NAMESPACE_SWEEP_SECONDS = 10
 CHANGES_TRIM_SECONDS = 60
 AUDIT_SWEEP_SECONDS = 600
 KEYS_SWEEP_SECONDS = 600.0
+PRODUCER_SWEEP_SECONDS = 15.0
 SPARK_SWEEP_SECONDS = 15.0
 RETENTION_TICK_SECONDS = min(5.0, settings.SCALABLE_RETENTION_SWEEP_SECONDS)
 """Shorter than the per-topic sweep interval, so that the topics are spread over several ticks."""
@@ -51,10 +53,13 @@ app.conf.beat_schedule = {
     "sweep-operations": _every(settings.SCALABLE_OPERATION_SWEEP_SECONDS, "sweep_operations"),
     "sweep-stores": _every(STORE_SWEEP_SECONDS, "sweep_stores"),
     "sweep-retention": _every(RETENTION_TICK_SECONDS, "sweep_retention"),
+    "sweep-quotas": _every(RETENTION_TICK_SECONDS, "sweep_quotas"),
+    "reclaim-disk-space": _every(DISK_SWEEP_SECONDS, "reclaim_disk_space"),
     "finish-namespace-deletions": _every(NAMESPACE_SWEEP_SECONDS, "finish_namespace_deletions"),
     "trim-topic-changes": _every(CHANGES_TRIM_SECONDS, "trim_topic_changes"),
     "delete-expired-audit-events": _every(AUDIT_SWEEP_SECONDS, "delete_expired_audit_events"),
     "delete-expired-idempotency-keys": _every(KEYS_SWEEP_SECONDS, "delete_expired_idempotency_keys"),
+    "expire-producers": _every(PRODUCER_SWEEP_SECONDS, "expire_producers"),
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),
     "daily-load-report": {
         "task": "tasks.jobs.daily_load_report",

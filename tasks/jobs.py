@@ -12,7 +12,9 @@ from scalable.services import retention
 from scalable.services.audit import idempotency
 from scalable.services.audit import log as audit_log
 from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.messaging import producers
 from scalable.services.operations import executor, recovery
+from scalable.services.quotas import sweep as quotas
 from scalable.services.topics import namespaces, watch
 from scalable.utils import log_context
 from tasks import spark_jobs
@@ -96,6 +98,24 @@ def sweep_retention() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+def sweep_quotas() -> None:
+    """Enforce quotas, message TTL and subscription expiry."""
+    quotas.sweep_quotas(seconds=RETENTION_WORK_SECONDS)
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+def reclaim_disk_space() -> None:
+    """Free space if the embedded database's disk is nearly full."""
+    quotas.reclaim_disk_space()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
 def finish_namespace_deletions() -> None:
     """Resume interrupted namespace deletions."""
     namespaces.finish_deletions()
@@ -107,6 +127,15 @@ def finish_namespace_deletions() -> None:
 def trim_topic_changes() -> None:
     """Delete old entries from the change log that namespace watches read."""
     watch.trim_changes()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+def expire_producers() -> None:
+    """Delete the deduplication state of idle producers."""
+    producers.expire_producers()
 
 
 @shared_task

@@ -80,3 +80,47 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.subscription }} of {{ $labels.topic }} has more consumers than segments to read"
+      - alert: ScalableDiskFull
+        expr: max(scalable_disk_available_bytes) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk is almost full and producers are rejected"
+      - alert: ScalableDiskFilling
+        expr: max(scalable_disk_available_bytes) < max(scalable_storage_bytes) / 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages use over 80% of the disk space available to them"
+      - alert: ScalableQuotaNearlyReached
+        expr: max by (resource, quota) (scalable_quota_usage_ratio{action="reject"}) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.resource }} uses over 80% of its {{ $labels.quota }} quota"
+      - alert: ScalableProducersRejected
+        expr: sum by (quota) (rate(scalable_rejected_appends_total[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Producers are rejected by a {{ $labels.quota }} limit"
+      - alert: ScalableBacklogGrowing
+        expr: max by (topic) (scalable_topic_backlog_bytes > 2^30 and deriv(scalable_topic_backlog_bytes[30m]) > 0)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backlog of {{ $labels.topic }} is over 1 GiB and growing"
+      - alert: ScalableMessagesDropped
+        expr: max(increase(scalable_dropped_messages_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Unacknowledged messages were deleted to make space"
+      - alert: ScalableMessagesExpired
+        expr: max(increase(scalable_expired_messages_total[15m])) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "Messages reached their TTL before they were acknowledged"
+      - alert: ScalableSubscriptionsExpired
+        expr: max(increase(scalable_expired_subscriptions_total[15m])) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "Unused subscriptions were deleted"

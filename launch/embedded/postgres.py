@@ -16,6 +16,7 @@ from launch.processes.process import LaunchError, ProcessSpec
 
 USER = "scalable"
 DATABASE = "postgres"
+MIN_WAL_MIB, MAX_WAL_MIB = 32, 1_024
 SERVER_OPTIONS = (
     "max_connections=200",
     "shared_preload_libraries=pg_stat_statements",
@@ -44,7 +45,7 @@ def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -
         _initialise(programs=programs, home=home, account=account, password=password)
     port = free_port(port)
     url = postgres_url(directory=directory, port=port)
-    options = SERVER_OPTIONS if durable else (*SERVER_OPTIONS, *FAST_OPTIONS)
+    options = (*SERVER_OPTIONS, *(_wal_options(home) if durable else FAST_OPTIONS))
     spec = ProcessSpec(
         name="postgres",
         # Disable the Unix socket because its path could exceed the length limit.
@@ -59,7 +60,14 @@ def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -
         user=account.user,
         group=account.group,
     )
-    return EmbeddedService(url, spec)
+    return EmbeddedService(url, spec, {"SCALABLE_DATABASE_VOLUME": str((home / "data").absolute())})
+
+
+def _wal_options(home: Path) -> tuple[str, ...]:
+    """Limit the WAL to a tenth of the free space, and pace vacuum so that checkpoints can keep up."""
+    size_mib = min(MAX_WAL_MIB, max(MIN_WAL_MIB, shutil.disk_usage(home).free // 10 // 2**20))
+    options = (f"max_wal_size={size_mib}MB", f"min_wal_size={MIN_WAL_MIB}MB", "vacuum_cost_delay=1")
+    return options if size_mib == MAX_WAL_MIB else (*options, "checkpoint_completion_target=0")
 
 
 def remove_postgres(*, directory: Path) -> None:

@@ -2,7 +2,7 @@
 
 import os
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from launch.processes.process import ProcessSpec
@@ -14,6 +14,8 @@ class EmbeddedService:
 
     url: str
     spec: ProcessSpec
+    settings: dict[str, str] = field(default_factory=dict)
+    """Additional environment variables for the nodes and workers."""
 
 
 def write_private_file(path: Path, text: str) -> None:

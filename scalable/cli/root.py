@@ -20,6 +20,8 @@ from scalable.cli.commands import (
     operations,
     permissions,
     produce,
+    producers,
+    quotas,
     retention,
     segments,
     subscriptions,
@@ -138,11 +140,13 @@ command.add_command(jobs.jobs)
 command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
 command.add_command(nodes.nodes)
+command.add_command(producers.producers)
 command.add_command(operations.operations)
 command.add_command(permissions.permissions)
 command.add_command(produce.produce)
 command.add_command(retention.retention)
 command.add_command(retention.session_grace)
+command.add_command(quotas.quotas)
 command.add_command(segments.segments)
 command.add_command(subscriptions.subscriptions)
 command.add_command(tenants.tenants)

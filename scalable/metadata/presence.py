@@ -12,6 +12,7 @@ from django.conf import settings
 from django.db.models import Count, Min, Q, QuerySet
 
 from scalable.metadata.controller import nodes
+from scalable.metadata.subscriptions import activity
 from scalable.models import ClientConnection
 
 MAX_LISTED = 1_000
@@ -43,6 +44,8 @@ def insert(node_id: uuid.UUID, connections: Collection[ConnectionRecord]) -> Non
     if nodes.exists(node_id):
         rows = [ClientConnection(node_id=node_id, **asdict(each)) for each in connections]
         ClientConnection.objects.bulk_create(rows, ignore_conflicts=True, batch_size=1_000)
+    for subscription_id in {each.subscription_id for each in connections if each.subscription_id}:
+        activity.mark_active(subscription_id)
 
 
 def delete(connection_ids: Collection[uuid.UUID]) -> None:

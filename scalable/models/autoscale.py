@@ -76,7 +76,7 @@ class Evaluation(models.Model):
 class RetiredCount(models.Model):
     """The contribution of deleted rows to a Prometheus counter.
 
-    Triggers maintain these totals so that the counters never decrease.
+    Triggers and quota enforcement maintain these totals so that the counters never decrease.
     """
 
     name = models.CharField(max_length=64, primary_key=True)

@@ -181,7 +181,7 @@ def prune_topic(
     probe()
     with transaction.atomic():
         topic = topics.lock_incarnation(incarnation)
-        pruning = _prunable(topic.layout, _read_constraints(incarnation))
+        pruning = _prunable(topic.layout, read_constraints(incarnation))
         if pruning.segments:
             _remove_segments(topic, pruning)
     pruned = tuple(segment.segment_id for segment in pruning.segments)
@@ -200,7 +200,7 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
         claimed = operations.find_claims(incarnation, [segment_id])
         if claimed:
             raise SegmentClaimed(segment_id=segment_id, operation_id=claimed[segment_id].operation_id)
-        if not force and not _read_constraints(incarnation).may_prune(segment):
+        if not force and not read_constraints(incarnation).may_prune(segment):
             raise SegmentNotPrunable(
                 segment_id=segment_id,
                 problem="it has unacknowledged messages or is within its retention period",
@@ -265,7 +265,7 @@ def _trim_round(incarnation: int, segment_ids: Sequence[int]) -> list[int]:
     """Trim each segment once and return those that may need another round."""
     with transaction.atomic():
         topics.lock_row(incarnation)
-        constraints, layout = _read_constraints(incarnation), subscriptions.read_layout(incarnation)
+        constraints, layout = read_constraints(incarnation), subscriptions.read_layout(incarnation)
         kept = [layout.segments[key] for key in segment_ids if key in layout.segments]
         return [
             segment.segment_id
@@ -287,10 +287,10 @@ def _trim(key: SegmentKey, before_offset: int) -> bool:
 
 
 def _read_state(incarnation: int) -> RetentionState:
-    return RetentionState(incarnation, subscriptions.read_layout(incarnation), _read_constraints(incarnation))
+    return RetentionState(incarnation, subscriptions.read_layout(incarnation), read_constraints(incarnation))
 
 
-def _read_constraints(incarnation: int) -> Constraints:
+def read_constraints(incarnation: int) -> Constraints:
     retention_seconds, now_ms = resolve_retention(incarnation=incarnation).value, milliseconds(database_now())
     storage, running = get_storage(), operations.unfinished([incarnation])
     oldest_ms = now_ms - retention_seconds * 1000

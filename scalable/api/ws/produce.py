@@ -20,17 +20,21 @@ from scalable.domain.errors import (
     BatchInvalid,
     BatchPartlyDuplicate,
     BatchTooLarge,
+    DiskFull,
     PermitsExceeded,
+    QuotaExceeded,
     ScalableError,
     StreamBroken,
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
+from scalable.domain.producers import DeduplicationExpiry
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
-from scalable.services.messaging import streams
+from scalable.services.messaging import producers, streams
 from scalable.storage.base import AppendResult
 from scalable.wire.frames import (
+    Close,
     Hello,
     Publish,
     Receipt,
@@ -101,6 +105,7 @@ class ProduceSocket(TopicSocket):
 
     permission = Permission.PRODUCE
     producer: str = ""
+    expiry: DeduplicationExpiry = "close"
 
     def __init__(self) -> None:
         super().__init__()
@@ -123,6 +128,7 @@ class ProduceSocket(TopicSocket):
             raise TopicDeleted(topic=str(self.topic))
         self.producer = hello.producer or f"producer-{uuid.uuid4().hex}"
         await node.presence.add(self, name=self.producer, incarnation=state.incarnation)
+        self.expiry = hello.deduplication_expiry or ("idle" if hello.producer else "close")
         self.follow(state.incarnation)
         self.welcome(
             permits=self._permits,
@@ -130,6 +136,10 @@ class ProduceSocket(TopicSocket):
             last_sequence=state.last_sequence,
             incarnation=state.incarnation,
         )
+
+    async def close_requested(self, frame: Close) -> None:
+        if frame.final and self.expiry == "close" and not self._in_flight:
+            await node.call(producers.close_producer, incarnation=self.incarnation, producer=self.producer)
 
     async def data_received(self, data: bytes) -> None:
         """Queue a batch for its segment. Raises FrameInvalid or PermitsExceeded."""
@@ -183,8 +193,9 @@ class ProduceSocket(TopicSocket):
                 segment_id=stream.segment_id,
                 batches=[pending.publish.batch for pending in group],
                 producer=self.producer,
+                expiry=self.expiry,
             )
-        except (BatchInvalid, BatchPartlyDuplicate) as error:
+        except (BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull) as error:
             self._isolate_failure(stream, group, error)
         except ScalableError as error:
             self._break(stream, group[0], error)

@@ -13,11 +13,13 @@ from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_
 from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.layout import LayoutAdmin
 from scalable.client.admin.messages import MessageAdmin
+from scalable.client.admin.quotas import QuotaAdmin
 from scalable.client.admin.segments import SegmentAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 NAMESPACE_ROOT = "/admin/v2/namespaces"
 _BATCH_HEADER = struct.Struct(">QI")
@@ -32,12 +34,14 @@ class BatchPage:
         next_offset: The offset at which to request the next page.
         end_offset: The offset after the segment's last message.
         terminated: Whether the segment has stopped accepting messages.
+        timeline: The database timeline on which the page was read.
     """
 
     batches: tuple[tuple[int, bytes], ...]
     next_offset: int
     end_offset: int
     terminated: bool
+    timeline: int = 0
 
     @property
     def at_end(self) -> bool:
@@ -45,7 +49,9 @@ class BatchPage:
         return self.terminated and self.next_offset >= self.end_offset
 
 
-class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdmin, MessageAdmin, JobAdmin):
+class Admin(
+    SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, QuotaAdmin, SegmentAdmin, MessageAdmin, JobAdmin
+):
     """A thread-safe, blocking client for the REST API.
 
     Topics are `name` or `tenant/namespace/name`, and namespaces `tenant/namespace`. Results are the
@@ -529,7 +535,45 @@ class Admin(SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, SegmentAdm
             next_offset=int(headers["X-Scalable-Next-Offset"]),
             end_offset=int(headers["X-Scalable-End-Offset"]),
             terminated=headers["X-Scalable-Terminated"] == "true",
+            timeline=int(headers.get("X-Scalable-Timeline", 0)),
         )
+
+    def verify_checkpoint(self, topic: TopicName | str, checkpoint: Checkpoint) -> None:
+        """Check that no database restore or failover has lost messages before a checkpoint.
+
+        Args:
+            topic: The topic name.
+            checkpoint: A checkpoint with a `timeline`, as consumers and producers return it.
+
+        Raises:
+            DatabaseRolledBack: Messages before the checkpoint were lost.
+            TopicDeleted: The topic was recreated.
+        """
+        self._call("POST", topic_path(topic, "verifyCheckpoint"), json=checkpoint.to_json())
+
+    # Producers
+
+    def list_producers(
+        self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
+    ) -> list[results.ProducerState]:
+        """Return the producers that have deduplication state, sorted by name.
+
+        Args:
+            topic: The topic name.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {"limit": limit, "offset": offset}
+        return page_items(self._json("GET", topic_path(topic, "producers"), params=params), "producers")
+
+    def delete_producer(self, topic: TopicName | str, producer: str) -> None:
+        """Delete a producer's deduplication state, if it has any. Messages that it resends are stored again.
+
+        Args:
+            topic: The topic name.
+            producer: The producer name.
+        """
+        self._call("DELETE", topic_path(topic, "producers", producer))
 
     # Load pipeline (system role)
 

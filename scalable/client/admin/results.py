@@ -683,3 +683,73 @@ class Redrive(TypedDict):
     skipped: int
     remaining: int
     beforeMs: int
+
+
+class Quota(TypedDict, total=False):
+    """The limits that a topic sets. A missing key is inherited, and -1 means no limit."""
+
+    storageBytes: int | None
+    backlogBytes: int | None
+    action: Literal["drop_oldest", "reject"] | None
+    messageTtlSeconds: int | None
+    subscriptionExpirySeconds: int | None
+
+
+class NamespaceQuota(Quota, total=False):
+    """The default limits of each topic. `totalStorageBytes` limits all topics together."""
+
+    totalStorageBytes: int | None
+
+
+class EffectiveQuota(TypedDict):
+    """The limits in effect. None means no limit."""
+
+    storageBytes: int | None
+    backlogBytes: int | None
+    action: Literal["drop_oldest", "reject"]
+    messageTtlSeconds: int | None
+    subscriptionExpirySeconds: int | None
+    totalStorageBytes: int | None
+
+
+class SubscriptionUsage(TypedDict):
+    """The backlog that counts towards the quota, and the messages deleted before they were acknowledged."""
+
+    backlogBytes: int
+    missedMessages: int
+
+
+class TopicUsage(TypedDict):
+    """A topic's size and largest backlog, and the counts of what its limits have deleted."""
+
+    storageBytes: int
+    backlogBytes: int
+    droppedMessages: int
+    expiredMessages: int
+    trimmedMessages: int
+    expiredSubscriptions: int
+    subscriptions: dict[str, SubscriptionUsage]
+
+
+class NamespaceUsage(TypedDict):
+    """The size of a namespace and of its 20 largest topics, in bytes."""
+
+    storageBytes: int
+    largestTopics: dict[str, int]
+
+
+class QuotaStatus(TypedDict):
+    """A topic's own and effective limits, its usage, and the limits that now reject producers."""
+
+    quota: Quota
+    effective: EffectiveQuota
+    usage: TopicUsage
+    blockedBy: list[Literal["backlog", "disk", "storage", "total_storage"]]
+
+
+class NamespaceQuotaStatus(TypedDict):
+    """A namespace's limits, its usage, and the limits that now reject all its producers."""
+
+    quota: NamespaceQuota
+    usage: NamespaceUsage
+    blockedBy: list[Literal["backlog", "disk", "storage", "total_storage"]]

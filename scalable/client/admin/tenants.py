@@ -90,7 +90,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(results.Namespace, "GET", _namespace_path(namespace))
+        return self._result(results.Namespace, "GET", namespace_path(namespace))
 
     def get_namespace_retention(self, namespace: str) -> results.RetentionSetting:
         """Return the retention of a namespace.
@@ -101,7 +101,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(results.RetentionSetting, "GET", _namespace_path(namespace, "retentionPolicy"))
+        return self._result(results.RetentionSetting, "GET", namespace_path(namespace, "retentionPolicy"))
 
     def set_namespace_retention(self, namespace: str, seconds: int) -> None:
         """Set the retention that the topics of a namespace inherit.
@@ -113,7 +113,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        self._call("POST", _namespace_path(namespace, "retentionPolicy"), json={"retentionSeconds": seconds})
+        self._call("POST", namespace_path(namespace, "retentionPolicy"), json={"retentionSeconds": seconds})
 
     def remove_namespace_retention(self, namespace: str) -> None:
         """Make a namespace inherit its retention from the server default.
@@ -121,7 +121,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        self._call("DELETE", _namespace_path(namespace, "retentionPolicy"))
+        self._call("DELETE", namespace_path(namespace, "retentionPolicy"))
 
     def get_namespace_session_grace(self, namespace: str) -> results.SessionGraceSetting:
         """Return the session grace of a namespace.
@@ -132,7 +132,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(results.SessionGraceSetting, "GET", _namespace_path(namespace, "sessionGrace"))
+        return self._result(results.SessionGraceSetting, "GET", namespace_path(namespace, "sessionGrace"))
 
     def set_namespace_session_grace(self, namespace: str, seconds: float) -> None:
         """Set the session grace that the topics of a namespace inherit.
@@ -144,7 +144,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        self._call("POST", _namespace_path(namespace, "sessionGrace"), json={"sessionGraceSeconds": seconds})
+        self._call("POST", namespace_path(namespace, "sessionGrace"), json={"sessionGraceSeconds": seconds})
 
     def remove_namespace_session_grace(self, namespace: str) -> None:
         """Make a namespace inherit its session grace from the server default.
@@ -152,7 +152,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        self._call("DELETE", _namespace_path(namespace, "sessionGrace"))
+        self._call("DELETE", namespace_path(namespace, "sessionGrace"))
 
     def get_namespace_policy(self, namespace: str) -> Json | None:
         """Return a namespace's autoscale policy override, or `None` if it has none.
@@ -268,10 +268,10 @@ def _tenant_path(tenant: str) -> str:
     return f"{TENANT_ROOT}/{join_path(tenant)}"
 
 
-def _namespace_path(namespace: str, *suffix: str) -> str:
+def namespace_path(namespace: str, *suffix: str) -> str:
     tenant, _, name = namespace.partition("/")
     return f"{NAMESPACE_ROOT}/{join_path(tenant, name, *suffix)}"
 
 
 def _policy_path(namespace: str) -> str:
-    return _namespace_path(namespace, "scalableTopicAutoScalePolicy")
+    return namespace_path(namespace, "scalableTopicAutoScalePolicy")

@@ -9,21 +9,28 @@ from msgspec import to_builtins
 
 from scalable import events
 from scalable.domain.errors import (
+    DiskFull,
+    QuotaExceeded,
     ScalableError,
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
     TopicDeleted,
+    TopicNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.topics.segment import Segment
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import topics, watch
+from scalable.services.quotas import admission
 from scalable.services.subscriptions.reconcile import find_cursor_name, reconcile_drained
 from scalable.services.topics.watch import segment_frame
 from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
+from scalable.wire.records.header import decode_header
 
 NO_SEQUENCE = -1
 MAX_SUCCESSORS = 64
@@ -45,11 +52,13 @@ class Positions:
     incarnation: int
     epoch: int
     segments: tuple[tuple[Segment, SegmentStats], ...]
+    timeline: int
 
     def to_json(self) -> dict[str, Any]:
         return {
             "incarnation": self.incarnation,
             "epoch": self.epoch,
+            "timeline": self.timeline,
             "segments": {
                 str(segment.segment_id): _position(segment, stats) for segment, stats in self.segments
             },
@@ -63,22 +72,35 @@ def append(
     segment_id: int,
     batches: Sequence[bytes],
     producer: str | None,
+    expiry: DeduplicationExpiry = "idle",
 ) -> list[AppendResult]:
     """Append encoded batches atomically and in order.
 
-    Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid or
-    BatchPartlyDuplicate.
+    Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid,
+    BatchPartlyDuplicate, QuotaExceeded or DiskFull.
     """
     key = SegmentKey(incarnation, segment_id)
     try:
-        results = get_storage().append(key, batches, producer=producer)
+        _admit(key, batches, producer)
+        results = get_storage().append(key, batches, producer=producer, expiry=expiry)
     except SegmentTerminated as error:
         raise _terminated_error(incarnation, segment_id) from error
-    except SegmentStoreMissing as error:
+    except (SegmentStoreMissing, TopicNotFound) as error:
         raise _not_found_error(name, incarnation, segment_id) from error
     if not all(result.duplicate for result in results):
         events.publish(events.SegmentAppended(incarnation, segment_id))
     return results
+
+
+def _admit(key: SegmentKey, batches: Sequence[bytes], producer: str | None) -> None:
+    try:
+        admission.admit(key.incarnation, batches)
+    except (QuotaExceeded, DiskFull):
+        # A retry of stored batches needs no space. Rejecting it would report them as not stored.
+        sequences = get_storage().producer_sequences(key, producer=producer) if producer else ()
+        stored = max((sequence.last_sequence for sequence in sequences), default=NO_SEQUENCE)
+        if not all(0 <= decode_header(batch).first_sequence <= stored for batch in batches):
+            raise
 
 
 def read(
@@ -150,21 +172,15 @@ def topic_exists(*, incarnation: int) -> bool:
 
 def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
     """Return the state that a producer needs before it sends its first batch. Raises TopicNotFound."""
+    incarnation = metadata.get_incarnation(name)
     if producer is None:
-        return ProducerState(metadata.get_incarnation(name), NO_SEQUENCE)
-    topic, storage = topics.read(name), get_storage()
-    sequence_ids = [
-        sequence.last_sequence
-        for segment in topic.layout.active
-        for sequence in storage.producer_sequences(
-            SegmentKey(topic.incarnation, segment.segment_id), producer=producer
-        )
-    ]
-    return ProducerState(topic.incarnation, max(sequence_ids, default=NO_SEQUENCE))
+        return ProducerState(incarnation, NO_SEQUENCE)
+    return ProducerState(incarnation, get_storage().last_sequence(incarnation=incarnation, producer=producer))
 
 
 def positions(*, name: TopicName) -> Positions:
     """Return the start and end offsets of a topic's segments. Raises TopicNotFound."""
+    timeline = current_timeline()
     topic, storage = topics.read(name), get_storage()
     segments = []
     for segment_id in sorted(topic.layout.segments):
@@ -173,7 +189,7 @@ def positions(*, name: TopicName) -> Positions:
         except SegmentStoreMissing:  # Pruned since the layout was read.
             continue
         segments.append((topic.layout.segments[segment_id], stats))
-    return Positions(topic.incarnation, topic.epoch, tuple(segments))
+    return Positions(topic.incarnation, topic.epoch, tuple(segments), timeline)
 
 
 def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:

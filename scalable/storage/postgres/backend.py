@@ -3,11 +3,13 @@
 from scalable.storage.postgres.cursors import PostgresCursorStore
 from scalable.storage.postgres.lifecycle import PostgresSegmentLifecycle
 from scalable.storage.postgres.log import PostgresSegmentLog
+from scalable.storage.postgres.producers import PostgresProducerStore
 from scalable.storage.postgres.queue import PostgresQueueDispatch
 from scalable.storage.postgres.stats import PostgresStorageStats
 
 
 class PostgresStorage(
+    PostgresProducerStore,
     PostgresSegmentLifecycle,
     PostgresSegmentLog,
     PostgresCursorStore,

@@ -1,6 +1,6 @@
 """The PostgreSQL implementation of `CursorStore`."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.storage.base import CursorState, CursorStore, Ranges, SegmentKey
@@ -93,6 +93,10 @@ class PostgresCursorStore(PostgresBase, CursorStore):
         if too_far_offset is not None:
             raise too_far_ahead_error(key, too_far_offset)
         return CursorState(subscription, *state)
+
+    def discard_trimmed(self, key: SegmentKey, *, count_from: int) -> Mapping[str, int]:
+        parameters = {**key_parameters(key), "count_from": count_from}
+        return dict(self._execute(queries.DISCARD_TRIMMED, parameters).fetchall())
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
         rejected, cursor_incarnation, cursor_generation = self._call(

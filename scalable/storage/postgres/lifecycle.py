@@ -1,14 +1,13 @@
 """The PostgreSQL implementation of `SegmentLifecycle`."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import groupby
+from collections.abc import Sequence
+from contextlib import suppress
+from sys import maxsize
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.domain.keyspace import HashRange
-from scalable.storage.base import NewStore, SegmentKey, SegmentLifecycle
-from scalable.storage.postgres import queries
+from scalable.storage.base import MAX_TRIM_BYTES, NewStore, SegmentKey, SegmentLifecycle
+from scalable.storage.postgres import disk, queries
 from scalable.storage.postgres.base import PostgresBase, raise_for_error
-from scalable.wire.records.deduplication import SequenceRange, clip, flatten
 
 
 class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
@@ -29,60 +28,30 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
         raise_for_error(error, key)
         return int(end_offset)
 
-    def inherit_producer_sequences(self, parents: Sequence[SegmentKey], child: SegmentKey) -> None:
-        keys = (child, *parents)
-        parameters = {
-            "incarnations": [key.incarnation for key in keys],
-            "segment_ids": [key.segment_id for key in keys],
-        }
-        rows = self._execute(queries.PARENT_SEQUENCES, parameters).fetchall()
-        logs = {SegmentKey(*row[:2]): (HashRange(*row[2:4]), row[4]) for row in rows}
-        _require_terminated(logs, parents, child)
-        hash_range, _ = logs[child]
-        sequences = _clip_sequences(
-            ((row[5], SequenceRange(*row[6:])) for row in rows if row[5] is not None), hash_range
-        )
-        (error,) = self._call(
-            queries.INHERIT,
-            child,
-            producers=[producer for producer, _ in sequences],
-            starts=[entry.hash_start for _, entry in sequences],
-            ends=[entry.hash_end for _, entry in sequences],
-            lasts=[entry.last_sequence for _, entry in sequences],
-        )
-        raise_for_error(error, child)
-
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
-        error, start_offset = self._call(queries.TRIM, key, before=before_offset, max_batches=max_batches)
+        disk.limit_wal()
+        error, start_offset = self._call(
+            queries.TRIM, key, before=before_offset, max_batches=max_batches, max_bytes=MAX_TRIM_BYTES
+        )
         raise_for_error(error, key)
         return int(start_offset)
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
+        if segment_ids and disk.is_monitored():
+            self._shrink(incarnation, segment_ids)
         parameters = {"incarnation": incarnation, "segment_ids": list(segment_ids)}
         self._execute(queries.DELETE, parameters)
+
+    def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:
+        """Delete messages in steps, because one large deletion could fill the disk with WAL."""
+        sizes = dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
+        for segment_id in sorted(filter(sizes.get, segment_ids)):
+            key, previous = SegmentKey(incarnation, segment_id), -1
+            with suppress(SegmentStoreMissing):
+                while (start := self.trim(key, before_offset=maxsize, max_batches=10_000)) > previous:
+                    previous = start
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
         return [
             SegmentKey(*row) for row in self._execute(queries.KEYS, {"incarnation": incarnation}).fetchall()
         ]
-
-
-def _require_terminated(
-    logs: Mapping[SegmentKey, tuple[HashRange, bool]], parents: Sequence[SegmentKey], child: SegmentKey
-) -> None:
-    for key in (child, *parents):
-        if key not in logs:
-            raise SegmentStoreMissing(segment_id=key.segment_id)
-        if key in parents and not logs[key][1]:
-            raise ValueError(f"{key} must be terminated before a child can inherit its producer sequences")
-
-
-def _clip_sequences(
-    sequences: Iterable[tuple[str, SequenceRange]], hash_range: HashRange
-) -> list[tuple[str, SequenceRange]]:
-    by_producer = groupby(sorted(sequences), key=lambda entry: entry[0])
-    return [
-        (producer, entry)
-        for producer, entries in by_producer
-        for entry in flatten(clip((entry for _, entry in entries), hash_range))
-    ]

@@ -4,8 +4,10 @@ from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import ScalableError, SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
+from scalable.domain.producers import DeduplicationExpiry
 from scalable.storage.base import (
     AppendResult,
+    BatchSummary,
     ProducerSequence,
     ReadResult,
     SegmentKey,
@@ -21,13 +23,19 @@ from scalable.wire.records.deduplication import SequenceRange, flatten
 
 class PostgresSegmentLog(PostgresBase, SegmentLog):
     def append(
-        self, key: SegmentKey, batches: Sequence[bytes], *, producer: str | None
+        self,
+        key: SegmentKey,
+        batches: Sequence[bytes],
+        *,
+        producer: str | None,
+        expiry: DeduplicationExpiry = "idle",
     ) -> list[AppendResult]:
         headers = validate_batches(batches)
         error, error_index, base_offsets, duplicates = self._call(
             queries.APPEND,
             key,
             producer=producer,
+            expiry=expiry,
             sizes=[len(batch) for batch in batches],
             payloads=list(batches),
             **_columns(headers),
@@ -46,6 +54,23 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         batches = tuple(StoredBatch(*row[3:]) for row in rows if row[3] is not None)
         next_offset = batches[-1].base_offset + batches[-1].count if batches else max(offset, start_offset)
         return ReadResult(batches, next_offset, end_offset, terminated)
+
+    def retained_offsets(self, *, incarnation: int) -> Mapping[int, range]:
+        rows = self._execute(queries.RETAINED_OFFSETS, {"incarnation": incarnation}).fetchall()
+        return {segment_id: range(start, end) for segment_id, start, end in rows}
+
+    def list_batches(
+        self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int
+    ) -> Sequence[BatchSummary]:
+        parameters = {
+            "incarnation": incarnation,
+            "segment_ids": list(positions),
+            "positions": list(positions.values()),
+            "backward": backward,
+            "limit": limit,
+        }
+        rows = self._execute(queries.LIST_BATCHES, parameters).fetchall()
+        return sorted((BatchSummary(*row) for row in rows), reverse=backward)
 
     def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
         parameters = {"incarnation": incarnation, "time_ms": time_ms}
@@ -75,7 +100,7 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
 
     def _read_sequences(self, log_id: int, producer: str | None) -> list[SequenceRange]:
         rows = self._execute(queries.PRODUCER_SEQUENCES, {"log_id": log_id, "producer": producer}).fetchall()
-        return [SequenceRange(*row[1:]) for row in rows]
+        return [SequenceRange(*row) for row in rows]
 
 
 def _columns(headers: Sequence[BatchHeader]) -> dict[str, object]:

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, SegmentStats, StorageStats
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.base import PostgresBase, key_parameters
+from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters
 
 
 class PostgresStorageStats(PostgresBase, StorageStats):
@@ -18,6 +18,22 @@ class PostgresStorageStats(PostgresBase, StorageStats):
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         return dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
 
+    def topic_sizes(self, *, incarnations: Sequence[int] | None = None) -> Mapping[int, int]:
+        parameters = {"incarnations": None if incarnations is None else list(incarnations)}
+        return dict(self._execute(queries.TOPIC_SIZES, parameters).fetchall())
+
+    def oldest_batches(
+        self, *, incarnation: int, ranges: Mapping[int, tuple[int, int]], size_bytes: int, max_batches: int
+    ) -> Mapping[int, int]:
+        parameters = {
+            "incarnation": incarnation,
+            "segment_ids": list(ranges),
+            "size_bytes": size_bytes,
+            "max_batches": max_batches,
+            **range_parameters(list(ranges.values())),
+        }
+        return dict(self._execute(queries.OLDEST_BATCHES, parameters).fetchall())
+
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
         parameters = {"incarnation": incarnation, "subscription": subscription}
         return [CursorBacklog(*row) for row in self._execute(queries.BACKLOGS, parameters).fetchall()]
@@ -25,7 +41,3 @@ class PostgresStorageStats(PostgresBase, StorageStats):
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         parameters = {"incarnation": incarnation, "subscription": subscription}
         return [CursorUsage(*row) for row in self._execute(queries.USAGE, parameters).fetchall()]
-
-    def last_sequences(self, *, incarnation: int, limit: int) -> Mapping[str, int]:
-        parameters = {"incarnation": incarnation, "limit": limit}
-        return dict(self._execute(queries.LAST_SEQUENCES, parameters).fetchall())

@@ -29,6 +29,8 @@ SKIPPED_IF_READ_ONLY = [
     "evaluate",
     "finish_namespace_deletions",
     "sweep_retention",
+    "sweep_quotas",
+    "reclaim_disk_space",
 ]
 RUN_IF_READ_ONLY = [
     *("drive", "delete_expired_audit_events", "delete_expired_idempotency_keys", "run_spark_job"),

@@ -57,7 +57,7 @@ def test_beat_schedules_only_registered_tasks() -> None:
     assert scheduled == {
         f"tasks.jobs.{name}"
         for name in (
-            *("sweep_operations", "sweep_stores", "sweep_retention"),
+            *("sweep_operations", "sweep_stores", "sweep_retention", "sweep_quotas", "reclaim_disk_space"),
             *(
                 "finish_namespace_deletions",
                 "trim_topic_changes",

@@ -1,83 +1,129 @@
--- Producer sequences, which segment_append uses to detect duplicates.
+-- Producer sequences, which segment_append uses to detect duplicates. See docs/design/producers.md.
 
--- Return the last sequence that a producer appended to this log, even if it was trimmed, or -1.
-CREATE FUNCTION segment_last_sequence(p_log_id bigint, p_producer text) RETURNS bigint
-LANGUAGE sql STABLE AS $$
-    SELECT greatest(
-        (SELECT last_sequence FROM segment_batch
-         WHERE log_id = p_log_id AND producer = p_producer ORDER BY last_sequence DESC LIMIT 1),
-        (SELECT max(last_sequence) FROM segment_sequence
-         WHERE log_id = p_log_id AND producer = p_producer AND NOT inherited),
-        -1)
-$$;
+-- How far segment_producer.used_at may lag behind. Updating it on every append would pile up dead rows.
+CREATE FUNCTION segment_used_at_lag() RETURNS interval
+LANGUAGE sql IMMUTABLE AS $$ SELECT interval '10 seconds' $$;
 
--- Return the minimum and maximum of a producer's last sequence over a hash range. Inherited ranges are
--- disjoint, so they cover the range if their sizes add up to its size.
-CREATE FUNCTION segment_sequence_bounds(
-    p_log_id bigint, p_producer text, last_stored bigint, hash_low integer, hash_high integer,
-    OUT lowest bigint, OUT highest bigint
-) LANGUAGE sql STABLE AS $$
-    SELECT
-        greatest(last_stored, CASE
-            WHEN sum(least(hash_end, hash_high) - greatest(hash_start, hash_low) + 1) = hash_high - hash_low + 1
-            THEN min(last_sequence) ELSE -1 END),
-        greatest(last_stored, max(last_sequence))
-    FROM segment_sequence
-    WHERE log_id = p_log_id AND producer = p_producer AND inherited
-      AND hash_start <= hash_high AND hash_end >= hash_low
-$$;
-
--- Return one producer's last sequence in this log, and the sequences inherited from the parents.
-CREATE FUNCTION segment_producer_sequences(p_log_id bigint, p_producer text)
-RETURNS TABLE (producer text, hash_start integer, hash_end integer, last_sequence bigint)
-LANGUAGE sql STABLE AS $$
-    SELECT p_producer, log.hash_start, log.hash_end, segment_last_sequence(log.log_id, p_producer)
-    FROM segment_log log WHERE log.log_id = p_log_id
-    UNION ALL
-    SELECT m.producer, m.hash_start, m.hash_end, m.last_sequence FROM segment_sequence m
-    WHERE m.log_id = p_log_id AND m.producer = p_producer AND m.inherited
-$$;
-
--- Return the sequences of all producers. A loose index scan makes the cost proportional to the number of
--- producers instead of the number of batches.
-CREATE FUNCTION segment_all_sequences(p_log_id bigint)
-RETURNS TABLE (producer text, hash_start integer, hash_end integer, last_sequence bigint)
-LANGUAGE sql STABLE AS $$
-    WITH RECURSIVE newest AS (
-        (SELECT b.producer, b.last_sequence FROM segment_batch b
-         WHERE b.log_id = p_log_id AND b.producer IS NOT NULL
-         ORDER BY b.producer DESC, b.last_sequence DESC LIMIT 1)
-        UNION ALL
-        SELECT hop.producer, hop.last_sequence FROM newest CROSS JOIN LATERAL (
-            SELECT b.producer, b.last_sequence FROM segment_batch b
-            WHERE b.log_id = p_log_id AND b.producer < newest.producer
-            ORDER BY b.producer DESC, b.last_sequence DESC LIMIT 1
-        ) hop
-    )
-    SELECT newest.producer, log.hash_start, log.hash_end, newest.last_sequence
-    FROM newest JOIN segment_log log ON log.log_id = p_log_id
-    UNION ALL
-    SELECT m.producer, m.hash_start, m.hash_end, m.last_sequence FROM segment_sequence m WHERE m.log_id = p_log_id
-$$;
-
--- Replace the sequences that a log inherited from its parents. This takes one round trip, because producers
--- are blocked until the layout change commits.
-CREATE FUNCTION segment_inherit_sequences(
-    p_incarnation bigint, p_segment_id bigint,
-    producers text[], starts integer[], ends integer[], lasts bigint[],
-    OUT error text
-) LANGUAGE plpgsql AS $$
-DECLARE
-    log segment_log;
+-- Return the last sequence that a producer appended to a log, even if the batch was deleted, or -1.
+CREATE FUNCTION segment_last_sequence(s segment_sequence) RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
-    SELECT * INTO log FROM segment_lock(p_incarnation, p_segment_id);
-    IF NOT FOUND THEN
-        error := 'missing';
+    RETURN greatest(s.deleted_sequence, (
+        SELECT b.last_sequence FROM segment_batch b
+        WHERE b.log_id = s.log_id AND b.producer_id = s.producer_id ORDER BY b.last_sequence DESC LIMIT 1));
+END
+$$;
+
+-- Return a producer's last sequences in a log and its ancestors, clipped to a hash range. The ranges can
+-- overlap. Every earlier, closed log that shares a hash with this one is an ancestor.
+CREATE FUNCTION segment_producer_sequences(
+    p_log_id bigint, p_producer_id bigint, hash_low integer, hash_high integer
+) RETURNS TABLE (hashes int4range, last_sequence bigint)
+LANGUAGE sql STABLE AS $$
+    SELECT int4range(greatest(s.hash_start, hash_low), least(s.hash_end, hash_high), '[]'),
+           segment_last_sequence(s)
+    FROM segment_sequence s
+    WHERE s.producer_id = p_producer_id AND s.hash_start <= hash_high AND s.hash_end >= hash_low
+      AND (s.log_id = p_log_id OR s.log_id < p_log_id
+           AND (SELECT l.end_offset IS NULL FROM segment_log l WHERE l.log_id = s.log_id) IS NOT TRUE)
+$$;
+
+-- Return a producer's state in a locked log, and create it on the producer's first append.
+CREATE FUNCTION segment_use_producer(log segment_log, p_name text, p_expiry text) RETURNS segment_sequence
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    producer segment_producer;
+    state    segment_sequence;
+BEGIN
+    SELECT * INTO producer FROM segment_producer WHERE incarnation = log.incarnation AND name = p_name;
+    IF producer.used_at > clock_timestamp() - segment_used_at_lag() AND producer.expiry IN (p_expiry, 'never') THEN
+        SELECT * INTO state FROM segment_sequence WHERE producer_id = producer.producer_id AND log_id = log.log_id;
+        IF FOUND THEN
+            RETURN state;
+        END IF;
+    END IF;
+    -- This locks the producer, so it cannot expire before the commit.
+    INSERT INTO segment_producer AS p (incarnation, name, expiry) VALUES (log.incarnation, p_name, p_expiry)
+    ON CONFLICT ON CONSTRAINT segment_producer_key DO UPDATE
+    SET used_at = excluded.used_at, expiry = CASE p.expiry WHEN 'never' THEN p.expiry ELSE p_expiry END
+    RETURNING * INTO producer;
+    SELECT * INTO state FROM segment_sequence WHERE producer_id = producer.producer_id AND log_id = log.log_id;
+    IF FOUND THEN
+        RETURN state;
+    END IF;
+    INSERT INTO segment_sequence
+    SELECT producer.producer_id, log.log_id, log.hash_start, log.hash_end, -1, coalesce(max(s.last_sequence), -1)
+    FROM segment_producer_sequences(log.log_id, producer.producer_id, log.hash_start, log.hash_end) s
+    RETURNING * INTO state;
+    -- A long-lived producer gains a row per segment. Drop those of pruned logs that later rows have overtaken.
+    DELETE FROM segment_sequence pruned
+    WHERE pruned.producer_id = producer.producer_id
+      AND pruned.hash_start <= log.hash_end AND pruned.hash_end >= log.hash_start
+      AND (SELECT l.log_id FROM segment_log l WHERE l.log_id = pruned.log_id) IS NULL
+      AND int4range(pruned.hash_start, pruned.hash_end, '[]') <@ (
+        SELECT range_agg(int4range(later.hash_start, later.hash_end, '[]')) FROM segment_sequence later
+        WHERE later.producer_id = pruned.producer_id AND later.log_id > pruned.log_id
+          AND later.hash_start <= pruned.hash_end AND later.hash_end >= pruned.hash_start
+          AND segment_last_sequence(later) >= pruned.deleted_sequence);
+    RETURN state;
+END
+$$;
+
+-- Classify a batch as new, duplicate or partly_duplicate. `last_stored` is the producer's last sequence in
+-- this log, including earlier batches of the same append.
+CREATE FUNCTION segment_classify_batch(
+    state segment_sequence, last_stored bigint, hash_low integer, hash_high integer, p_first bigint, p_last bigint
+) RETURNS text
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF p_first > greatest(last_stored, state.ancestor_sequence) THEN
+        RETURN 'new';
+    ELSIF p_last <= last_stored THEN
+        RETURN 'duplicate';
+    END IF;
+    RETURN (
+        SELECT CASE
+            WHEN range_agg(s.hashes) FILTER (WHERE s.last_sequence >= p_last) @> int4range(hash_low, hash_high, '[]')
+            THEN 'duplicate'
+            WHEN p_first <= greatest(last_stored, max(s.last_sequence)) THEN 'partly_duplicate'
+            ELSE 'new' END
+        FROM segment_producer_sequences(state.log_id, state.producer_id, hash_low, hash_high) s);
+END
+$$;
+
+-- Save the sequences of a locked log's batches below an offset. Call this before deleting the batches.
+CREATE FUNCTION segment_save_sequences(p_log_id bigint, before_offset bigint) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    deleted record;
+BEGIN
+    FOR deleted IN
+        SELECT producer_id, max(last_sequence) AS last_sequence FROM segment_batch
+        WHERE log_id = p_log_id AND base_offset < before_offset AND producer_id IS NOT NULL GROUP BY producer_id
+    LOOP
+        -- Lock the producer first. The expiry sweep then skips it instead of deadlocking.
+        PERFORM FROM segment_producer WHERE producer_id = deleted.producer_id FOR KEY SHARE;
+        UPDATE segment_sequence SET deleted_sequence = greatest(deleted_sequence, deleted.last_sequence)
+        WHERE producer_id = deleted.producer_id AND log_id = p_log_id;
+    END LOOP;
+END
+$$;
+
+-- Keep what the descendants need from locked logs that are about to be deleted.
+CREATE FUNCTION segment_retire_sequences(p_incarnation bigint, logs bigint[]) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF logs IS NULL THEN
+        RETURN;
+    ELSIF EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation AND log_id <> ALL (logs)) THEN
+        PERFORM segment_save_sequences(log_id, end_offset) FROM segment_log
+        WHERE log_id = ANY (logs) AND end_offset IS NOT NULL;
+        DELETE FROM segment_sequence s USING segment_log l
+        WHERE l.log_id = ANY (logs) AND l.end_offset IS NULL AND s.log_id = l.log_id;
     ELSE
-        DELETE FROM segment_sequence WHERE log_id = log.log_id AND inherited;
-        INSERT INTO segment_sequence (log_id, producer, inherited, hash_start, hash_end, last_sequence)
-        SELECT log.log_id, m.producer, true, m.hash_start, m.hash_end, m.last_sequence
-        FROM unnest(producers, starts, ends, lasts) AS m (producer, hash_start, hash_end, last_sequence);
+        DELETE FROM segment_producer WHERE incarnation = p_incarnation;
     END IF;
 END
 $$;

@@ -72,7 +72,7 @@ $$;
 -- On success, return an offset and a duplicate flag per batch. Otherwise `error` is missing, terminated,
 -- outside_range or partly_duplicate. For the last two, `error_index` is the zero-based index of the batch.
 CREATE FUNCTION segment_append(
-    p_incarnation bigint, p_segment_id bigint, p_producer text,
+    p_incarnation bigint, p_segment_id bigint, p_producer text, p_expiry text,
     counts integer[], hash_lows integer[], hash_highs integer[], firsts bigint[], lasts bigint[], sizes integer[],
     deliver_ats_ms bigint[], payloads bytea[],
     OUT error text, OUT error_index integer, OUT base_offsets bigint[], OUT duplicates boolean[]
@@ -85,7 +85,8 @@ DECLARE
     now_at      timestamptz;
     last_stored bigint;
     byte_totals bigint[] := '{}';
-    bounds      record;
+    state       segment_sequence;
+    verdict     text;
 BEGIN
     SELECT * INTO log FROM segment_lock(p_incarnation, p_segment_id);
     IF NOT FOUND THEN
@@ -100,8 +101,9 @@ BEGIN
     next_offset := coalesce(next_offset, log.start_offset);
     next_bytes := coalesce(next_bytes, 0);
     now_at := greatest(now_at, clock_timestamp());
-    IF p_producer IS NOT NULL THEN
-        last_stored := segment_last_sequence(log.log_id, p_producer);
+    IF p_producer IS NOT NULL AND 0 <= ANY (firsts) THEN
+        state := segment_use_producer(log, p_producer, p_expiry);
+        last_stored := segment_last_sequence(state);
     END IF;
     base_offsets := '{}';
     duplicates := '{}';
@@ -115,11 +117,10 @@ BEGIN
         END IF;
         duplicates[i] := false;
         IF p_producer IS NOT NULL AND firsts[i] >= 0 THEN
-            SELECT * INTO bounds
-            FROM segment_sequence_bounds(log.log_id, p_producer, last_stored, hash_lows[i], hash_highs[i]);
-            IF lasts[i] <= bounds.lowest THEN
+            verdict := segment_classify_batch(state, last_stored, hash_lows[i], hash_highs[i], firsts[i], lasts[i]);
+            IF verdict = 'duplicate' THEN
                 duplicates[i] := true;
-            ELSIF firsts[i] <= bounds.highest THEN
+            ELSIF verdict = 'partly_duplicate' THEN
                 error := 'partly_duplicate';
                 RETURN;
             ELSE
@@ -129,7 +130,7 @@ BEGIN
         IF duplicates[i] THEN
             base_offsets[i] := coalesce((
                 SELECT b.base_offset FROM segment_batch b
-                WHERE b.log_id = log.log_id AND b.producer = p_producer AND b.last_sequence = lasts[i]
+                WHERE b.log_id = log.log_id AND b.producer_id = state.producer_id AND b.last_sequence = lasts[i]
                   AND b.first_sequence = firsts[i]), -1);
         ELSE
             base_offsets[i] := next_offset;
@@ -142,7 +143,7 @@ BEGIN
     -- Use subscripts, because unnest would copy every payload.
     INSERT INTO segment_batch
     SELECT log.log_id, base_offsets[i], counts[i], hash_lows[i], hash_highs[i],
-           CASE WHEN firsts[i] >= 0 THEN p_producer END, firsts[i], lasts[i], byte_totals[i], payloads[i],
+           CASE WHEN firsts[i] >= 0 THEN state.producer_id END, firsts[i], lasts[i], byte_totals[i], payloads[i],
            now_at, nullif(deliver_ats_ms[i], 0)
     FROM generate_subscripts(counts, 1) AS i WHERE NOT duplicates[i];
 END
@@ -177,6 +178,26 @@ BEGIN
     SELECT log.start_offset, log.end_offset, log.terminated, page.base_offset, page.count, page.payload
     FROM log LEFT JOIN page ON page.bytes <= max_bytes OR page.row_index = 1
     ORDER BY page.base_offset;
+END
+$$;
+
+-- List the batches from an offset onward, or those before it, without their payloads.
+CREATE FUNCTION segment_list_batches(p_log_id bigint, p_offset bigint, p_backward boolean, max_batches integer)
+RETURNS TABLE (base_offset bigint, end_offset bigint, hash_min integer, hash_max integer, appended_at timestamptz)
+LANGUAGE plpgsql STABLE ROWS 10
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    IF p_backward THEN
+        RETURN QUERY
+        SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at FROM segment_batch b
+        WHERE b.log_id = p_log_id AND b.base_offset < p_offset ORDER BY b.base_offset DESC LIMIT max_batches;
+    ELSE
+        RETURN QUERY
+        SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at FROM segment_batch b
+        WHERE b.log_id = p_log_id AND b.base_offset >= (SELECT segment_batch_at(p_log_id, p_offset))
+          AND b.base_offset + b.count > p_offset
+        ORDER BY b.base_offset LIMIT max_batches;
+    END IF;
 END
 $$;
 
@@ -224,10 +245,9 @@ BEGIN
 END
 $$;
 
--- Delete up to max_batches complete batches below an offset. If that removes a producer's last batch, save
--- its last sequence for deduplication.
+-- Delete up to max_batches complete batches below an offset. Their sequences still count for deduplication.
 CREATE FUNCTION segment_trim(
-    p_incarnation bigint, p_segment_id bigint, before_offset bigint, max_batches integer,
+    p_incarnation bigint, p_segment_id bigint, before_offset bigint, max_batches integer, max_bytes bigint,
     OUT error text, OUT new_start bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -239,25 +259,17 @@ BEGIN
         RETURN;
     END IF;
     SELECT max(target.end_offset) INTO new_start FROM (
-        SELECT b.base_offset + b.count AS end_offset FROM segment_batch b
+        SELECT b.base_offset + b.count AS end_offset,
+               sum(octet_length(b.payload)) OVER (ORDER BY b.base_offset) - octet_length(b.payload) AS older_bytes
+        FROM segment_batch b
         WHERE b.log_id = log.log_id AND b.base_offset < before_offset AND b.base_offset + b.count <= before_offset
         ORDER BY b.base_offset LIMIT max_batches
-    ) target;
+    ) target WHERE target.older_bytes < max_bytes;
     IF new_start IS NULL THEN
         new_start := log.start_offset;
         RETURN;
     END IF;
-    INSERT INTO segment_sequence AS m (log_id, producer, inherited, hash_start, hash_end, last_sequence)
-    SELECT log.log_id, deleted.producer, false, log.hash_start, log.hash_end, max(deleted.last_sequence)
-    FROM segment_batch deleted
-    WHERE deleted.log_id = log.log_id AND deleted.base_offset < new_start AND deleted.producer IS NOT NULL
-      AND NOT EXISTS (
-        SELECT FROM segment_batch kept
-        WHERE kept.log_id = log.log_id AND kept.producer = deleted.producer
-          AND kept.last_sequence > deleted.last_sequence AND kept.base_offset >= new_start)
-    GROUP BY deleted.producer
-    ON CONFLICT ON CONSTRAINT segment_sequence_pkey DO UPDATE SET last_sequence = excluded.last_sequence
-    WHERE excluded.last_sequence > m.last_sequence;
+    PERFORM segment_save_sequences(log.log_id, new_start);
     DELETE FROM segment_batch WHERE log_id = log.log_id AND base_offset < new_start;
     UPDATE segment_log SET start_offset = new_start WHERE log_id = log.log_id;
 END
@@ -280,8 +292,8 @@ BEGIN
     DELETE FROM segment_pending WHERE cursor_id = ANY (cursors);
     DELETE FROM segment_position WHERE cursor_id = ANY (cursors);
     DELETE FROM segment_cursor WHERE cursor_id = ANY (cursors);
+    PERFORM segment_retire_sequences(p_incarnation, logs);
     DELETE FROM segment_batch WHERE log_id = ANY (logs);
-    DELETE FROM segment_sequence WHERE log_id = ANY (logs);
     DELETE FROM segment_log WHERE log_id = ANY (logs);
 END
 $$;

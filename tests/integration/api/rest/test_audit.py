@@ -32,6 +32,7 @@ STEPS: list[tuple[str, str, object, str, str]] = [
     ("POST", f"{TOPIC}/autoScalePolicy", {"maxSegments": 4}, "topic.policy", NAME),
     ("DELETE", f"{TOPIC}/autoScalePolicy", None, "topic.policy", NAME),
     ("POST", f"{TOPIC}/retentionPolicy", {"retentionSeconds": 60}, "topic.retention", NAME),
+    ("POST", f"{TOPIC}/quota", {"messageTtlSeconds": 5}, "topic.quota", NAME),
     ("POST", f"{TOPIC}/sessionGrace", {"sessionGraceSeconds": 5}, "topic.session_grace", NAME),
     ("PUT", f"{TOPIC}/subscriptions/s?type=QUEUE", None, "subscription.create", f"{NAME}/subscriptions/s"),
     ("POST", f"{TOPIC}/subscriptions/s/skip-all", None, "subscription.seek", f"{NAME}/subscriptions/s"),

@@ -1,0 +1,1 @@
+"""Quotas, message TTL, subscription expiry and disk protection."""

@@ -1,0 +1,114 @@
+"""Decide whether an append fits its quotas and the disk.
+
+Measuring on every append would be slow. After a measurement, a node may write a share of the remaining
+space for a short time. Measurements therefore become more frequent as a limit gets closer.
+"""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from cachetools import TTLCache, cached
+from django.db import connection
+
+from scalable.domain.errors import DiskFull, QuotaExceeded
+from scalable.domain.topics.quotas import QuotaUsage
+from scalable.metadata.topics import quotas as metadata
+from scalable.metadata.topics.quotas import QuotaRecord
+from scalable.services.quotas import eviction
+from scalable.services.quotas.usage import measure_namespace, measure_topic
+from scalable.storage.postgres import disk
+
+CACHE_SECONDS = 1.0
+MAX_CACHE_ENTRIES = 10_000
+SHARES = 8
+"""The number of nodes that can use their allowances at once without exceeding a limit."""
+EVICTION_ROUNDS = 2
+
+rejections = Counter(storage=0, backlog=0, total_storage=0, disk=0)
+"""The appends that this process found no space for, by limit."""
+
+
+@dataclass(slots=True)
+class _Allowance:
+    remaining_bytes: int
+
+
+_lock = threading.Lock()
+_allowances: TTLCache[Hashable, _Allowance] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SECONDS)
+_quotas: TTLCache[Hashable, QuotaRecord] = TTLCache(MAX_CACHE_ENTRIES, CACHE_SECONDS)
+_read_quota = cached(_quotas, lock=_lock)(metadata.read)
+
+
+def admit(incarnation: int, batches: Sequence[bytes]) -> None:
+    """Raise QuotaExceeded or DiskFull if a limit has been reached, or TopicNotFound.
+
+    The append that crosses a limit is accepted, so a batch that is larger than a quota can still be sent.
+    """
+    topic, size_bytes = _read_quota(incarnation), sum(map(len, batches))
+    if topic.quota.limits_topic_size:
+        _spend(("topic", incarnation), size_bytes, partial(_topic_space, topic))
+    if (total_bytes := topic.quota.total_storage_bytes) is not None:
+        _spend(("namespace", topic.namespace_id), size_bytes, partial(_namespace_space, topic, total_bytes))
+    if disk.is_monitored():
+        for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
+            _spend(("disk", is_large), size_bytes, partial(_disk_space, is_large=is_large))
+
+
+def invalidate() -> None:
+    """Make this process read quotas and usage again."""
+    with _lock:
+        _quotas.clear()
+        _allowances.clear()
+
+
+def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> None:
+    with _lock:
+        if allowance := _allowances.get(key):
+            allowance.remaining_bytes -= size_bytes
+            if allowance.remaining_bytes >= 0:
+                return
+    allowance = _Allowance(measure() // SHARES - size_bytes)
+    with _lock:
+        _allowances[key] = allowance
+
+
+def _topic_space(topic: QuotaRecord) -> int:
+    limit = _tightest_limit(topic)
+    # Eviction locks the topic, which would break the lock order inside a caller's transaction.
+    if limit.is_reached and not connection.in_atomic_block:
+        eviction.enforce_size(topic.incarnation, max_rounds=EVICTION_ROUNDS)
+        limit = _tightest_limit(topic)
+    if topic.quota.action == "reject":
+        _require_space(str(topic.name), limit)
+    return limit.remaining_bytes
+
+
+def _tightest_limit(topic: QuotaRecord) -> QuotaUsage:
+    return min(measure_topic(topic.incarnation).compare(topic.quota), key=lambda limit: limit.remaining_bytes)
+
+
+def _namespace_space(topic: QuotaRecord, limit_bytes: int) -> int:
+    limit = QuotaUsage("total_storage", sum(measure_namespace(topic.namespace_id).values()), limit_bytes)
+    _require_space(f"{topic.name.tenant}/{topic.name.namespace}", limit)
+    return limit.remaining_bytes
+
+
+def _require_space(resource: str, limit: QuotaUsage) -> None:
+    if limit.is_reached:
+        rejections[limit.quota] += 1
+        raise QuotaExceeded(
+            resource=resource, quota=limit.quota, used_bytes=limit.used_bytes, limit_bytes=limit.limit_bytes
+        )
+
+
+def _disk_space(*, is_large: bool) -> int:
+    disk.limit_wal()
+    space = disk.measure()
+    available_bytes = space.available_bytes(heap=not is_large, toast=is_large)
+    if not available_bytes:
+        rejections["disk"] += 1
+        raise DiskFull
+    return min(available_bytes, 2 * space.max_wal_bytes)  # Check again before the WAL can fill its reserve.

@@ -1,0 +1,76 @@
+"""Measure and free space on the database's volume, which SCALABLE_DATABASE_VOLUME names."""
+
+import shutil
+from dataclasses import replace
+
+from django.conf import settings
+from django.db import connection
+
+from scalable.domain.disk import DiskSpace
+
+TOAST_THRESHOLD_BYTES = 1_900
+"""The approximate batch size above which PostgreSQL moves the payload to the TOAST table."""
+
+_WAL = "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size')) FROM pg_ls_waldir()"
+_WAL_SINCE_CHECKPOINT = "SELECT (pg_current_wal_insert_lsn() - redo_lsn)::bigint FROM pg_control_checkpoint()"
+# Sample up to 4,096 pages of each table. A gap of less than 2 KiB may not fit another row.
+_REUSABLE = """
+SELECT (SELECT coalesce(sum(free) * step, 0)::bigint
+        FROM generate_series(0, pages - 1, step) AS page, pg_freespace(relation, page) AS free
+        WHERE free >= 2048)
+FROM pg_class, unnest(ARRAY[oid, reltoastrelid]) WITH ORDINALITY AS tables (relation, number),
+     LATERAL (SELECT pg_relation_size(relation) / current_setting('block_size')::bigint AS pages) AS size,
+     LATERAL (SELECT pages / 4096 + 1 AS step) AS sample
+WHERE oid = 'segment_batch'::regclass ORDER BY number
+"""
+
+
+def is_monitored() -> bool:
+    return bool(settings.SCALABLE_DATABASE_VOLUME)
+
+
+def install_extension() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE EXTENSION IF NOT EXISTS pg_freespacemap")
+
+
+def measure() -> DiskSpace:
+    with connection.cursor() as cursor:
+        cursor.execute(_REUSABLE)
+        (heap_bytes,), (toast_bytes,) = cursor.fetchall()
+    return replace(_measure_files(), reusable_heap_bytes=heap_bytes, reusable_toast_bytes=toast_bytes)
+
+
+def is_tight() -> bool:
+    """Return whether the volume is monitored and has little space beyond its reserves."""
+    if not is_monitored():
+        return False
+    space = _measure_files()
+    return space.spare_bytes < space.margin_bytes
+
+
+def limit_wal() -> None:
+    """Wait for a checkpoint if the WAL could otherwise outgrow its reserve.
+
+    PostgreSQL does not slow writers down when checkpoints fall behind. Deleting messages is as dangerous
+    as appending them, because it copies each affected page to the WAL.
+    """
+    if not is_tight():
+        return
+    with connection.cursor() as cursor:
+        cursor.execute(_WAL_SINCE_CHECKPOINT)
+        if cursor.fetchone()[0] > _measure_files().max_wal_bytes // 2:
+            cursor.execute("CHECKPOINT")
+
+
+def vacuum() -> None:
+    """Make the space of deleted messages reusable. This cannot run inside a transaction."""
+    with connection.cursor() as cursor:
+        cursor.execute("VACUUM (SKIP_LOCKED, INDEX_CLEANUP ON) segment_batch")
+
+
+def _measure_files() -> DiskSpace:
+    with connection.cursor() as cursor:
+        cursor.execute(_WAL)
+        wal_bytes, max_wal_bytes = cursor.fetchone()
+    return DiskSpace(shutil.disk_usage(settings.SCALABLE_DATABASE_VOLUME).free, wal_bytes, max_wal_bytes)

@@ -1,0 +1,194 @@
+"""Quotas, message TTL and subscription expiry."""
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.db.models import F
+
+from scalable.domain.errors import QuotaExceeded
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.topics import namespaces
+from scalable.metadata.topics.topics import TopicRecord
+from scalable.models import AuditEvent, Subscription
+from scalable.node.storage_metrics import cluster_metrics
+from scalable.services import retention
+from scalable.services.messaging import streams
+from scalable.services.quotas.sweep import sweep_quotas
+from scalable.services.topics.lifecycle import create_topic
+from scalable.storage.base import SegmentKey
+from scalable.storage.registry import get_storage
+from scalable.wire.records.batch import Record, encode_batch
+from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.aged_topics import (
+    FOREVER,
+    acknowledge,
+    retained_ids,
+    set_retention,
+    split,
+    subscribe,
+)
+from tests.support.topology import ACTOR, make_topic, read_all
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+QUOTA = f"{NAMESPACE}/limited/quota"
+NAMESPACE_QUOTA = "/admin/v2/namespaces/public/default/quota"
+KINDS: dict[str, dict[str, Any]] = {
+    "stream": {},
+    "key-shared": {"key_shared": True},
+    "queue": {"kind": SubscriptionType.QUEUE},
+    "checkpoint": {"kind": SubscriptionType.CHECKPOINT},
+}
+
+
+def batch(number: int) -> bytes:
+    return encode_batch([Record(None, b"%1000d" % number, number, 0)], published_at_ms=0)
+
+
+BATCH_BYTES = len(batch(0))
+
+
+@pytest.fixture
+def topic() -> TopicRecord:
+    created = make_topic("limited", segments=1)
+    set_retention(created, 3_600)
+    return created
+
+
+def send(topic: TopicRecord, *numbers: int, segment_id: int = 0) -> None:
+    for number in numbers:
+        streams.append(
+            name=topic.name,
+            incarnation=topic.incarnation,
+            segment_id=segment_id,
+            batches=[batch(number)],
+            producer="p",
+        )
+
+
+def stored(topic: TopicRecord) -> list[int]:
+    return [int(value) for value in read_all(topic)]
+
+
+def limit(path: str = QUOTA, **fields: object) -> None:
+    assert Rest().call("POST", path, fields).status_code == 204
+
+
+def sweep() -> None:
+    sweep_quotas(seconds=60)
+
+
+def metric(name: str) -> float:
+    return next(
+        sample.value for family in cluster_metrics() for sample in family.samples if sample.name == name
+    )
+
+
+def test_topic_overrides_namespace_field_by_field(rest: Rest, topic: TopicRecord) -> None:
+    limit(NAMESPACE_QUOTA, storageBytes=5, backlogBytes=6, messageTtlSeconds=7)
+    limit(storageBytes=-1, backlogBytes=1)
+    limit(backlogBytes=None, messageTtlSeconds=2)
+    effective = rest.json(QUOTA)["effective"]
+    assert [effective[name] for name in ("storageBytes", "backlogBytes", "messageTtlSeconds")] == [None, 6, 2]
+    rest.call("DELETE", QUOTA)
+    assert rest.json(QUOTA)["effective"]["storageBytes"] == 5
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_backlog_quota_rejects_or_drops_oldest(rest: Rest, topic: TopicRecord, kind: str) -> None:
+    subscribe(topic, **KINDS[kind])
+    limit(backlogBytes=4 * BATCH_BYTES)
+    send(topic, 0, 1)
+    split(topic, 0)
+    send(topic, 2, 3, segment_id=1)
+    with pytest.raises(QuotaExceeded, match="backlog quota"):
+        send(topic, 4, segment_id=2)
+    send(topic, 3, segment_id=1)  # The retry of a stored batch is confirmed.
+    assert stored(topic) == [0, 1, 2, 3]
+    assert rest.json(QUOTA)["blockedBy"] == ["backlog"]
+    assert metric("scalable_quota_usage_ratio") == 1
+
+    limit(action="drop_oldest")
+    send(topic, 4, 5, 6, segment_id=2)
+    assert stored(topic) == [3, 4, 5, 6]
+    usage = rest.json(QUOTA)["usage"]
+    assert usage["droppedMessages"] == usage["subscriptions"]["s"]["missedMessages"] == 3
+    assert metric("scalable_dropped_messages_total") == 3
+    set_retention(topic, 0)
+    retention.sweep_topic(incarnation=topic.incarnation)
+    assert retained_ids(topic) == {1, 2}
+
+
+def test_storage_quota_trims_only_acknowledged_messages(rest: Rest, topic: TopicRecord) -> None:
+    limit(storageBytes=3 * BATCH_BYTES)
+    send(topic, 0, 1, 2)
+    with pytest.raises(QuotaExceeded):
+        send(topic, 3)
+    subscribe(topic)
+    acknowledge(topic, 2)
+    send(topic, 3)
+    set_retention(topic, FOREVER)
+    with pytest.raises(QuotaExceeded):
+        send(topic, 4)
+    assert stored(topic) == [1, 2, 3]
+    usage = rest.json(QUOTA)["usage"]
+    assert (usage["trimmedMessages"], usage["droppedMessages"]) == (1, 0)
+
+
+def test_namespace_total_affects_only_its_own_topics(rest: Rest, topic: TopicRecord) -> None:
+    namespaces.insert("public", "other")
+    other = create_topic(
+        name=TopicName("public", "other", "free"), initial_segments=1, properties={}, actor=ACTOR
+    )
+    sibling = make_topic("sibling", segments=1)
+    subscribe(topic)
+    limit(NAMESPACE_QUOTA, totalStorageBytes=2 * BATCH_BYTES)
+    send(topic, 0, 1)
+    sweep()
+    with pytest.raises(QuotaExceeded, match="total_storage"):
+        send(sibling, 0)
+    send(other, 0, 1, 2)
+    assert rest.json(NAMESPACE_QUOTA)["usage"]["storageBytes"] == 2 * BATCH_BYTES
+    acknowledge(topic, 2)
+    sweep()
+    send(sibling, 0)
+
+
+def test_ttl_counts_what_each_subscription_missed(rest: Rest, topic: TopicRecord) -> None:
+    for name, options in KINDS.items():
+        subscribe(topic, name, **options)
+    send(topic, 0, 1, 2)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'")
+    send(topic, 3)
+    acknowledge(topic, 4, cursor="stream")
+    key = SegmentKey(topic.incarnation, 0)
+    get_storage().acknowledge_ranges(key, subscription="queue", generation=None, ranges=[(1, 2)])
+    limit(NAMESPACE_QUOTA, messageTtlSeconds=600)
+    sweep()
+    sweep()
+    assert stored(topic) == [3]
+    usage = rest.json(QUOTA)["usage"]
+    missed = {name: entry["missedMessages"] for name, entry in usage["subscriptions"].items()}
+    assert missed == {"stream": 0, "key-shared": 3, "queue": 2, "checkpoint": 3}
+    assert usage["expiredMessages"] == 3
+
+
+def test_idle_subscriptions_expire_and_release_their_backlog(rest: Rest, topic: TopicRecord) -> None:
+    for name, options in KINDS.items():
+        subscribe(topic, name, **options)
+    limit(subscriptionExpirySeconds=600, storageBytes=BATCH_BYTES)
+    send(topic, 0)
+    sweep()
+    sweep()
+    assert Subscription.objects.update(idle_since=F("idle_since") - timedelta(hours=1)) == len(KINDS)
+    sweep()
+    assert not Subscription.objects.exists()
+    assert rest.json(QUOTA)["usage"]["expiredSubscriptions"] == len(KINDS)
+    events = AuditEvent.objects.filter(action="subscription.expire")
+    assert list(events.values_list("before__backlogMessages", flat=True)) == [1] * len(KINDS)
+    send(topic, 1)
+    assert stored(topic) == [1]
