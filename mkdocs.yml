@@ -52,10 +52,14 @@ nav:
       - how-to/quotas.md
       - how-to/handle-errors.md
       - how-to/cli.md
+      - how-to/messages.md
       - how-to/autoscaling.md
       - how-to/spark-connector.md
       - how-to/spark-jobs.md
       - how-to/deployment.md
+      - how-to/backup-and-restore.md
+      - how-to/nginx.md
+      - how-to/pgbouncer.md
       - how-to/access-control.md
       - how-to/audit.md
   - Concepts:
@@ -81,6 +85,7 @@ nav:
       - design/segment-dag.md
       - design/operations.md
       - design/storage.md
+      - design/timelines.md
       - design/producers.md
       - design/subscriptions.md
       - design/queues.md

@@ -2,6 +2,7 @@
 
 from django.apps import AppConfig
 from django.core.checks import Tags, register
+from django.db.backends.signals import connection_created
 
 from scalable import checks, events
 from scalable.node import pubsub
@@ -15,12 +16,14 @@ class ScalableConfig(AppConfig):
 
     def ready(self) -> None:
         from scalable.api.middleware import login_throttle  # These modules import models.
+        from scalable.metadata import timelines
         from scalable.services.access import acl_cache
 
         register(checks.check_secrets, Tags.security, deploy=True)
         register(checks.check_lengths, Tags.security, deploy=True)
         register(checks.check_encryption, Tags.security, deploy=True)
         register(checks.check_names, Tags.security)
+        connection_created.connect(timelines.handle_connection_created)
         events.add_listener(acl_cache.handle_event)
         events.add_listener(pubsub.publish)
         login_throttle.audit_failed_logins()

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote, urlsplit, urlunsplit
 
+from msgspec.structs import replace
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 from websockets.typing import Subprotocol
@@ -21,6 +22,7 @@ from websockets.typing import Subprotocol
 from scalable.client._utils import time_limit
 from scalable.client.credentials import Credentials, Token
 from scalable.client.fork import detach_in_children
+from scalable.client.history import ObservedHistory
 from scalable.domain.errors import (
     Forbidden,
     Internal,
@@ -224,20 +226,27 @@ class Connection:
     """A WebSocket connection to a node. Any task may send, but only one may receive."""
 
     def __init__(
-        self, socket: ClientConnection, resource: TopicName | NamespaceName, *, on_lost: Callable[[], None]
+        self,
+        socket: ClientConnection,
+        resource: TopicName | NamespaceName,
+        *,
+        on_lost: Callable[[], None],
+        history: ObservedHistory | None = None,
     ) -> None:
         self._socket = socket
         self._resource = resource
         self._on_lost = on_lost
+        self._history = history or ObservedHistory()
         self.renews_token = False
         self._last_error: ScalableError | None = None
         self.welcome = Welcome(protocol=0, node="", max_frame_bytes=0, max_message_bytes=0)
 
     async def handshake(self, hello: Hello) -> Welcome:
         """Send `hello` and return the server's `welcome`, or raise the error that it sends instead."""
-        await self.send(hello)
+        observed = self._history.snapshot()
+        await self.send(replace(hello, observed=observed))
         async with time_limit(OPEN_TIMEOUT_SECONDS):
-            frame = await self.receive()
+            frame = await self._read_frame()
         if isinstance(frame, ErrorFrame):
             error = error_from_frame(frame)
             if isinstance(error, UnrecognisedError):
@@ -246,12 +255,14 @@ class Connection:
         if not isinstance(frame, Welcome):
             raise ConnectionLost(1002, f"expected a welcome frame, got {type(frame).__name__}")
         self.welcome = frame
+        self._history.adopt(frame.timeline, observed)
+        self._observe(frame)
         return frame
 
     async def _wait_for_close(self) -> None:
         """Wait for the close code, which decides whether an unknown error can be retried."""
         async with time_limit(OPEN_TIMEOUT_SECONDS):
-            await self.receive()
+            await self._read_frame()
 
     async def send(self, frame: Frame) -> None:
         """Send a control frame, waiting if the send buffer is full."""
@@ -269,6 +280,16 @@ class Connection:
 
     async def receive(self) -> Frame | Delivery | QueueDelivery:
         """Return the next frame. If the socket closes, raise the server's error or ConnectionLost."""
+        frame = await self._read_frame()
+        self._observe(frame)
+        return frame
+
+    def _observe(self, frame: Frame | Delivery | QueueDelivery) -> None:
+        if self.welcome.timeline != self._history.timeline:
+            raise ConnectionLost(1006, "the database was restarted")
+        self._history.record(frame)
+
+    async def _read_frame(self) -> Frame | Delivery | QueueDelivery:
         try:
             data = await self._socket.recv()
         except ConnectionClosed as closed:
@@ -307,11 +328,11 @@ class Connection:
             return last
         return ConnectionLost(received.code, received.reason)
 
-    async def close(self) -> None:
+    async def close(self, *, final: bool = False) -> None:
         """Close the connection gracefully within a few seconds, ignoring errors."""
         with suppress(Exception):
             async with time_limit(CLOSE_TIMEOUT_SECONDS):
-                await self._send(encode(Close()))
+                await self._send(encode(Close(final=final)))
         await self._socket.close()
 
 
@@ -326,16 +347,22 @@ def error_from_frame(frame: ErrorFrame) -> ScalableError:
 
 
 async def open_connection(
-    address: ServiceAddress, kind: str, resource: TopicName | NamespaceName, *suffix: str, hello: Hello
+    address: ServiceAddress,
+    kind: str,
+    resource: TopicName | NamespaceName,
+    *suffix: str,
+    hello: Hello,
+    history: ObservedHistory | None = None,
 ) -> Connection:
     """Connect to the current node and perform the handshake.
 
-    If the node fails, now or later, `address` switches to the next node.
+    If the node fails, now or later, `address` switches to the next node. Raises DatabaseRolledBack if the
+    database has lost anything in `history`.
     """
     url = address.url
     try:
         socket = await _connect(address, address.socket_url(kind, resource, *suffix))
-        connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url))
+        connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url), history=history)
         detach_in_children(connection, socket.transport)
         try:
             await connection.handshake(hello)

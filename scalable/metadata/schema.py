@@ -19,6 +19,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/deduplication.sql",
     _PACKAGE / "storage/postgres/sql/cursors.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
+    _PACKAGE / "models/sql/timelines.sql",
 )
 
 _INSTALL_LOCK = 0x5CA1AB1E
@@ -49,4 +50,5 @@ def install_functions(connection: BaseDatabaseWrapper) -> bool:
         cursor.execute(source)
         for name in names:
             cursor.execute(f"COMMENT ON FUNCTION {name} IS '{comment}'")
+        cursor.execute("SELECT scalable_current_timeline()")
     return True

@@ -51,6 +51,9 @@ class Connection(Protocol):
     def evict(self, error: ScalableError) -> None:
         """Close the socket immediately with this error."""
 
+    async def wait_closed(self) -> None:
+        """Wait until the socket has released its resources."""
+
 
 class ConnectionRegistry:
     """The open sockets of this node."""
@@ -81,6 +84,14 @@ class ConnectionRegistry:
             self._role_counts[credentials.subject.role] -= 1
             if not self._role_counts[credentials.subject.role]:
                 del self._role_counts[credentials.subject.role]
+
+    async def evict_all(self, error: ScalableError) -> None:
+        """Close every open socket and wait for its clean-up."""
+        connections = tuple(self._connections)
+        for connection in connections:
+            connection.evict(error)
+        for connection in connections:
+            await connection.wait_closed()
 
     async def run(self, call: Call) -> None:
         """Recheck the sockets periodically and after each access change, until cancelled."""

@@ -11,6 +11,7 @@ from uuid import uuid4
 
 from scalable.client.credentials import Token, TokenFile, environment_token
 from scalable.domain.names import TopicName
+from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
@@ -63,6 +64,8 @@ class SinkOptions:
     compression: Compression
     order: tuple[str, ...]
     timeout_seconds: int
+    deduplication_expiry: DeduplicationExpiry
+    checkpoint_location: str | None
 
 
 def source_options(options: Mapping[str, str]) -> SourceOptions:
@@ -99,6 +102,9 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
         url=_url(options).rstrip("/"),
         token=token,
         producer=producer or (None if named_by_query else f"spark-{uuid4()}"),
+        # A stream or a named batch can be repeated at any later time.
+        deduplication_expiry="never" if named_by_query or producer else "idle",
+        checkpoint_location=options.get("checkpointLocation") if named_by_query else None,
         compression=cast("Compression", compression),
         order=tuple(name.strip() for name in options.get("orderBy", "").split(",") if name.strip()),
         timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),

@@ -32,7 +32,9 @@ from pyspark.sql.datasource import (
 from pyspark.sql.types import StructType
 
 from scalable.client import AsyncProducer
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from spark.connector.options import SinkOptions
+from spark.connector.receipts import verify_receipts
 
 DEFAULT_PARTS = 8
 MAX_PARTS = 255
@@ -58,9 +60,10 @@ _EPOCH = "streaming.sql.batchId"
 
 @dataclass
 class WriteResult(WriterCommitMessage):
-    """The number of messages that a task wrote."""
+    """The number of messages that a task wrote, and a checkpoint of their batches."""
 
     messages: int
+    receipt: Checkpoint | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +103,10 @@ class _Writer:
             raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
         self._options = options
 
+    def _verify(self, messages: Sequence[WriterCommitMessage | None]) -> None:
+        results = [message for message in messages if isinstance(message, WriteResult)]
+        verify_receipts(self._options, [result.receipt for result in results if result.receipt])
+
 
 class TopicWriter(_Writer, DataSourceArrowWriter):
     """Batch writer."""
@@ -107,6 +114,9 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition from an executor and wait until it is stored durably."""
         return _produce(self._options, str(self._options.producer), 0, iterator)
+
+    def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        self._verify(messages)
 
 
 class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
@@ -119,6 +129,9 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
         """Publish one partition of an epoch from an executor and wait until it is stored durably."""
         name = f"{self._options.producer or 'spark'}-{_property(_QUERY)}"
         return _produce(self._options, name, int(_property(_EPOCH)), iterator)
+
+    def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
+        self._verify(messages)
 
 
 def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
@@ -181,7 +194,7 @@ def _produce(options: SinkOptions, name: str, epoch: int, batches: Iterator[pa.R
         return WriteResult(0)
     table = pa.Table.from_batches(received)
     partition = _identify_partition(table, epoch, _task().partitionId())
-    return WriteResult(asyncio.run(_send(options, f"{name}-{partition.part}", partition, table)))
+    return asyncio.run(_send(options, f"{name}-{partition.part}", partition, table))
 
 
 def _identify_partition(table: pa.Table, epoch: int, partition_id: int) -> EpochPartition:
@@ -197,7 +210,7 @@ def _identify_partition(table: pa.Table, epoch: int, partition_id: int) -> Epoch
     return EpochPartition(epoch, partition_id, parts[0])
 
 
-async def _send(options: SinkOptions, name: str, partition: EpochPartition, table: pa.Table) -> int:
+async def _send(options: SinkOptions, name: str, partition: EpochPartition, table: pa.Table) -> WriteResult:
     """Publish all rows and raise the first send error.
 
     The timeout applies separately to connecting, to each wait for buffer space and to the final flush.
@@ -219,7 +232,7 @@ async def _send(options: SinkOptions, name: str, partition: EpochPartition, tabl
         await producer.flush()
     if failures:
         raise failures[0]
-    return len(table)
+    return WriteResult(len(table), producer.checkpoint())
 
 
 @asynccontextmanager
@@ -231,6 +244,7 @@ async def _open_producer(options: SinkOptions, name: str) -> AsyncIterator[Async
         options.token,
         name=name,
         compression=options.compression,
+        deduplication_expiry=options.deduplication_expiry,
         send_timeout_seconds=None,
     )
     try:

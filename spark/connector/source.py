@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
@@ -65,19 +65,22 @@ class TopicExtents:
 
     incarnation: int
     segments: Mapping[int, SegmentExtent]
+    timeline: int
 
 
 @dataclass
 class SegmentSlice(InputPartition):
     """The offset range [first, end) of one segment, read by one Spark task.
 
-    The incarnation is included because a recreated topic reuses segment ids.
+    A recreated topic reuses segment ids, and a restored database reuses offsets. The incarnation and the
+    timeline detect this.
     """
 
     incarnation: int
     segment_id: int
     first: int
     end: int
+    timeline: int = 0
 
 
 EMPTY_SLICE = SegmentSlice(0, 0, 0, 0)
@@ -118,13 +121,13 @@ class TopicReader(DataSourceReader):
     def partitions(self) -> Sequence[InputPartition]:
         """Return one slice per segment that has messages in range, parents first.
 
-        Raises TopicChanged, or InvalidParameter if a checkpoint is not valid for the topic.
+        Raises TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
         extents = _fetch_extents(self._options)
         before = resume(_start(self._options, extents), extents.segments, {}).positions
         after = self._end(extents)
         slices = [
-            SegmentSlice(extents.incarnation, segment_id, first, after[segment_id])
+            SegmentSlice(extents.incarnation, segment_id, first, after[segment_id], extents.timeline)
             for segment_id, first in sorted(before.items())
             if first < after[segment_id]
         ]
@@ -133,7 +136,7 @@ class TopicReader(DataSourceReader):
     def _end(self, extents: TopicExtents) -> Mapping[int, int]:
         if self._options.ending is None:
             return {segment_id: extent.end_offset for segment_id, extent in extents.segments.items()}
-        _require_same_topic(self._options, self._options.ending, extents)
+        _require_same_history(self._options, self._options.ending, extents)
         return resume(self._options.ending, extents.segments, {}).positions
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
@@ -151,13 +154,12 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the `starting` option for a new query.
 
-        Raises TopicChanged, or InvalidParameter if the checkpoint is not valid for the topic.
+        Raises TopicChanged, DatabaseRolledBack, or InvalidParameter if the checkpoint is invalid.
         """
         extents = _fetch_extents(self._options)
         start = _start(self._options, extents)
-        if not start.positions:
-            return start.to_json()
-        return Checkpoint(start.incarnation, resume(start, extents.segments, {}).positions).to_json()
+        positions = resume(start, extents.segments, {}).positions if start.positions else {}
+        return Checkpoint(start.incarnation, positions, timeline=extents.timeline).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:
         """Limit the messages per segment and trigger, so that a backlog is read in bounded steps."""
@@ -167,8 +169,9 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return the checkpoint at which the next micro-batch ends."""
         checkpoint = checkpoint_from_json(start)
         extents = self._target or _fetch_extents(self._options)
-        _require_same_topic(self._options, checkpoint, extents)
-        return checkpoint.advance(extents.segments, max_messages=_max_messages(limit)).to_json()
+        _require_same_history(self._options, checkpoint, extents)
+        end = checkpoint.advance(extents.segments, max_messages=_max_messages(limit))
+        return replace(end, timeline=extents.timeline).to_json()
 
     def prepareForTriggerAvailableNow(self) -> None:
         """Make the query stop at the topic's current end offsets."""
@@ -178,7 +181,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """Return one slice per segment that has messages between the checkpoints."""
         before, after = checkpoint_from_json(start).positions, checkpoint_from_json(end)
         return [
-            SegmentSlice(after.incarnation, segment_id, before.get(segment_id, 0), offset)
+            SegmentSlice(after.incarnation, segment_id, before.get(segment_id, 0), offset, after.timeline)
             for segment_id, offset in after.positions.items()
             if offset > before.get(segment_id, 0)
         ]
@@ -193,10 +196,11 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
 
     After a crash Spark replays a planned slice without validating it again. Messages that retention has
     deleted since then are skipped, because the query could otherwise never advance. Raises TopicChanged if
-    the topic was recreated.
+    the topic was recreated, and DatabaseRolledBack if the slice's messages were lost.
     """
     admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
     offset = part.first
+    planned = Checkpoint(part.incarnation, {part.segment_id: part.end}, timeline=part.timeline)
     while offset < part.end:
         try:
             page = admin.read_batches(
@@ -209,8 +213,10 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
         except TopicDeleted:
             raise _changed(options) from None
         except SegmentNotFound:
+            _verify(options, planned, timeline=None)
             logger.warning("Skipping messages from offset %s: segment %s was pruned", offset, part.segment_id)
             return
+        _verify(options, planned, timeline=page.timeline)
         if page.next_offset <= offset:
             raise RuntimeError(f"Segment {part.segment_id} returned no messages at offset {offset}.")
         yield _arrow_batch(part, page.batches)
@@ -237,7 +243,7 @@ def _fetch_extents(options: SourceOptions) -> TopicExtents:
         )
         for segment_id, segment in positions["segments"].items()
     }
-    return TopicExtents(positions["incarnation"], segments)
+    return TopicExtents(positions["incarnation"], segments, positions["timeline"])
 
 
 def _start(options: SourceOptions, extents: TopicExtents) -> Checkpoint:
@@ -247,13 +253,21 @@ def _start(options: SourceOptions, extents: TopicExtents) -> Checkpoint:
         case "latest":
             return Checkpoint.latest(extents.incarnation, extents.segments)
         case checkpoint:
-            _require_same_topic(options, checkpoint, extents)
+            _require_same_history(options, checkpoint, extents)
             return checkpoint
 
 
-def _require_same_topic(options: SourceOptions, checkpoint: Checkpoint, extents: TopicExtents) -> None:
+def _require_same_history(options: SourceOptions, checkpoint: Checkpoint, extents: TopicExtents) -> None:
     if extents.incarnation != checkpoint.incarnation:
         raise _changed(options)
+    _verify(options, checkpoint, timeline=extents.timeline)
+
+
+def _verify(options: SourceOptions, checkpoint: Checkpoint, *, timeline: int | None) -> None:
+    """Raise DatabaseRolledBack if the checkpoint's messages did not survive into `timeline`."""
+    if checkpoint.timeline not in {0, timeline}:
+        admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
+        admin.verify_checkpoint(options.topic, checkpoint)
 
 
 def _changed(options: SourceOptions) -> TopicChanged:

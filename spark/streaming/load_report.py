@@ -25,9 +25,10 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from scalable.client import Admin, TokenFile
 from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
-from scalable.domain.errors import ScalableError
+from scalable.domain.errors import DatabaseRolledBack, ScalableError
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
 from spark.connector.options import FORMAT
+from spark.files import resolve_location
 from spark.history import KEPT_DAYS, History, LayoutCache, log_safe
 from spark.session import make_session
 from spark.streaming.samples import SAMPLES_TOPIC, sample_rows
@@ -202,9 +203,24 @@ def run(options: ReportOptions) -> int:
             configuration=options.configuration,
         )
         try:
-            return _follow(start_query(session, options), stop)
+            return run_query(session, options, stop)
         finally:
             session.stop()
+
+
+def run_query(session: SparkSession, options: ReportOptions, stop: threading.Event) -> int:
+    """Run the query and return the exit status. Discard the checkpoint after a database rollback."""
+    while True:
+        query = start_query(session, options)
+        status = _follow(query, stop)
+        # The source runs in another process, so only the text of its error is available.
+        if status == 0 or DatabaseRolledBack.__name__ not in str(query.exception()):
+            return status
+        logger.warning("The database was rolled back. Rereading the retained load samples")
+        query.stop()
+        files, directory = resolve_location(options.checkpoint)
+        for name in ("state", "query"):
+            files.delete_dir(f"{directory}/{name}")
 
 
 def start_query(session: SparkSession, options: ReportOptions) -> StreamingQuery:

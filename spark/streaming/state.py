@@ -22,6 +22,7 @@ import msgspec
 from pyarrow import fs
 
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, SegmentRates, is_material
+from spark.files import resolve_location
 from spark.streaming.windows import Keys, Sample, Series, Tile, minute_of
 
 VERSION = 2
@@ -289,10 +290,7 @@ class StateFiles:
     """State files in a directory of any file system that pyarrow knows, given as a path or a URI."""
 
     def __init__(self, location: str) -> None:
-        if "://" in location:
-            self._files, self._directory = fs.FileSystem.from_uri(location)
-        else:
-            self._files, self._directory = fs.LocalFileSystem(), location
+        self._files, self._directory = resolve_location(location)
         self._files.create_dir(self._directory, recursive=True)
 
     def load_before(self, batch_id: int) -> bytes | None:

@@ -26,6 +26,7 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
+from scalable.client.admin import results
 from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
@@ -99,11 +100,11 @@ def get_metadata(session: Session, admin: Admin, topic: TopicName) -> None:
         session.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
 
 
-def _without_segments(body: dict[str, Any]) -> dict[str, Any]:
+def _without_segments(body: results.Topic) -> dict[str, Any]:
     return {key: value for key, value in body.items() if key != "segments"}
 
 
-def _segment_rows(body: dict[str, Any]) -> list[dict[str, Any]]:
+def _segment_rows(body: results.Topic) -> list[dict[str, Any]]:
     segments = sorted(body["segments"].values(), key=lambda segment: segment["segmentId"])
     return [
         {
@@ -131,8 +132,16 @@ def stats(session: Session, admin: Admin, topic: TopicName) -> None:
         _show_stats(session, body)
 
 
-def _show_stats(session: Session, body: dict[str, Any]) -> None:
-    nested = {"layout", "subscriptions", "producers", "connectedProducers", "segments"}
+def _show_stats(session: Session, body: results.TopicStats) -> None:
+    nested = {
+        "layout",
+        "subscriptions",
+        "producers",
+        "connectedProducers",
+        "segments",
+        "load",
+        "autoScalePolicy",
+    }
     session.output.document(
         {key: value for key, value in body.items() if key not in nested}
         | {"connectedProducers": len(body["connectedProducers"])}
@@ -193,7 +202,7 @@ def find(
     offset: int,
 ) -> None:
     """Search topics and show their segment counts and rates."""
-    page: dict[str, Any] = admin.list_topic_summaries(
+    page = admin.list_topic_summaries(
         namespace,
         search=search,
         properties=pairs_to_dict(properties),

@@ -26,6 +26,7 @@ from scalable.client.producer.validation import require_no_inherited_sequence
 from scalable.client.serializers import Serializer, serialize, validate_serializer
 from scalable.client.watch.topology import Topology
 from scalable.domain.names import TopicName
+from scalable.domain.producers import DeduplicationExpiry
 
 
 class Producer:
@@ -48,6 +49,9 @@ class Producer:
         max_pending_bytes: Sending waits while unconfirmed messages use this much memory.
         max_pending_messages: Sending waits while this many messages are unconfirmed.
         compression: The codec applied to each batch.
+        deduplication_expiry: When the server deletes this name's sequence ids: on `"close"` (the default
+            without a name), after being `"idle"` for the server's period (the default with a name), or
+            `"never"`, which leaves it to `Admin.delete_producer`.
         send_timeout_seconds: How long to wait for buffer space, and then for the receipt. `None` waits
             indefinitely.
 
@@ -72,6 +76,7 @@ class Producer:
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
         max_pending_messages: int = DEFAULT_MAX_PENDING_MESSAGES,
         compression: Literal["none", "zstd"] = "none",
+        deduplication_expiry: DeduplicationExpiry | None = None,
         send_timeout_seconds: float | None = DEFAULT_SEND_TIMEOUT_SECONDS,
     ) -> None:
         # Values are serialized in the caller's thread, where a serializer may use the Django ORM.
@@ -86,6 +91,7 @@ class Producer:
             max_pending_bytes=max_pending_bytes,
             max_pending_messages=max_pending_messages,
             compression=compression,
+            deduplication_expiry=deduplication_expiry,
             send_timeout_seconds=send_timeout_seconds,
         )
         self._client = PerProcess(self._connect)
@@ -241,6 +247,14 @@ class Producer:
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
         self._close(lambda: self._producer.close(timeout_seconds))
+
+    def checkpoint(self) -> Checkpoint:
+        """Return a checkpoint that covers the confirmed batches.
+
+        Pass it to `Admin.verify_checkpoint` later to learn whether a database restore has lost any of them.
+        Its positions lie inside the last batches, so it is not an exact start position for a consumer.
+        """
+        return self._portal.call(self._producer.checkpoint)
 
     @property
     def topology(self) -> Topology | None:

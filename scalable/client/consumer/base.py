@@ -16,6 +16,7 @@ from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
 from scalable.client.fork import current_process, require_process
+from scalable.client.history import ObservedHistory
 from scalable.client.serializers import Serializer, deserialize, validate_serializer
 from scalable.domain.errors import BatchInvalid, InvalidParameter, SubscriptionNotFound, TopicDeleted
 from scalable.domain.names import TopicName, validate_part
@@ -165,6 +166,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
             raise self._failure
 
 
+JoinedIds = tuple[int | None, int | None]
+"""A topic incarnation and a subscription id."""
+
+
 @dataclass(slots=True)
 class Membership:
     """The identity of a consumer, shared by all its connections.
@@ -179,6 +184,9 @@ class Membership:
     incarnation: int | None = None
     subscription_id: int | None = None
     session_id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    inherited_ids: JoinedIds | None = None
+    """The ids pinned by the consumer that this one restarts. A restart must not recreate a subscription."""
+    history: ObservedHistory = field(default_factory=ObservedHistory)
 
     def __post_init__(self) -> None:
         validate_part(self.consumer, "consumer")
@@ -186,13 +194,14 @@ class Membership:
 
     def hello(self, *, window_bytes: int | None = None) -> Hello:
         """Build the handshake frame. The server rejects it if the pinned ids no longer match."""
+        incarnation, subscription_id = self.inherited_ids or (self.incarnation, self.subscription_id)
         return Hello(
             protocol=PROTOCOL_VERSION,
             client="python",
             session_id=self.session_id,
             consumer=self.consumer,
-            incarnation=self.incarnation,
-            subscription_id=self.subscription_id,
+            incarnation=incarnation,
+            subscription_id=subscription_id,
             window_bytes=window_bytes,
         )
 
@@ -323,13 +332,16 @@ def registration(start: Start, *, kind: Literal["STREAM", "CHECKPOINT"] = "STREA
 def checkpoint_body(checkpoint: Checkpoint) -> CheckpointBody:
     positions = {str(segment_id): position for segment_id, position in checkpoint.positions.items()}
     return CheckpointBody(
-        incarnation=checkpoint.incarnation, positions=positions, restored=checkpoint.restored
+        incarnation=checkpoint.incarnation,
+        positions=positions,
+        restored=checkpoint.restored,
+        timeline=checkpoint.timeline,
     )
 
 
 def parse_checkpoint_body(body: CheckpointBody) -> Checkpoint:
     positions = {int(key): position for key, position in body.positions.items()}
-    return Checkpoint(body.incarnation, positions, body.restored)
+    return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
 
 
 def _validate_time_ms(time_ms: int) -> int:

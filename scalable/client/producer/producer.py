@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from itertools import islice
 from math import inf
 from types import TracebackType
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -32,6 +32,7 @@ from scalable.client.connection import (
 from scalable.client.credentials import Token
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
+from scalable.client.history import ObservedHistory
 from scalable.client.producer.accumulator import MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
 from scalable.client.producer.memory_limit import MemoryLimiter
@@ -53,6 +54,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
+from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire.frames import (
     PARTS,
     PROTOCOL_VERSION,
@@ -93,6 +96,7 @@ class AsyncProducer:
         max_pending_bytes: int = DEFAULT_MAX_PENDING_BYTES,
         max_pending_messages: int = DEFAULT_MAX_PENDING_MESSAGES,
         compression: Literal["none", "zstd"] = "none",
+        deduplication_expiry: DeduplicationExpiry | None = None,
         send_timeout_seconds: float | None = DEFAULT_SEND_TIMEOUT_SECONDS,
     ) -> None:
         if send_timeout_seconds is not None and not send_timeout_seconds > 0:
@@ -100,6 +104,13 @@ class AsyncProducer:
         self.topic = TopicName.resolve(topic)
         self._address = ServiceAddress(url, token)
         self._serializer = validate_serializer(serializer)
+        self._expiry: DeduplicationExpiry = deduplication_expiry or ("idle" if name else "close")
+        if self._expiry not in get_args(DeduplicationExpiry):
+            raise ValueError(
+                f"deduplication_expiry must be 'close', 'idle' or 'never', not {self._expiry!r}."
+            )
+        self._history = ObservedHistory()
+        self._left_batches_in_flight = False
         self._codec = parse_codec(compression)
         self._send_timeout_seconds = send_timeout_seconds
         self._batch_limits = limits or BatchLimits()
@@ -158,6 +169,10 @@ class AsyncProducer:
         See `Producer.last_sequence`.
         """
         return self._last_sequence
+
+    def checkpoint(self) -> Checkpoint:
+        """Return a checkpoint that covers the confirmed batches. See `Producer.checkpoint`."""
+        return self._history.checkpoint()
 
     # Lifecycle
 
@@ -393,8 +408,16 @@ class AsyncProducer:
     async def _session(self) -> None:
         known = self._watch.current
         incarnation = None if known is None else known.incarnation
-        hello = Hello(protocol=PROTOCOL_VERSION, client="python", producer=self.name, incarnation=incarnation)
-        connection = await open_connection(self._address, "produce", self.topic, hello=hello)
+        hello = Hello(
+            protocol=PROTOCOL_VERSION,
+            client="python",
+            producer=self.name,
+            incarnation=incarnation,
+            deduplication_expiry=self._expiry,
+        )
+        connection = await open_connection(
+            self._address, "produce", self.topic, hello=hello, history=self._history
+        )
         try:
             self._on_welcome(connection)
             await race(
@@ -403,8 +426,12 @@ class AsyncProducer:
                 self._propagate_watch_failure(),
             )
         finally:
+            # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
+            self._left_batches_in_flight |= self._accumulator.in_flight_count > 0
             self._accumulator.on_connection_lost()
-            await connection.close()
+            await connection.close(
+                final=self._closing and not self._pending and not self._left_batches_in_flight
+            )
 
     def _on_welcome(self, connection: Connection) -> None:
         welcome = connection.welcome

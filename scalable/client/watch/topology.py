@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from scalable.client.connection import Connection, ConnectionLost, ServiceAddress, open_connection
+from scalable.client.history import ObservedHistory
 from scalable.client.watch.base import CLOSED, DEFAULT_WAIT_SECONDS, Watch
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
@@ -164,6 +165,7 @@ class AsyncTopologyWatch(Watch[Topology]):
         self._detail: Literal["layout", "full"] = detail
         self._on_change = on_change
         self._current: Topology | None = None
+        self._history = ObservedHistory()
 
     @property
     def current(self) -> Topology | None:
@@ -206,7 +208,9 @@ class AsyncTopologyWatch(Watch[Topology]):
             session_id=self._session_id,
             detail=self._detail,
         )
-        connection = await open_connection(self._address, "lookup", self._topic, hello=hello)
+        connection = await open_connection(
+            self._address, "lookup", self._topic, hello=hello, history=self._history
+        )
         try:
             await self._follow(connection)
         except RevisionGap as gap:

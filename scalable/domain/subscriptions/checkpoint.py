@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from scalable.domain.errors import InvalidParameter
@@ -31,11 +31,14 @@ class Checkpoint:
         incarnation: The topic incarnation. A checkpoint is invalid once the topic has been recreated.
         positions: The next offset to read, by segment ID. A segment without an entry is unread.
         restored: The generation of the group's last restore when the checkpoint was taken, or 0.
+        timeline: The run of the database in which the positions were read, or 0 if unknown. The server uses
+            it to reject positions that a database restore or failover has lost.
     """
 
     incarnation: int
     positions: Mapping[int, int]
     restored: int = 0
+    timeline: int = field(default=0, compare=False)
 
     @classmethod
     def earliest(cls, incarnation: int) -> Checkpoint:
@@ -51,7 +54,8 @@ class Checkpoint:
         """Return the JSON form, in which segment IDs are strings."""
         positions = {str(segment_id): self.positions[segment_id] for segment_id in sorted(self.positions)}
         restored = {"restored": self.restored} if self.restored else {}
-        return {"incarnation": self.incarnation, "positions": positions, **restored}
+        timeline = {"timeline": self.timeline} if self.timeline else {}
+        return {"incarnation": self.incarnation, "positions": positions, **restored, **timeline}
 
     def to_text(self) -> str:
         """Serialize the checkpoint to a versioned string that `checkpoint_from_text` can parse."""
@@ -99,8 +103,10 @@ def checkpoint_from_text(text: str) -> Checkpoint:
 
 def checkpoint_from_json(body: object) -> Checkpoint:
     """Parse the output of `Checkpoint.to_json`, or raise InvalidParameter."""
-    if not isinstance(body, Mapping) or set(body) - {"restored"} != {"incarnation", "positions"}:
-        raise _invalid(body, "it must have the fields incarnation, positions and optionally restored")
+    if not isinstance(body, Mapping) or set(body) - {"restored", "timeline"} != {"incarnation", "positions"}:
+        raise _invalid(
+            body, "it must have the fields incarnation, positions and optionally restored and timeline"
+        )
     positions = body["positions"]
     if not isinstance(positions, Mapping):
         raise _invalid(positions, "positions must be an object")
@@ -111,6 +117,7 @@ def checkpoint_from_json(body: object) -> Checkpoint:
             for segment_id, offset in positions.items()
         },
         _parse_non_negative(body.get("restored", 0)),
+        _parse_non_negative(body.get("timeline", 0)),
     )
 
 
@@ -230,7 +237,9 @@ def merge(checkpoints: Iterable[Checkpoint]) -> Checkpoint:
     for checkpoint in known:
         for segment_id, position in checkpoint.positions.items() if checkpoint.restored == restored else ():
             positions[segment_id] = max(position, positions.get(segment_id, 0))
-    return Checkpoint(incarnations.pop(), positions, restored)
+    return Checkpoint(
+        incarnations.pop(), positions, restored, max(checkpoint.timeline for checkpoint in known)
+    )
 
 
 def _implicitly_read(

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+WRITE_PAUSE = "WRITE_PAUSE"
+"""The timing that reports how long the parents' producers were blocked. It is part of COMMITTED."""
+
 
 class OperationKind(StrEnum):
     SPLIT = "SPLIT"

@@ -17,7 +17,7 @@ from scalable.domain.autoscale.backoff import FAILURE_WINDOW_SECONDS, FailureBac
 from scalable.domain.errors import LeaseLost, OperationNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import LayoutChange
-from scalable.domain.topics.operations import OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import WRITE_PAUSE, OperationKind, Outcome, Phase
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import (
     ClockTimestamp,
@@ -68,7 +68,7 @@ class OperationRecord:
             "reason": self.reason,
             "epoch": self.epoch,
             "attempts": self.attempts,
-            "timings": {phase: self.timings[phase] for phase in Phase if phase in self.timings},
+            "timings": {key: self.timings[key] for key in (*Phase, WRITE_PAUSE) if key in self.timings},
             "createdAtMs": self.created_at_ms,
             "finishedAtMs": self.finished_at_ms,
         }

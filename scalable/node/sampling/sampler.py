@@ -154,6 +154,10 @@ class Sampler:
         self.totals = Totals()
         self._clock_ms = clock_ms
         self._key_sampler = HotKeySampler()
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard everything known about topics and segments."""
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
         self._topics: dict[int, SampledTopic] = {}
         self._topics_by_policy: dict[str, set[int]] = {}

@@ -30,7 +30,7 @@ from scalable.domain.errors import (
     SegmentNotFound,
     TopicNotFound,
 )
-from scalable.domain.topics.operations import Phase, may_abort
+from scalable.domain.topics.operations import WRITE_PAUSE, Phase, may_abort
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
@@ -138,8 +138,11 @@ class _Attempt:
             metadata.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
             publish_progress(operation, revision)
             # Seal last, because the parents' producers block from here until the commit.
+            paused_at = perf_counter()
             self._seal_parents()
-        self.operation = operation
+        # These durations include the commit, so the next phase saves them.
+        timings = {Phase.COMMITTED.value: _elapsed_ms(started_at), WRITE_PAUSE: _elapsed_ms(paused_at)}
+        self.operation = replace(operation, timings={**operation.timings, **timings})
         self.probe(Phase.COMMITTED, ProbePoint.AFTER_RECORDING)
 
     def _notify(self) -> None:
@@ -169,15 +172,12 @@ class _Attempt:
         self._renew_lease()
 
     def _seal_parents(self) -> None:
-        """Seal the parents, in lock order, and copy their deduplication state to the children."""
+        """Seal the parents in lock order."""
         storage, plan = get_storage(), self.operation.plan
         parents = [self._key(parent_id) for parent_id in sorted(plan.parent_ids)]
         for key in parents:
             storage.terminate(key)
             events.publish(events.SegmentTerminated(key.incarnation, key.segment_id))
-            self._renew_lease()
-        for child_id in plan.child_ids:
-            storage.inherit_producer_sequences(parents, self._key(child_id))
             self._renew_lease()
 
     def _key(self, segment_id: int) -> SegmentKey:
@@ -205,9 +205,14 @@ class _Attempt:
             )
 
 
+def _elapsed_ms(started_at: float) -> float:
+    return round((perf_counter() - started_at) * 1000, 3)
+
+
 def _with_phase(operation: OperationRecord, phase: Phase, started_at: float) -> OperationRecord:
-    elapsed_ms = round((perf_counter() - started_at) * 1000, 3)
-    return replace(operation, phase=phase, timings={**operation.timings, phase.value: elapsed_ms})
+    return replace(
+        operation, phase=phase, timings={**operation.timings, phase.value: _elapsed_ms(started_at)}
+    )
 
 
 def _serialize_error(error: Exception) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple
 
 from scalable.domain.errors import InvalidParameter, PositionInvalid, SegmentNotFound, SegmentStoreMissing
 from scalable.metadata.topics.topics import TopicRecord
+from scalable.services import timelines
 from scalable.storage.base import SegmentKey, SegmentStats
 from scalable.storage.registry import get_storage
 
@@ -28,6 +29,7 @@ class AtPositions:
 
     positions: Mapping[int, int]
     incarnation: int | None = None
+    timeline: int = 0
 
 
 Start = Edge | AtTime | AtPositions
@@ -43,7 +45,7 @@ class Extent(NamedTuple):
 def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent]) -> dict[int, int]:
     """Return the start offset for each segment in `extents`.
 
-    Raises SegmentNotFound, PositionInvalid or InvalidParameter.
+    Raises DatabaseRolledBack, SegmentNotFound, PositionInvalid or InvalidParameter.
     """
     match start:
         case "earliest":
@@ -101,6 +103,9 @@ def _check(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions
     if start.incarnation not in {None, topic.incarnation}:
         problem = f"the topic's current incarnation is {topic.incarnation}"
         raise InvalidParameter(parameter="incarnation", value=start.incarnation, problem=problem)
+    timelines.verify_positions(
+        name=topic.name, timeline=start.timeline, incarnation=topic.incarnation, positions=start.positions
+    )
     for segment_id, position in sorted(start.positions.items()):
         if segment_id not in extents:
             raise SegmentNotFound(segment_id=segment_id)

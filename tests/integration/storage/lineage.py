@@ -14,7 +14,7 @@ from scalable.domain.keyspace import FULL_RANGE, HashRange, segment_hash
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.deduplication import rebatch_unstored
-from tests.support.storage import create_store, fresh_key, read_all
+from tests.support.storage import create_store, fresh_key, read_all, remove_store
 
 PRODUCER = "producer"
 KEYS = tuple(f"key-{index}" for index in range(12))
@@ -33,9 +33,10 @@ class Lineage:
     incarnation: int = field(default_factory=lambda: fresh_key().incarnation)
     active: dict[HashRange, SegmentKey] = field(default_factory=dict)
     segments: list[SegmentKey] = field(default_factory=list)
+    pruned: dict[SegmentKey, list[Record]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._create(FULL_RANGE, [])
+        self._create(FULL_RANGE)
 
     def split(self, hash_range: HashRange) -> None:
         if hash_range.size > 1:
@@ -49,14 +50,22 @@ class Lineage:
         for parent in parents:
             self.storage.terminate(parent)
         for child in children:
-            self._create(child, parents)
+            self._create(child)
 
-    def _create(self, hash_range: HashRange, parents: list[SegmentKey]) -> None:
+    def _create(self, hash_range: HashRange) -> None:
         key = SegmentKey(self.incarnation, len(self.segments))
         create_store(self.storage, key, hash_range=hash_range, subscriptions=[])
-        self.storage.inherit_producer_sequences(parents, key)
         self.active[hash_range] = key
         self.segments.append(key)
+
+    @property
+    def sealed(self) -> list[SegmentKey]:
+        return [key for key in self.segments if key not in self.active.values() and key not in self.pruned]
+
+    def prune(self) -> None:
+        for key in self.sealed:
+            self.pruned[key] = read_all(self.storage, key)
+            remove_store(self.storage, key)
 
     def route(self, record: Record) -> SegmentKey:
         return next(
@@ -65,7 +74,11 @@ class Lineage:
 
     def all_records(self) -> list[Record]:
         """Read all segments, parents before children."""
-        return [record for key in self.segments for record in read_all(self.storage, key)]
+        return [
+            record
+            for key in self.segments
+            for record in (self.pruned[key] if key in self.pruned else read_all(self.storage, key))
+        ]
 
 
 @dataclass
@@ -139,7 +152,7 @@ def check_history(storage: SegmentStorage, data: st.DataObject) -> None:
 def _step(lineage: Lineage, sender: Sender, data: st.DataObject) -> None:
     ranges = sorted(lineage.active)
     position = data.draw(st.integers(0, len(ranges) - 1))
-    match data.draw(st.sampled_from(["produce", "send", "lose", "split", "merge", "late"])):
+    match data.draw(st.sampled_from(["produce", "send", "lose", "split", "merge", "prune", "late"])):
         case "produce":
             sender.produce(data.draw(st.integers(1, 15)))
         case "send" | "lose" as kind:
@@ -149,6 +162,7 @@ def _step(lineage: Lineage, sender: Sender, data: st.DataObject) -> None:
             lineage.split(ranges[position])
         case "merge" if len(ranges) > 1:
             lineage.merge(ranges[position : position + data.draw(st.integers(2, 4))])
-        case "late" if sender.pending and len(lineage.segments) > len(ranges):
-            sealed = [key for key in lineage.segments if key not in lineage.active.values()]
+        case "prune":
+            lineage.prune()
+        case "late" if sender.pending and (sealed := lineage.sealed):
             sender.send_late(sealed[position % len(sealed)])

@@ -1,6 +1,7 @@
 """Deduplication of resent batches, including across splits, merges and trimming."""
 
 import pytest
+from django.db import connection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -9,7 +10,17 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import AppendResult, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.integration.storage.lineage import check_history
-from tests.support.storage import HIGH, LOW, batch, create_store, fresh_key, new_store, sequences, unnumbered
+from tests.support.storage import (
+    HIGH,
+    LOW,
+    batch,
+    create_store,
+    fresh_key,
+    new_store,
+    remove_store,
+    sequences,
+    unnumbered,
+)
 
 
 def test_resent_batch_returns_original_offset(storage: SegmentStorage) -> None:
@@ -49,13 +60,13 @@ def test_deduplication_is_per_producer_and_needs_sequences(storage: SegmentStora
 
 
 def test_sequences_are_inherited_per_hash_range(storage: SegmentStorage) -> None:
-    parent, low, high, merged = (SegmentKey(fresh_key().incarnation, number) for number in range(4))
+    incarnation = fresh_key().incarnation
+    parent, low, high, merged = (SegmentKey(incarnation, number) for number in range(4))
     create_store(storage, parent, hash_range=FULL_RANGE, subscriptions=[])
     storage.append(parent, [batch(0, 5)], producer="p")
     storage.terminate(parent)
     for child, hash_range in ((low, LOW), (high, HIGH)):
         create_store(storage, child, hash_range=hash_range, subscriptions=[])
-        storage.inherit_producer_sequences([parent], child)
         assert [(m.hash_range, m.last_sequence) for m in storage.producer_sequences(child, producer="p")] == [
             (hash_range, 4)
         ]
@@ -65,8 +76,6 @@ def test_sequences_are_inherited_per_hash_range(storage: SegmentStorage) -> None
     for key in (low, high):
         storage.terminate(key)
     create_store(storage, merged, hash_range=FULL_RANGE, subscriptions=[])
-    for _ in range(2):
-        storage.inherit_producer_sequences([low, high], merged)
     inherited = [(m.hash_range, m.last_sequence) for m in storage.producer_sequences(merged, producer="p")]
     assert inherited == [(LOW, 7), (HIGH, 100)]
     with pytest.raises(BatchPartlyDuplicate) as caught:
@@ -76,14 +85,9 @@ def test_sequences_are_inherited_per_hash_range(storage: SegmentStorage) -> None
     assert storage.append(merged, [batch(50, 60, within=HIGH)], producer="p")[0].duplicate
 
 
-def test_inheriting_requires_terminated_parents(storage: SegmentStorage) -> None:
-    parent, child = new_store(storage), new_store(storage)
-    with pytest.raises(ValueError, match="must be terminated"):
-        storage.inherit_producer_sequences([parent], child)
-
-
 def test_keyless_batch_is_deduplicated_by_routing_hash(storage: SegmentStorage) -> None:
-    parent, low, high = (SegmentKey(fresh_key().incarnation, number) for number in range(3))
+    incarnation = fresh_key().incarnation
+    parent, low, high = (SegmentKey(incarnation, number) for number in range(3))
     keyless = [
         encode_batch([Record(None, b"", 7)], published_at_ms=0, keyless_hash=routing_hash)
         for routing_hash in (None, LOW.start, HIGH.start)
@@ -93,13 +97,19 @@ def test_keyless_batch_is_deduplicated_by_routing_hash(storage: SegmentStorage) 
     storage.terminate(parent)
     for child, hash_range in ((low, LOW), (high, HIGH)):
         create_store(storage, child, hash_range=hash_range, subscriptions=[])
-    storage.inherit_producer_sequences([parent], low)
     assert [result.duplicate for result in storage.append(low, keyless[:2], producer="p")] == [True, True]
-    assert not storage.append(high, keyless[2:], producer="p")[0].duplicate
+    newer = [
+        encode_batch([Record(None, b"", 8)], published_at_ms=0, keyless_hash=half.start)
+        for half in (LOW, HIGH)
+    ]
+    assert not storage.append(low, newer[:1], producer="p")[0].duplicate
+    results = storage.append(high, [keyless[2], newer[1]], producer="p")
+    assert [result.duplicate for result in results] == [True, False]
 
 
 def test_trim_preserves_sequences_and_offsets(storage: SegmentStorage) -> None:
-    key, child = new_store(storage), new_store(storage)
+    key = new_store(storage)
+    child = SegmentKey(key.incarnation, 1)
     storage.append(key, [batch(0, 4)], producer="old")
     storage.append(key, [batch(0, 4), batch(4, 8)], producer="p")
     assert storage.trim(key, before_offset=3, max_batches=10) == 0
@@ -113,7 +123,7 @@ def test_trim_preserves_sequences_and_offsets(storage: SegmentStorage) -> None:
     assert storage.append(key, [batch(8, 9)], producer="p") == [AppendResult(12, False)]
     assert storage.read(key, offset=0, max_bytes=1, max_batches=1).batches[0].base_offset == 12
     storage.terminate(key)
-    storage.inherit_producer_sequences([key], child)
+    create_store(storage, child, hash_range=FULL_RANGE, subscriptions=[])
     inherited = {
         name: storage.producer_sequences(child, producer=name)[0].last_sequence for name in ("old", "p")
     }
@@ -127,3 +137,21 @@ def test_resent_records_are_stored_once_and_in_order(storage: SegmentStorage) ->
         check_history(storage, data)
 
     history()
+
+
+def test_state_of_pruned_segments_does_not_pile_up(storage: SegmentStorage) -> None:
+    key = new_store(storage)
+    for number in range(1, 10):
+        storage.append(key, [batch(number, number + 1)], producer="p")
+        storage.terminate(key)
+        parent, key = key, SegmentKey(key.incarnation, number)
+        create_store(storage, key, hash_range=FULL_RANGE, subscriptions=[])
+        remove_store(storage, parent)
+        assert storage.append(key, [batch(number, number + 1)], producer="p")[0].duplicate
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM segment_sequence JOIN segment_producer USING (producer_id)"
+            " WHERE incarnation = %s",
+            [key.incarnation],
+        )
+        assert cursor.fetchone() == (2,)

@@ -109,7 +109,6 @@ def test_missing_store_raises(storage: SegmentStorage) -> None:
         lambda: storage.cursors(key),
         lambda: storage.create_cursor(key, subscription="s", position=None),
         lambda: storage.trim(key, before_offset=1, max_batches=1),
-        lambda: storage.inherit_producer_sequences([], key),
     ):
         with pytest.raises(SegmentStoreMissing):
             call()

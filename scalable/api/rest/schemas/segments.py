@@ -6,6 +6,8 @@ from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.schemas.common import Identifier, TimeMs
+from scalable.wire.frames.base import MAX_BIGINT
+from scalable.wire.frames.controller import SegmentIdText
 
 MAX_BATCHES_BYTES = 8 * 1024 * 1024
 
@@ -37,7 +39,17 @@ class PositionsBody(Body):
 
     incarnation: int
     epoch: int
+    timeline: int
     segments: dict[str, PositionBody]
+
+
+class VerifyCheckpointBody(Body):
+    """A checkpoint in its JSON form."""
+
+    incarnation: Identifier
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    timeline: Annotated[int, Meta(ge=1, le=MAX_BIGINT)]
+    restored: Identifier = 0
 
 
 class RoutedQuery(Query):

@@ -18,12 +18,14 @@ from scalable.api.rest.schemas.segments import (
     PositionsBody,
     RoutedQuery,
     SeekSegmentQuery,
+    VerifyCheckpointBody,
 )
 from scalable.api.rest.schemas.stats import SegmentStatsBody, serialize_segment_stats
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_segment_id, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     CursorInUse,
+    DatabaseRolledBack,
     InvalidParameter,
     InvalidRange,
     ScalableError,
@@ -39,7 +41,9 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName, validate_part
+from scalable.metadata.timelines import current_timeline
 from scalable.services import segment_admin as segments
+from scalable.services import timelines
 from scalable.services.messaging import streams
 from scalable.services.stats import segments as segment_stats
 from scalable.storage.base import StoredBatch
@@ -51,6 +55,7 @@ MAX_BATCHES = 1_000
 NEXT_OFFSET_HEADER = "X-Scalable-Next-Offset"
 END_OFFSET_HEADER = "X-Scalable-End-Offset"
 TERMINATED_HEADER = "X-Scalable-Terminated"
+TIMELINE_HEADER = "X-Scalable-Timeline"
 _BATCH_HEADER = struct.Struct(">QI")
 
 
@@ -246,6 +251,29 @@ class PositionsView(EndpointView):
         return Response(streams.positions(name=parse_topic(path)).to_json())
 
 
+class VerifyCheckpointView(EndpointView):
+    tag = "Messages"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="verifyCheckpoint",
+            summary="Check that no database restore or failover has lost messages before a checkpoint",
+            permission=Permission.LOOKUP,
+            read_only=True,
+            body=VerifyCheckpointBody,
+            responses={204: None},
+            errors=(TopicNotFound, TopicDeleted, DatabaseRolledBack),
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        name, body = parse_topic(path), parse_body(request, VerifyCheckpointBody)
+        positions = {int(segment_id): offset for segment_id, offset in body.positions.items()}
+        timelines.verify_positions(
+            name=name, timeline=body.timeline, incarnation=body.incarnation, positions=positions
+        )
+        return Response(status=204)
+
+
 class BatchesView(EndpointView):
     tag = "Messages"
     endpoints = {
@@ -260,6 +288,7 @@ class BatchesView(EndpointView):
                 NEXT_OFFSET_HEADER: "The offset for the next request.",
                 END_OFFSET_HEADER: "The offset after the segment's last message.",
                 TERMINATED_HEADER: "`true` if the segment no longer accepts messages.",
+                TIMELINE_HEADER: "The database timeline on which the batches were read.",
             },
         ),
     }
@@ -278,6 +307,7 @@ class BatchesView(EndpointView):
             NEXT_OFFSET_HEADER: str(page.next_offset),
             END_OFFSET_HEADER: str(page.end_offset),
             TERMINATED_HEADER: str(page.terminated).lower(),
+            TIMELINE_HEADER: str(current_timeline()),
         }
         return HttpResponse(pack_batches(page.batches), content_type=BINARY_TYPE, headers=headers)
 

@@ -36,11 +36,13 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicNotFound,
     Unauthenticated,
+    Unavailable,
 )
 from scalable.domain.names import TopicName
 from scalable.node.connections import connection_registry
 from scalable.node.notifier import notifier, topic_key
 from scalable.node.runtime import node
+from scalable.services import timelines
 from scalable.utils import log_context
 from scalable.wire.frames import (
     PROTOCOL_VERSION,
@@ -116,6 +118,9 @@ class Socket(AsyncWebsocketConsumer):
         """Handle a binary frame that follows the hello."""
         raise FrameInvalid(problem="this endpoint does not accept binary frames")
 
+    async def close_requested(self, frame: Close) -> None:
+        """Handle the client's close frame."""
+
     async def closed(self) -> None:
         """Release resources. Called exactly once, even if the handshake failed."""
 
@@ -125,6 +130,7 @@ class Socket(AsyncWebsocketConsumer):
             Welcome(
                 protocol=PROTOCOL_VERSION,
                 node=node.url,
+                timeline=node.timeline,
                 max_frame_bytes=settings.SCALABLE_MAX_FRAME_BYTES,
                 max_message_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES,
                 **fields,
@@ -177,7 +183,7 @@ class Socket(AsyncWebsocketConsumer):
             self._call_later("abort", self._send_timeout_seconds, self._abort)
 
     def evict(self, error: ScalableError) -> None:
-        """Disconnect a client that is no longer authorized, discarding its queued frames."""
+        """Disconnect a client immediately, discarding its queued frames."""
         if not self._dropped:
             self._dropped = True
             self.send_queue.end_with(
@@ -187,6 +193,10 @@ class Socket(AsyncWebsocketConsumer):
             self._evicted = True
             # This timer outlives the consumer, because the kernel may still hold unsent data.
             asyncio.get_running_loop().call_later(EVICTION_TIMEOUT_SECONDS, self._abort)
+
+    async def wait_closed(self) -> None:
+        if self._main is not None:
+            await asyncio.wait([self._main])
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that is cancelled on disconnect. If the task fails, the socket closes."""
@@ -256,6 +266,7 @@ class Socket(AsyncWebsocketConsumer):
             return
         frame = decode(self.frames, text)
         if isinstance(frame, Close):
+            await self.close_requested(frame)
             self.end()
         elif isinstance(frame, Hello):
             await self._handle_hello(frame)
@@ -271,9 +282,27 @@ class Socket(AsyncWebsocketConsumer):
             raise ProtocolUnsupported(version=hello.protocol, supported=[PROTOCOL_VERSION])
         self.hello = hello
         try:
+            await self._verify_timeline(hello)
             await self.opened(hello)
         except ScalableError as error:  # The socket is useless without its topic or subscription.
             self.fail(error)
+
+    async def _verify_timeline(self, hello: Hello) -> None:
+        """Raise DatabaseRolledBack if the database has lost something that the client saw."""
+        if node.changing_timeline:
+            raise Unavailable(reference=f"timeline {node.timeline}")
+        observed = hello.observed
+        if observed is None or observed.timeline == node.timeline:
+            return
+        if "topic" not in self.scope["url_route"]["kwargs"]:
+            raise FrameInvalid(problem="only the endpoints of a topic accept observed")
+        await node.call(
+            timelines.verify_counters,
+            name=self.topic,
+            timeline=observed.timeline,
+            incarnation=observed.incarnation,
+            counters=observed.counters,
+        )
 
     async def _write_frames(self) -> None:
         while True:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import count
 from types import MappingProxyType
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from scalable.client.connection import (
     Backoff,
@@ -24,6 +24,7 @@ from scalable.client.consumer.base import (
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
+    JoinedIds,
     MessageT,
     SharedPrefetch,
 )
@@ -34,16 +35,22 @@ from scalable.client.credentials import Token
 from scalable.client.fork import current_process
 from scalable.client.serializers import Serializer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
-from scalable.domain.errors import SessionSuperseded, SubscriptionNotFound
+from scalable.domain.errors import (
+    DatabaseRolledBack,
+    SessionSuperseded,
+    SubscriptionNotFound,
+    TopicDeleted,
+    TopicNotFound,
+)
 from scalable.domain.names import NamespaceName, TopicName
-
-SupervisedT = TypeVar("SupervisedT", bound=BaseConsumer[Any])
 
 MIN_RETRY_SECONDS = 0.1
 MAX_RETRY_SECONDS = 30 * 60.0
 STABLE_SECONDS = 10.0
 """The retry backoff is reset once a consumer has run for this long."""
 START_TIMEOUT_SECONDS = 30.0
+CANCEL_INTERVAL_SECONDS = 5.0
+"""How long a cancelled consumer may take to close its sockets before it is cancelled again."""
 
 ConsumerT = TypeVar("ConsumerT", bound=AsyncStreamConsumer | AsyncQueueConsumer)
 
@@ -53,34 +60,35 @@ NUMBER_BITS = 64
 """A consumer number is a random per-instance prefix followed by a counter, each of this many bits."""
 
 
-class TopicSupervisor(Generic[SupervisedT]):
+class TopicSupervisor(Generic[ConsumerT]):
     """Keeps a consumer running for one topic, restarting it with backoff when it fails.
 
     `on_open` and `on_close` are called for each consumer. Retries stop when the subscription is deleted,
-    or when a newer consumer takes over the name, which calls `on_superseded`.
+    or after a takeover of the name or a database rollback, both of which call `on_fatal`.
     """
 
     def __init__(
         self,
         topic: TopicName,
-        make: Callable[[], SupervisedT],
+        make: Callable[[], ConsumerT],
         *,
         semaphore: asyncio.Semaphore,
-        on_open: Callable[[TopicSupervisor[SupervisedT], SupervisedT], None],
-        on_close: Callable[[SupervisedT], None],
-        on_superseded: Callable[[SessionSuperseded], None],
-        previous: TopicSupervisor[SupervisedT] | None = None,
+        on_open: Callable[[TopicSupervisor[ConsumerT], ConsumerT], None],
+        on_close: Callable[[ConsumerT], None],
+        on_fatal: Callable[[Exception], None],
+        previous: TopicSupervisor[ConsumerT] | None = None,
     ) -> None:
         """Start in the background, after the `previous` supervisor of the same topic has stopped."""
         self.topic = topic
         self.last_error: Exception | None = None
         self.attempted = asyncio.Event()
         self._make_consumer, self._semaphore = make, semaphore
-        self._on_open, self._on_close, self._on_superseded = on_open, on_close, on_superseded
+        self._on_open, self._on_close, self._on_fatal = on_open, on_close, on_fatal
         self._previous = previous
-        self._pending_consumer: SupervisedT | None = None
+        self._joined_ids: JoinedIds | None = None
+        self._pending_consumer: ConsumerT | None = None
         """A consumer that is starting or closing. It needs cleanup if the task is cancelled."""
-        self._consumer: SupervisedT | None = None
+        self._consumer: ConsumerT | None = None
         self._backoff = Backoff(first_seconds=2 * MIN_RETRY_SECONDS, limit_seconds=MAX_RETRY_SECONDS)
         self._task = asyncio.create_task(self._run(), name=f"consumer of {topic}")
         self._leave_task: asyncio.Task[None] | None = None
@@ -103,8 +111,8 @@ class TopicSupervisor(Generic[SupervisedT]):
         while True:
             try:
                 await self._run_consumer()
-            except SessionSuperseded as error:
-                self._on_superseded(error)
+            except (SessionSuperseded, DatabaseRolledBack) as error:
+                self._on_fatal(error)
                 return
             except SubscriptionNotFound as error:
                 # A retry would recreate the subscription that was just deleted.
@@ -113,6 +121,8 @@ class TopicSupervisor(Generic[SupervisedT]):
                 logger.warning("%s: %s", self.topic, error)
                 return
             except Exception as error:
+                if isinstance(error, TopicDeleted | TopicNotFound):
+                    self._joined_ids = None  # A recreated topic gets a new subscription.
                 self.last_error = error
                 self.attempted.set()
                 min_seconds = max(MIN_RETRY_SECONDS, requested_delay_seconds(error))
@@ -124,7 +134,9 @@ class TopicSupervisor(Generic[SupervisedT]):
         """Run one consumer until it fails, and raise its error."""
         async with self._semaphore:
             consumer = self._pending_consumer = self._make_consumer()
+            consumer._membership.inherited_ids = self._joined_ids
             await consumer.start(START_TIMEOUT_SECONDS)
+        self._joined_ids = consumer._membership.incarnation, consumer._membership.subscription_id
         self._pending_consumer, self._consumer, self.last_error = None, consumer, None
         opened_at = asyncio.get_running_loop().time()
         self._on_open(self, consumer)
@@ -137,9 +149,10 @@ class TopicSupervisor(Generic[SupervisedT]):
         raise error
 
     async def _leave(self, timeout_seconds: float) -> None:
-        self._task.cancel()
         try:
-            await asyncio.wait([self._task])
+            # An error during cleanup replaces the CancelledError, and the retry loop would then carry on.
+            while self._task.cancel():
+                await asyncio.wait([self._task], timeout=CANCEL_INTERVAL_SECONDS)
             if self._pending_consumer is not None:
                 with suppress(Exception):
                     await self._pending_consumer.close(0.0)
@@ -332,7 +345,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             semaphore=self._semaphore,
             on_open=self._on_open,
             on_close=self._on_close,
-            on_superseded=self._fail,
+            on_fatal=self._fail,
             previous=self._closing_topics.get(topic),
         )
         self._prefetch.set_segment_count(supervisor, 1)
@@ -372,7 +385,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._notify()
 
     def _on_consumer_change(self, supervisor: TopicSupervisor[ConsumerT], consumer: ConsumerT) -> None:
-        if isinstance(consumer._failure, SessionSuperseded):
+        if isinstance(consumer._failure, SessionSuperseded | DatabaseRolledBack):
             self._fail(consumer._failure)  # The supervisor reports it only after closing the consumer.
         self._prefetch.set_segment_count(supervisor, max(1, consumer.segment_count))
         self._ready[consumer] = None

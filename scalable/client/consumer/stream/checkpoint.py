@@ -145,7 +145,10 @@ class AsyncCheckpointConsumer(GroupMember):
         if self._membership.incarnation is None:
             raise ConnectionLost(1000, "the consumer was not started")
         return Checkpoint(
-            self._membership.incarnation, self._finished | self._receive_queue.positions(), self._restored
+            self._membership.incarnation,
+            self._finished | self._receive_queue.positions(),
+            self._restored,
+            self._membership.history.timeline,
         )
 
     async def commit(

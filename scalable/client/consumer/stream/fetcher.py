@@ -22,6 +22,7 @@ from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamRe
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned, SessionSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
+    Ack,
     Acked,
     Attach,
     Delivery,
@@ -95,7 +96,7 @@ class StreamFetcher:
         self._window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
         hello = member.hello(window_bytes=self._window.limit_bytes)
         connection = await open_connection(
-            self._address, "consume", member.topic, member.subscription, hello=hello
+            self._address, "consume", member.topic, member.subscription, hello=hello, history=member.history
         )
         self._backoff.reset()
         try:
@@ -168,6 +169,16 @@ class StreamFetcher:
         self._detaching.discard(segment.key)  # A pending detach belongs to an earlier generation.
         permits = segment.initial_permits(self._prefetch_limit(connection))
         segment_id, bucket = segment.key
+        if self._membership.history.timeline_changed and segment.attach_position is None:
+            # A rollback may have lost confirmed acknowledgements, although it kept their messages.
+            await connection.send(
+                Ack(
+                    segment_id=segment_id,
+                    generation=segment.generation,
+                    position=segment.durable,
+                    bucket=bucket,
+                )
+            )
         await connection.send(
             Attach(
                 segment_id=segment_id,

@@ -246,7 +246,12 @@ class GroupMember(BaseConsumer[Message]):
         address, self._leader_url = self._address.at(self._leader_url), None
         try:
             connection = await open_connection(
-                address, "controller", self.topic, self.subscription, hello=hello
+                address,
+                "controller",
+                self.topic,
+                self.subscription,
+                hello=hello,
+                history=self._membership.history,
             )
         except NotLeader as redirect:
             self._leader_url = redirect.url

@@ -323,6 +323,16 @@ async def test_websocket_checks_host_and_origin(path: str, socket: type[Socket])
     assert await _handshake(path, authorization=bearer, origin="http://localhost") == (True, None)
 
 
+async def test_cors_origin_needs_a_token(threads: None, session: Client, settings: Any) -> None:
+    path, origin = SOCKETS["lookup"][0], "https://app.example"
+    settings.CORS_ALLOWED_ORIGINS = [origin]
+    bearer = f"Bearer {mint_token(role='admin')}"
+    cookie = f"{settings.SESSION_COOKIE_NAME}={session.cookies[settings.SESSION_COOKIE_NAME].value}"
+    assert await _handshake(path, authorization=bearer, origin=origin) == (True, None)
+    assert await _handshake(path, cookie=cookie, origin="http://localhost") == (True, None)
+    assert await _handshake(path, cookie=cookie, origin=origin) == (False, 4403)
+
+
 async def test_internal_handshake_error_closes_with_4500() -> None:
     """This test has no database access, so loading the grants fails."""
     path, _ = SOCKETS["lookup"]

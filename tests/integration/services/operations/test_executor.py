@@ -47,7 +47,8 @@ def test_operation_passes_through_every_phase(kind: OperationKind) -> None:
     assert visited == list(product(PHASES, ProbePoint))
     done = read(operation.operation_id)
     assert (done.phase, done.outcome, done.epoch, done.error) == (Phase.NOTIFIED, Outcome.SUCCEEDED, 1, None)
-    assert list(done.to_json()["timings"]) == [Phase.PLANNED, *PHASES]
+    assert list(done.to_json()["timings"]) == [Phase.PLANNED, *PHASES, "WRITE_PAUSE"]
+    assert 0 < done.timings["WRITE_PAUSE"] < done.timings["COMMITTED"]
     assert all(elapsed_ms >= 0 for elapsed_ms in done.timings.values())
     assert {segment.segment_id for segment in read_layout(topic).active} >= set(operation.plan.child_ids)
     assert_consistent(topic, messages)

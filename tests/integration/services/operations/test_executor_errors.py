@@ -181,18 +181,16 @@ def test_sweep_requeues_only_stalled_operations(settings: Settings) -> None:
 
 def test_long_commit_renews_the_lease(storage: SegmentStorage, settings: Settings) -> None:
     settings.SCALABLE_OPERATION_LEASE_SECONDS = 0
-    topic = make_topic(segments=1)
-    operation = operation_requests.request_split(
-        name=topic.name, segment_id=0, boundaries=range(1, 20), actor=ACTOR
-    )
+    topic = make_topic(segments=20)
+    operation = operation_requests.request_merge(name=topic.name, segment_ids=range(20), actor=ACTOR)
     expiries: list[Any] = []
-    original = storage.inherit_producer_sequences
+    original = storage.terminate
 
-    def inherit(*arguments: Any) -> None:
+    def terminate(*arguments: Any) -> None:
         expiries.append(Operation.objects.values_list("lease_expires_at", flat=True).get())
         original(*arguments)
 
-    with patch.object(storage, "inherit_producer_sequences", inherit):
+    with patch.object(storage, "terminate", terminate):
         assert drive(operation).outcome is Outcome.SUCCEEDED
     assert len(expiries) == 20
     assert expiries == sorted(set(expiries)), "each renewal must extend the lease"

@@ -17,6 +17,7 @@ from scalable.client import ConnectionLost
 from scalable.domain.errors import Forbidden, InvalidParameter, ScalableError, TopicNotFound, Unauthenticated
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata.timelines import current_timeline
 from scalable.services import retention
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -182,7 +183,7 @@ def test_trimmed_and_pruned_messages_are_skipped(stream: Stream, topic: TopicRec
 
 def test_starting_option(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:
     append(topic, "old 0", "old 1")
-    checkpoint = {"incarnation": topic.incarnation, "positions": {"0": 1}}
+    checkpoint = {"incarnation": topic.incarnation, "positions": {"0": 1}, "timeline": current_timeline()}
     assert make_reader(stream.options).initialOffset() == {**checkpoint, "positions": {}}
     assert make_reader(stream.options, starting="earliest").initialOffset() == {**checkpoint, "positions": {}}
     latest = make_reader(stream.options, starting="latest").initialOffset()

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
+from scalable.client.consumer.base import Membership
 from scalable.client.consumer.multi_topic.base import TopicSupervisor
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.domain.names import TopicName
@@ -18,6 +21,7 @@ class SlowClosingConsumer(AsyncQueueConsumer):
     def __init__(self) -> None:
         self.may_close = asyncio.Event()
         self.is_closed = False
+        self._membership = Membership("consumer", TOPIC, "subscription")
 
     async def start(self, timeout_seconds: float = 0) -> None: ...
 
@@ -43,7 +47,7 @@ def supervisor(
         semaphore=asyncio.Semaphore(1),
         on_open=lambda *_: None,
         on_close=lambda _: None,
-        on_superseded=lambda _: None,
+        on_fatal=lambda _: None,
         previous=previous,
     )
 
@@ -68,3 +72,27 @@ async def test_new_supervisor_waits_for_all_predecessors() -> None:
         assert len(consumers) == 2
         consumers[1].may_close.set()
         await third.leave(LIMIT_SECONDS)
+
+
+async def test_leave_finishes_if_a_cleanup_error_replaces_the_cancellation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    starting = asyncio.Event()
+
+    async def start(consumer: SlowClosingConsumer, timeout_seconds: float) -> None:
+        consumer.may_close.set()
+        if not starting.is_set():
+            starting.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise ConnectionResetError
+
+    monkeypatch.setattr(SlowClosingConsumer, "start", start)
+    monkeypatch.setattr("scalable.client.consumer.multi_topic.base.CANCEL_INTERVAL_SECONDS", 0.01)
+    consumers: list[SlowClosingConsumer] = []
+    async with asyncio.timeout(LIMIT_SECONDS):
+        leaving = supervisor(consumers)
+        await starting.wait()
+        await leaving.leave(LIMIT_SECONDS)
+    assert consumers[-1].is_closed

@@ -1,0 +1,88 @@
+"""Remember what a client has seen of a topic, so that the server can detect a database rollback."""
+
+from collections import OrderedDict
+
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.timelines import Counters, counter_offsets, offset_counters
+from scalable.wire.frames import (
+    Assignment,
+    Delivery,
+    Delta,
+    EndOfSegment,
+    Frame,
+    QueueDelivery,
+    Receipt,
+    SendError,
+    Skipped,
+    Snapshot,
+    Welcome,
+)
+from scalable.wire.frames.session import MAX_OBSERVED_COUNTERS, Observed
+
+
+class ObservedHistory:
+    """The highest counters in the frames of all of a client's connections.
+
+    At the size limit, the counter that has been unchanged for longest is dropped. A rollback loses the most
+    recent changes first.
+    """
+
+    def __init__(self) -> None:
+        self.timeline = 0
+        self.timeline_changed = False
+        self._incarnation = 0
+        self._subscription_id = 0
+        self._counters: OrderedDict[str, int] = OrderedDict()
+
+    def snapshot(self) -> Observed | None:
+        """Return the value for `Hello.observed`."""
+        if not (self.timeline and self._incarnation):
+            return None
+        return Observed(timeline=self.timeline, incarnation=self._incarnation, counters=dict(self._counters))
+
+    def checkpoint(self) -> Checkpoint:
+        """Return a checkpoint that stays valid for as long as the observed batches are not lost."""
+        return Checkpoint(self._incarnation, counter_offsets(self._counters), timeline=self.timeline)
+
+    def adopt(self, timeline: int, verified: Observed | None) -> None:
+        """Move to a new connection's timeline, unless more was observed than the server has verified."""
+        if timeline != self.timeline and verified == self.snapshot():
+            self.timeline, self.timeline_changed = timeline, bool(self.timeline)
+
+    def record(self, frame: Frame | Delivery | QueueDelivery) -> None:
+        if isinstance(frame, Welcome | Assignment | Snapshot):
+            self._incarnation = self._incarnation or frame.incarnation
+        if isinstance(frame, Welcome | Assignment):
+            self._subscription_id = self._subscription_id or frame.subscription_id
+        for name, value in _counters(frame, self._subscription_id).items():
+            if value > self._counters.get(name, -1):
+                self._counters[name] = value
+                self._counters.move_to_end(name)
+        while len(self._counters) > MAX_OBSERVED_COUNTERS:
+            self._counters.popitem(last=False)
+
+
+def _counters(frame: Frame | Delivery | QueueDelivery, subscription_id: int) -> Counters:
+    counters: dict[str, int] = {}
+    match frame:
+        case Receipt() | Delivery() | QueueDelivery():
+            # A batch is stored atomically, so its first message stands for all of them.
+            counters = offset_counters({frame.segment_id: frame.base_offset + 1})
+            if isinstance(frame, QueueDelivery):
+                counters[f"cursor:{subscription_id}:{frame.segment_id}"] = frame.incarnation
+        case Skipped():
+            counters = offset_counters({frame.segment_id: frame.position})
+        case EndOfSegment() | SendError(code="segment_terminated"):
+            counters = {f"sealed:{frame.segment_id}": 1}
+        case Snapshot() | Delta():
+            counters = {"epoch": frame.epoch, "revision": frame.revision, "term": frame.term}
+        case Assignment():
+            counters = offset_counters({segment.segment_id: segment.position for segment in frame.segments})
+            counters |= {
+                "epoch": frame.epoch,
+                "term": frame.term,
+                f"generation:{subscription_id}": frame.generation,
+            }
+        case Welcome() if subscription_id:
+            counters = {f"generation:{subscription_id}": 0}
+    return counters

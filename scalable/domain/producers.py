@@ -1,0 +1,11 @@
+"""The lifetime of a producer's deduplication state."""
+
+from typing import Literal
+
+DeduplicationExpiry = Literal["close", "idle", "never"]
+"""When the server deletes a producer's sequence ids.
+
+* `close`: when the producer closes, or some hours after its last message if it crashes.
+* `idle`: some days after its last message.
+* `never`: only on request. A later producer with the same name cannot shorten this.
+"""

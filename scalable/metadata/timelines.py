@@ -1,0 +1,71 @@
+"""Track the timeline of each database connection, and read how earlier timelines ended."""
+
+import json
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS, Error, ProgrammingError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from scalable.domain.timelines import Counters
+
+_END = """
+SELECT t.has_ends, e.counters, CASE WHEN t.has_ends THEN scalable_topic_counters(e.topic_id) END
+FROM scalable_timeline t LEFT JOIN scalable_timelineend e ON e.timeline_id = t.id AND e.topic_id = %s
+WHERE t.id = %s
+"""
+
+_direct_connections: WeakKeyDictionary[psycopg.Connection[Any], int] = WeakKeyDictionary()
+"""A direct connection ends with its server, so its timeline needs no further queries."""
+
+
+class TimelineEnd(NamedTuple):
+    """A topic's counters at the end of a timeline and now. `kept` is empty if the topic did not exist.
+
+    `recorded` is false for the current timeline and for very old ones.
+    """
+
+    recorded: bool
+    kept: Counters
+    current: Counters
+
+
+def current_timeline(*, refresh: bool = False) -> int:
+    """Return the timeline of this thread's connection."""
+    connection = connections[DEFAULT_DB_ALIAS]
+    connection.ensure_connection()
+    return _read_timeline(connection, refresh=refresh)
+
+
+def handle_connection_created(connection: BaseDatabaseWrapper, **_: object) -> None:
+    """End the previous timeline before a new connection can write anything."""
+    try:
+        _read_timeline(connection, refresh=False)
+    except ProgrammingError:
+        pass  # `migrate` has not installed the function yet.
+    except Error:
+        connection.close()
+        raise
+
+
+def _read_timeline(connection: BaseDatabaseWrapper, *, refresh: bool) -> int:
+    raw = connection.connection
+    if not refresh and raw in _direct_connections:
+        return _direct_connections[raw]
+    with connection.wrap_database_errors:
+        timeline, pid = raw.execute("SELECT scalable_current_timeline(), pg_backend_pid()").fetchone()
+    # A pooler such as PgBouncer reports a made-up process id, and can switch servers between transactions.
+    if pid == raw.info.backend_pid:
+        _direct_connections[raw] = timeline
+    return int(timeline)
+
+
+def read_end(timeline: int, incarnation: int) -> TimelineEnd | None:
+    """Return how a timeline ended for a topic, or None if the database does not know the timeline."""
+    with connections[DEFAULT_DB_ALIAS].cursor() as cursor:
+        cursor.execute(_END, [incarnation, timeline])
+        row = cursor.fetchone()
+    return (
+        None if row is None else TimelineEnd(row[0], json.loads(row[1] or "{}"), json.loads(row[2] or "{}"))
+    )

@@ -1,0 +1,242 @@
+"""Run the commands of the backup guide against a private PostgreSQL server while clients stay open.
+
+The tests block their event loop on purpose. The asyncio clients therefore reconnect only after the topic has
+grown past their old positions.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from launch.embedded import embedded_postgres, remove_postgres
+from scalable.client import (
+    Admin,
+    AsyncCheckpointConsumer,
+    AsyncKeySharedConsumer,
+    AsyncMultiTopicStreamConsumer,
+    AsyncNamespaceWatch,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    AsyncTopologyWatch,
+    DatabaseRolledBack,
+    Producer,
+    ServiceAddress,
+    StreamConsumer,
+)
+from tests.support.processes import LiveNode, ProcessFactory, Sandbox
+from tests.system.docs.pages import page, section
+
+pytestmark = pytest.mark.slow
+
+WAIT_SECONDS = 60
+
+
+class Database:
+    def __init__(self, sandbox: Sandbox, directory: Path) -> None:
+        self._sandbox = sandbox
+        service = embedded_postgres(directory=directory)
+        self._spec = service.spec
+        self._data = Path(self._spec.argv[2])
+        self._backup = self._data.with_name("backup") / "latest"
+        self.url = service.url.removesuffix("postgres") + "topics"
+        self._environment = {
+            "PATH": f"{Path(self._spec.argv[0]).parent}:{os.defpath}",
+            "DATABASE_URL": self.url,
+            "DATABASE_NAME": "topics",
+            "MAINTENANCE_URL": service.url,
+            "BACKUP": str(self._backup),
+        }
+        self.process = sandbox.run(self._spec)
+        self._shell('createdb --maintenance-db="$MAINTENANCE_URL" topics; mkdir "$(dirname "$BACKUP")"')
+
+    def restart(self) -> None:
+        self.process.stop()
+        self.process = self._sandbox.run(self._spec)
+
+    def back_up(self, method: str) -> None:
+        self._shell('rm -rf "$BACKUP"')
+        self._follow_guide("Take a dump" if method == "dump" else "Take a file-level backup")
+
+    def restore(self, method: str) -> None:
+        if method == "dump":
+            self._follow_guide("Restore a dump")
+            return
+        self.process.stop()
+        shutil.rmtree(self._data)
+        if method == "replica":
+            self._shell('touch "$BACKUP/standby.signal"')
+        self._backup.rename(self._data)
+        self.process = self._sandbox.run(self._spec)
+        if method == "replica":
+            self._follow_guide("Fail over to a replica")
+
+    def _follow_guide(self, heading: str) -> None:
+        self._shell(section(page("how-to/backup-and-restore"), heading).split("```")[1].removeprefix("sh"))
+
+    def _shell(self, script: str) -> None:
+        result = subprocess.run(
+            ["/bin/sh", "-ec", script],
+            env=self._environment,
+            cwd="/",
+            user=self._spec.user,
+            group=self._spec.group,
+            capture_output=True,
+            check=False,
+        )
+        assert result.returncode == 0, result.stderr
+
+
+@pytest.fixture(scope="module")
+def database(sandbox: Sandbox) -> Iterator[Database]:
+    directory = sandbox.directory / "restore"
+    server = Database(sandbox, directory)
+    yield server
+    server.process.stop()
+    remove_postgres(directory=directory)
+
+
+@pytest.fixture(scope="module")
+def node(sandbox: Sandbox, database: Database) -> Iterator[LiveNode]:
+    environment = {**sandbox.environment(), "DATABASE_URL": database.url}
+    subprocess.run([sys.executable, "-m", "django", "migrate"], env=os.environ | environment, check=True)
+    sandbox.clear_redis()
+    processes = ProcessFactory(sandbox, environment)
+    processes.worker()
+    yield processes.node()
+    processes.stop()
+
+
+class Application:
+    """One client of each type, on a topic in its own namespace."""
+
+    def __init__(self, node: LiveNode, stack: AsyncExitStack) -> None:
+        self.url, self.token = url, token = node.url, node.admin_token
+        self._stack = stack
+        namespace = f"public/{uuid4().hex}"
+        self.topic = topic = f"topic://{namespace}/orders"
+        self.admin = stack.enter_context(Admin(url, token, retry_timeout_seconds=WAIT_SECONDS))
+        self.admin.create_namespace(namespace)
+        self.admin.create_topic(topic)
+        self.admin.set_policy(topic, {"enabled": False})
+        self.producer = AsyncProducer(url, topic, token)
+        self.watch = AsyncTopologyWatch(ServiceAddress(url, token), topic)
+        self.topics = AsyncNamespaceWatch(ServiceAddress(url, token), namespace)
+        self.reader = AsyncCheckpointConsumer(url, topic, token, group="checkpoint")
+        self.consumers: list[Any] = [
+            AsyncStreamConsumer(url, topic, "stream", token, name="only"),
+            AsyncKeySharedConsumer(url, topic, "key-shared", token),
+            AsyncQueueConsumer(url, topic, "queue", token),
+            AsyncMultiTopicStreamConsumer(url, namespace, "multi-topic", token),
+            self.reader,
+        ]
+
+    async def start(self) -> None:
+        for client in (self.producer, self.watch, self.topics, *self.consumers):
+            await client.start()
+            self._stack.push_async_callback(close, client)
+
+    async def exchange(self, value: bytes) -> None:
+        await self.producer.send("key", value)
+        await self.expect(value)
+
+    async def expect(self, value: bytes) -> None:
+        for consumer in self.consumers:
+            message = await consumer.receive(WAIT_SECONDS)
+            assert message.value == value
+            if consumer is not self.reader:
+                consumer.acknowledge(message)
+                await consumer.flush()
+
+    def send_from_new_producer(self, *values: bytes) -> None:
+        with Producer(self.url, self.topic, self.token) as producer:
+            for value in values:
+                producer.send("key", value)
+
+
+async def close(client: Any) -> None:
+    with suppress(DatabaseRolledBack):
+        await client.close()
+
+
+@pytest.mark.parametrize(("method", "restart_node"), [("dump", False), ("files", True), ("replica", False)])
+async def test_clients_report_a_rollback(
+    database: Database, node: LiveNode, method: str, restart_node: bool
+) -> None:
+    async with AsyncExitStack() as stack:
+        app = Application(node, stack)
+        await app.start()
+        await app.exchange(b"kept")
+        kept = app.reader.checkpoint()
+        database.back_up(method)
+        await app.exchange(b"lost")
+        lost = app.reader.checkpoint()
+        app.admin.split(app.topic, 0)
+        await app.watch.wait_for_epoch(0, WAIT_SECONDS)
+
+        if restart_node:
+            node.process.stop()
+        database.restore(method)
+        if restart_node:
+            node.process.start()
+        app.send_from_new_producer(b"new 1", b"new 2")
+        app.admin.split(app.topic, 0)
+        app.admin.split(app.topic, 1)
+
+        with pytest.raises(DatabaseRolledBack):
+            await app.producer.send("key", b"rejected")
+        with pytest.raises(DatabaseRolledBack):
+            await app.watch.wait_for(lambda _: False, WAIT_SECONDS)
+        for consumer in app.consumers:
+            with pytest.raises(DatabaseRolledBack):
+                await consumer.receive(WAIT_SECONDS)
+        with pytest.raises(DatabaseRolledBack):
+            await AsyncCheckpointConsumer(app.url, app.topic, app.token, group="new", start=lost).start()
+        with pytest.raises(DatabaseRolledBack):
+            app.admin.seek(app.topic, "stream", lost)
+
+        async with AsyncCheckpointConsumer(app.url, app.topic, app.token, group="new", start=kept) as reader:
+            assert (await reader.receive(WAIT_SECONDS)).value == b"new 1"
+        with StreamConsumer(app.url, app.topic, "stream", app.token, name="only") as replacement:
+            assert [replacement.receive(WAIT_SECONDS).value for _ in range(2)] == [b"new 1", b"new 2"]
+        app.admin.create_topic(f"{app.topic}-2")
+        await app.topics.wait_for(lambda names: len(names) == 2, WAIT_SECONDS)
+
+
+async def test_clients_continue_after_ordinary_restarts(database: Database, node: LiveNode) -> None:
+    async with AsyncExitStack() as stack:
+        app = Application(node, stack)
+        await app.start()
+        await app.exchange(b"parent")
+        app.admin.split(app.topic, 0)
+        await app.exchange(b"child")
+        checkpoint = app.reader.checkpoint()
+        for value in (b"first restart", b"second restart"):
+            database.restart()
+            await app.exchange(value)
+        assert app.reader.checkpoint().timeline > checkpoint.timeline
+        app.admin.verify_checkpoint(app.topic, checkpoint)
+        app.admin.split(app.topic, 1)
+        await app.watch.wait_for_epoch(1, WAIT_SECONDS)
+
+
+async def test_consumers_repeat_lost_acknowledgements(database: Database, node: LiveNode) -> None:
+    async with AsyncExitStack() as stack:
+        app = Application(node, stack)
+        app.consumers = app.consumers[:2]
+        await app.start()
+        await app.producer.send("key", b"parent")
+        database.back_up("dump")
+        await app.expect(b"parent")
+        database.restore("dump")
+        app.send_from_new_producer()
+        app.admin.split(app.topic, 0)
+        await app.exchange(b"child")
