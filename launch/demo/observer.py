@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -27,19 +27,19 @@ class ScalingStats:
     load_known: bool = False
     load_reports: set[tuple[str, int]] = field(default_factory=set)
 
-    def update_operations(self, operations: list[dict[str, Any]]) -> None:
+    def update_operations(self, operations: Sequence[Mapping[str, Any]]) -> None:
         """Count successful operations, separating those triggered by load from the rest."""
         done = [(each["kind"], each["reason"]) for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits = sum(kind == "SPLIT" and reason in LOAD_RULES for kind, reason in done)
         self.merges = sum(kind == "MERGE" and reason == MERGE_RULE for kind, reason in done)
         self.other_operations = len(done) - self.splits - self.merges
 
-    def update_loads(self, loads: dict[str, Any]) -> None:
+    def update_loads(self, loads: Mapping[str, Any]) -> None:
         """Collect distinct load reports, identified by segment and modification time."""
         self.load_known = bool(loads["known"])
         self.load_reports |= {(key, value["modifiedAtMs"]) for key, value in loads["segments"].items()}
 
-    def update_decisions(self, decisions: list[dict[str, Any]]) -> None:
+    def update_decisions(self, decisions: Sequence[Mapping[str, Any]]) -> None:
         if decisions:
             last = decisions[0]
             self.decision = f"{last.get('action') or 'hold'}: {last.get('rule', '')}"

@@ -4,7 +4,6 @@ import asyncio
 import random
 from collections.abc import Callable
 from itertools import cycle
-from typing import Any
 
 import httpx
 
@@ -134,7 +133,7 @@ class LayoutChanger:
 
     def refresh_counts(self) -> None:
         """Refresh the counts of successful and unfinished operations."""
-        operations: list[dict[str, Any]] = self._admin.list_operations(TOPIC, limit=1_000)
+        operations = self._admin.list_operations(TOPIC, limit=1_000)
         done = [each["kind"] for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits, self.merges = done.count("SPLIT"), done.count("MERGE")
         self.unfinished = sum(each["outcome"] is None for each in operations)

@@ -1,6 +1,7 @@
 """Poll the subscriptions' assignments and check their invariants."""
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 import httpx
@@ -52,7 +53,7 @@ class Inspector:
 
 
 def build_snapshot(
-    topic: dict[str, Any], assignments: dict[str, Any], subscription: dict[str, Any]
+    topic: Mapping[str, Any], assignments: Mapping[str, Any], subscription: Mapping[str, Any]
 ) -> Snapshot:
     """Combine three REST responses, which must have been fetched in argument order."""
     return Snapshot(

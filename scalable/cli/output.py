@@ -15,6 +15,7 @@ from rich.text import Text
 
 from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE
 from scalable.client import ConnectionLost
+from scalable.client.admin import results
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
 
 PIPE_WIDTH = 240
@@ -74,6 +75,10 @@ class Output:
             self.document({"done": True, **fields})
         else:
             self.note(message)
+
+    def warn(self, message: str) -> None:
+        """Print a warning to stderr, in JSON mode too."""
+        click.echo(json.dumps({"warning": message}) if self.as_json else f"warning: {message}", err=True)
 
     def note(self, message: str) -> None:
         """Print a status message to stderr, except in JSON mode."""
@@ -172,11 +177,11 @@ def format_timestamp(milliseconds: int | None) -> str | None:
     return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
 
 
-def format_range(segment: dict[str, Any]) -> str:
+def format_range(segment: results.Segment | results.SegmentNode | results.PlannedSegment) -> str:
     return "{start:04x}-{end:04x}".format(**segment["hashRange"])
 
 
-def lineage_row(node: dict[str, Any], parents: list[int]) -> dict[str, Any]:
+def lineage_row(node: results.SegmentNode, parents: list[int]) -> dict[str, Any]:
     sealed = node["sealedAtMs"]
     return {
         "segment": node["segmentId"],

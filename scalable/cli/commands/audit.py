@@ -20,6 +20,7 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
+from scalable.client.admin import results
 
 COLUMNS = ("at", "actor", "action", "target", "outcome")
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -83,7 +84,7 @@ def export(session: Session, admin: Admin, /, path: str | None, **filters: Any) 
     session.output.note(f"Exported {count} events")
 
 
-def _pages(fetch: Callable[..., list[dict[str, Any]]]) -> Iterator[list[dict[str, Any]]]:
+def _pages(fetch: Callable[..., list[results.AuditEvent]]) -> Iterator[list[results.AuditEvent]]:
     """Page by event id, so that events added during the export cause no duplicates."""
     before_id: int | None = None
     while page := fetch(before_id=before_id):

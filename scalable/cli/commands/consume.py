@@ -36,12 +36,13 @@ from scalable.client import (
 )
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.client.consumer.poll_timer import MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS
-from scalable.domain.errors import ScalableError
+from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.wire.json_messages import value_to_json
 
 TYPES = ("stream", "key-shared", "queue", "checkpoint")
 AUTO_COMMIT_SECONDS = 1.0
+ERROR_CHECK_SECONDS = 1.0
 INTERRUPTED_SECONDS = 10.0  # Bounds the final commit after Ctrl-C.
 
 AnyConsumer = (
@@ -192,8 +193,11 @@ async def _read(
         _raise_topic_error(consumer, only_final=True)
         while count is None or read < count:
             try:
-                message: Any = await consumer.receive(idle)
+                message: Any = await consumer.receive(ERROR_CHECK_SECONDS if idle is None else idle)
             except TimeoutError:
+                if idle is None:  # Topics can also appear or fail after the start.
+                    _raise_topic_error(consumer, only_final=True)
+                    continue
                 _raise_topic_error(consumer)
                 break
             except asyncio.CancelledError:  # Ctrl-C. Commit so that printed messages are not repeated.
@@ -226,7 +230,7 @@ def _raise_topic_error(consumer: AnyConsumer, *, only_final: bool = False) -> No
         return
     errors = consumer.topic_errors
     recoverable = len(errors) < len(consumer.topics) or any(
-        isinstance(error, RETRIABLE_ERRORS) for error in errors.values()
+        isinstance(error, (*RETRIABLE_ERRORS, TopicDeleted, TopicNotFound)) for error in errors.values()
     )
     if not errors or (only_final and recoverable):
         return

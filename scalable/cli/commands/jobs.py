@@ -21,6 +21,7 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
+from scalable.client.admin import results
 from scalable.domain.jobs import UNFINISHED, JobKind, JobState
 
 COLUMNS = ("created", "jobId", "kind", "state", "tasks", "actor", "error")
@@ -146,7 +147,7 @@ def download(session: Session, admin: Admin, /, job_id: str, file: str, path: Pa
     session.output.done(f"Wrote {target}", file=name, path=str(target))
 
 
-def _row(job: dict[str, Any]) -> dict[str, Any]:
+def _row(job: results.Job) -> dict[str, Any]:
     tasks = job["tasks"]
     return {
         **job,
@@ -183,7 +184,7 @@ def _to_json(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _follow(session: Session, admin: Admin, job: dict[str, Any]) -> int:
+def _follow(session: Session, admin: Admin, job: results.Job) -> int:
     """Show progress until the job ends and return the exit status."""
     console = Console(stderr=True, quiet=session.output.as_json)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
@@ -202,7 +203,7 @@ def _follow(session: Session, admin: Admin, job: dict[str, Any]) -> int:
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED
 
 
-def _show_result(session: Session, job: dict[str, Any]) -> None:
+def _show_result(session: Session, job: results.Job) -> None:
     policies = (job["result"] or {}).get("policies")
     if session.output.as_json or not policies:
         session.output.document(job)

@@ -21,10 +21,11 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
+from scalable.client.admin import results
 from scalable.domain.errors import SegmentNotFound
 from scalable.domain.names import SegmentName, TopicName
 
-Submit = Callable[[bool], dict[str, Any] | None]
+Submit = Callable[[bool], results.Operation | None]
 CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
 MOVE_COLUMNS = ("subscription", "segmentId", "bucket", "from", "to")
 PRUNED_COLUMNS = ("segment", "range", "created epoch", "sealed", "pruned", "end offset")
@@ -71,7 +72,7 @@ def split_segment(
         )
         return
 
-    def submit(wait: bool) -> dict[str, Any] | None:
+    def submit(wait: bool) -> results.Operation | None:
         return admin.split(
             topic, segment_id, boundaries=split_points, expected_epoch=expected_epoch, wait=wait
         )
@@ -113,7 +114,7 @@ def merge_segments(
         _show_preview(session, admin.preview_merge(topic, segment_ids, expected_epoch=expected_epoch))
         return
 
-    def submit(wait: bool) -> dict[str, Any] | None:
+    def submit(wait: bool) -> results.Operation | None:
         return admin.merge(topic, segment_ids, expected_epoch=expected_epoch, wait=wait)
 
     _change_layout(session, f"merge of segments {', '.join(map(str, segment_ids))}", topic, wait, submit)
@@ -148,7 +149,7 @@ def rebucket_segment(
         )
         return
 
-    def submit(wait: bool) -> dict[str, Any] | None:
+    def submit(wait: bool) -> results.Operation | None:
         return admin.rebucket(topic, segment_id, buckets, expected_epoch=expected_epoch, wait=wait)
 
     _change_layout(session, f"rebucket of segment {segment_id}", topic, wait, submit)
@@ -200,7 +201,7 @@ def _change_layout(session: Session, description: str, topic: TopicName, wait: b
     session.output.done(f"Finished {description} of {topic}", topic=str(topic))
 
 
-def _show_preview(session: Session, preview: dict[str, Any]) -> None:
+def _show_preview(session: Session, preview: results.LayoutChangePreview) -> None:
     """Print the segments that would be created and the assignments that would change."""
     if session.output.as_json:
         session.output.document(preview)
@@ -216,7 +217,7 @@ def _show_preview(session: Session, preview: dict[str, Any]) -> None:
     session.output.rows(moves, MOVE_COLUMNS, empty="No consumer assignments would change.")
 
 
-def _child_row(child: dict[str, Any]) -> dict[str, Any]:
+def _child_row(child: results.PlannedSegment) -> dict[str, Any]:
     rates = child["estimatedRates"] or {}
     return {
         "segment": child["segmentId"],

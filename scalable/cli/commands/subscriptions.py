@@ -17,6 +17,7 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
+from scalable.client.admin import results
 from scalable.domain.names import TopicName
 
 KINDS = click.Choice(["STREAM", "QUEUE", "CHECKPOINT"], case_sensitive=False)
@@ -113,7 +114,7 @@ def peek(session: Session, admin: Admin, topic: TopicName, subscription: str, co
     session.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
 
 
-def _decode_value(message: dict[str, Any]) -> Any:
+def _decode_value(message: results.PeekedMessage) -> Any:
     """Decode the value as UTF-8, falling back to its base64 form."""
     try:
         return base64.b64decode(message["value"]).decode()
@@ -216,7 +217,7 @@ def redrive(
     session.output.document(result)
 
 
-def _show_result(session: Session, message: str, preview: dict[str, Any] | None) -> None:
+def _show_result(session: Session, message: str, preview: results.SeekPreview | None) -> None:
     if preview is None:
         session.output.done(message)
     else:

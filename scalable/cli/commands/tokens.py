@@ -18,6 +18,7 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
+from scalable.client.admin import results
 from scalable.domain.errors import TokenNotFound
 from scalable.domain.strict_json import load_json
 
@@ -44,11 +45,17 @@ def issue(session: Session, admin: Admin, role: str, ttl: float | None, path: st
         return
     with private_file(path) as file:
         issued = admin.mint_token(role, ttl_seconds=ttl)
-        file.write(issued.pop("token") + "\n")
-    session.output.done(f"Wrote token {issued['id']} for {role} to {path}", **issued, file=path)
+        file.write(issued["token"] + "\n")
+    session.output.done(
+        f"Wrote token {issued['id']} for {role} to {path}", **_without_secret(issued), file=path
+    )
 
 
-def _show(session: Session, issued: dict[str, Any]) -> None:
+def _without_secret(issued: results.IssuedToken) -> dict[str, object]:
+    return {key: value for key, value in issued.items() if key != "token"}
+
+
+def _show(session: Session, issued: results.IssuedToken) -> None:
     """Print only the token to stdout, so that a shell can capture it."""
     if session.output.as_json:
         session.output.document(issued)
@@ -66,7 +73,7 @@ def list_tokens(session: Session, admin: Admin, limit: int | None) -> None:
     session.output.rows([_row(each) for each in rows], COLUMNS, empty="No tokens.")
 
 
-def _row(token: dict[str, Any]) -> dict[str, Any]:
+def _row(token: results.TokenInfo) -> dict[str, Any]:
     return {
         **token,
         "created by": token["createdBy"],
@@ -84,11 +91,13 @@ def rotate(session: Session, admin: Admin, path: str, ttl: float | None) -> None
     """Replace the token in a file and revoke the old one."""
     old_claims = _read_claims(path)
     issued = admin.mint_token(old_claims["sub"], ttl_seconds=ttl)
-    replace_private_file(path, issued.pop("token") + "\n")
+    replace_private_file(path, issued["token"] + "\n")
     if "jti" in old_claims:
         with suppress(TokenNotFound):  # An external token's id may be too long to store.
             admin.revoke_token(old_claims["jti"], role=old_claims["sub"])
-    session.output.done(f"Rotated {path} to token {issued['id']} for {issued['role']}", **issued, file=path)
+    session.output.done(
+        f"Rotated {path} to token {issued['id']} for {issued['role']}", **_without_secret(issued), file=path
+    )
 
 
 def _read_claims(path: str) -> dict[str, str]:

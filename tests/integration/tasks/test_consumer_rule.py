@@ -31,7 +31,7 @@ def held_by(admin: Admin) -> list[str]:
     return [guard["guard"] for guard in newest["explanation"]["heldBy"]]
 
 
-def operations(admin: Admin) -> list[tuple[str, str, str]]:
+def operations(admin: Admin) -> list[tuple[str, str, str | None]]:
     return [(each["kind"], each["reason"], each["outcome"]) for each in admin.list_operations(TOPIC)]
 
 

@@ -68,7 +68,9 @@ def retry_while_in_use(delete: Callable[[], None]) -> None:
     for delay_seconds in IN_USE_DELAYS_SECONDS:
         with suppress(TopicInUse, SubscriptionInUse):
             return delete()
-        time.sleep(delay_seconds)
+        connections.close_all()
+        with _wait_slot():
+            time.sleep(delay_seconds)
     return delete()
 
 

@@ -156,7 +156,8 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             raise
 
     async def _create_subscription(self) -> None:
-        await asyncio.to_thread(self._create_by_rest)
+        if self._membership.inherited_ids is None:
+            await asyncio.to_thread(self._create_by_rest)
 
     def _create_by_rest(self) -> None:
         with Admin(self._address.urls, self._address.token) as admin:

@@ -7,7 +7,6 @@ import signal
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -15,6 +14,7 @@ from django.db.models import F
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin
+from scalable.client.admin import results
 from scalable.domain.errors import JobBusy
 from scalable.models.jobs import SparkJob
 from scalable.services import jobs
@@ -62,7 +62,7 @@ def write_slow_history(data: Path) -> None:
     write_history(data, slow_replay_rows())
 
 
-def wait_for_job(admin: Admin, job: dict[str, Any]) -> dict[str, Any]:
+def wait_for_job(admin: Admin, job: results.Job) -> results.Job:
     wait_for(
         lambda: admin.get_job(job["jobId"])["endedAtMs"] is not None,
         f"{job} to end",
@@ -92,6 +92,9 @@ def test_worker_runs_every_job_kind(
     assert (report["state"], compaction["state"]) == ("SUCCEEDED", "SUCCEEDED"), (report, compaction)
     assert report["tasks"]["done"] == report["tasks"]["total"] > 0
     assert report["stages"]["done"] == report["stages"]["total"] > 0
+    assert report["startedAtMs"] is not None
+    assert report["endedAtMs"] is not None
+    assert compaction["startedAtMs"] is not None
     assert report["startedAtMs"] <= report["endedAtMs"] <= compaction["startedAtMs"]
     assert compaction["result"] == {"days": 1, "files": 2, "unreadable": []}
     page = admin.get_job_file(report["jobId"], "report.html").decode()

@@ -1,0 +1,114 @@
+"""Deleting something in use needs `force`, and clients do not bring it back."""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import pytest
+from django.core.management import call_command
+
+from scalable import client
+from scalable.client import Admin, Producer, QueueConsumer, SubscriptionInUse, TopicInUse, TopicNotFound
+from scalable.models import ClientConnection
+from tests.support.processes import LiveNode, ProcessFactory
+
+WAIT_SECONDS = 60
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+@pytest.mark.slow
+def test_consumers_block_deletion(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    url, token = live_node.url, live_node.admin_token
+    admin.create_subscription(topic, "unused")
+    with (
+        client.StreamConsumer(url, topic, "stream", token, name="reader") as reader,
+        QueueConsumer(url, topic, "queue", token, name="worker") as worker,
+    ):
+        with pytest.raises(TopicInUse, match="consumer reader, consumer worker"):
+            admin.delete_topic(topic)
+        admin.delete_subscription(topic, "unused")
+        for consumer, subscription in ((reader, "stream"), (worker, "queue")):
+            with pytest.raises(SubscriptionInUse, match=rf"by consumer {consumer.name}\."):
+                admin.delete_subscription(topic, subscription)
+            admin.delete_subscription(topic, subscription, force=True)
+            with pytest.raises(client.SubscriptionNotFound):
+                consumer.receive(WAIT_SECONDS)
+    assert admin.list_subscriptions(topic) == []
+
+
+def test_producer_blocks_deletion_until_it_closes(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    with Producer(live_node.url, topic, live_node.admin_token, name="checkout") as producer:
+        producer.send("key", b"unread")
+        with pytest.raises(TopicInUse, match="producer checkout"):
+            admin.delete_topic(topic)
+    wait_until(lambda: not ClientConnection.objects.exists())
+    admin.delete_topic(topic)
+
+
+def test_deleted_topic_is_not_auto_created(processes: ProcessFactory) -> None:
+    node, topic = processes.node(SCALABLE_AUTO_CREATE_TOPICS="true"), "topic://public/default/automatic"
+    with Admin(node.url, node.admin_token) as admin:
+        Producer(node.url, topic, node.admin_token).close()
+        admin.delete_namespace("public/default", force=True)
+        admin.create_namespace("public/default")
+        for _ in range(2):  # A rejected attempt must not remove the tombstone.
+            with pytest.raises(TopicNotFound):
+                Producer(node.url, topic, node.admin_token)
+        admin.create_topic(topic)
+        Producer(node.url, topic, node.admin_token).close()
+
+
+def test_dead_letters_wait_for_a_deleted_dead_letter_topic(
+    live_node: LiveNode, admin: Admin, topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    url, token, dead_letters = live_node.url, live_node.admin_token, f"{topic}-jobs-DLQ"
+    admin.create_topic(dead_letters)
+    admin.delete_topic(dead_letters)
+    with Producer(url, topic, token) as producer:
+        producer.send("key", b"poison")
+    with QueueConsumer(url, topic, "jobs", token, max_deliveries=1) as consumer:
+        consumer.negative_acknowledge(consumer.receive(WAIT_SECONDS))
+        wait_until(lambda: f"{dead_letters} was deleted" in caplog.text)
+        admin.create_topic(dead_letters)
+        with client.StreamConsumer(url, dead_letters, "inspect", token) as inspector:
+            assert inspector.receive(WAIT_SECONDS).value == b"poison"
+
+
+@pytest.mark.parametrize("kind", [client.AsyncMultiTopicStreamConsumer, client.AsyncMultiTopicQueueConsumer])
+async def test_multi_topic_consumer_does_not_recreate_subscription_after_another_error(
+    live_node: LiveNode,
+    admin: Admin,
+    topic: str,
+    kind: type[client.AsyncMultiTopicStreamConsumer | client.AsyncMultiTopicQueueConsumer],
+) -> None:
+    admin.grant_on_namespace("public/default", "reader", ["lookup", "consume"])
+    async with kind(live_node.url, "public/default", "all", admin.mint_token("reader")["token"]) as consumer:
+
+        async def wait_for_error(expected: type[Exception]) -> None:
+            await asyncio.to_thread(wait_until, lambda: expected in map(type, consumer.topic_errors.values()))
+
+        admin.grant_on_namespace("public/default", "reader", ["lookup"])
+        await wait_for_error(client.Forbidden)
+        admin.delete_subscription(topic, "all", force=True)
+        admin.grant_on_namespace("public/default", "reader", ["lookup", "consume"])
+        await wait_for_error(client.SubscriptionNotFound)
+    assert admin.list_subscriptions(topic) == []
+
+
+def test_migrate_does_not_recreate_the_default_namespace(admin: Admin) -> None:
+    admin.delete_namespace("public/default")
+    call_command("migrate", verbosity=0)
+    assert admin.list_namespaces("public") == []
+
+
+def test_default_retention_is_one_day(processes: ProcessFactory) -> None:
+    node = processes.node(SCALABLE_RETENTION_SECONDS="")  # Undo the sandbox's setting.
+    with Admin(node.url, node.admin_token) as admin:
+        assert admin.get_namespace_retention("public/default")["effective"]["value"] == 86_400
+        assert admin.get_namespace_retention("system/load")["effective"]["value"] == 3_600
