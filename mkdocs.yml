@@ -97,6 +97,7 @@ nav:
       - design/quotas.md
       - design/autoscaling.md
       - design/load-pipeline.md
+      - design/console.md
       - design/launcher.md
       - design/testing.md
   - Development:

@@ -29,7 +29,7 @@ async def log_in(page: Page, url: str, password: str) -> None:
     await page.fill("[name=username]", "admin")
     await page.fill("[name=password]", password)
     await page.click("button.primary")
-    await page.wait_for_selector("#live.live")
+    await page.wait_for_selector("#live[data-status=live]")
 
 
 async def capture(browser: Browser, url: str, password: str, directory: Path) -> None:

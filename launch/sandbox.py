@@ -18,6 +18,7 @@ from launch.services import beat_spec, web_spec, worker_spec
 
 LOG_TAIL_LINES = 60
 """Number of log lines in the error for a process that fails to start."""
+SECRET_KEY = "a secret key that only sandboxes know, of more than fifty bytes"
 TOKEN_SECRET = "a token secret that only sandboxes know, of more than 32 bytes"
 
 
@@ -55,7 +56,7 @@ class Sandbox:
             "REDIS_URL": os.environ.get("REDIS_URL", valkey),
             "SCALABLE_DATA_DIR": str(self.directory),
             "SCALABLE_RETENTION_SECONDS": "0",  # Tests and benchmarks cannot wait a day for pruning.
-            "SCALABLE_SECRET_KEY": "a secret key that only sandboxes know, of more than fifty bytes",
+            "SCALABLE_SECRET_KEY": SECRET_KEY,
             "SCALABLE_TOKEN_SECRET": TOKEN_SECRET,
         }
 

@@ -1,9 +1,7 @@
-"""The dashboard as a Django application."""
+"""The web console as a Django application. See docs/design/console.md."""
 
 from django.apps import AppConfig
 
 
 class WebuiConfig(AppConfig):
-    """Shell pages and static modules; everything shown comes from the public API and the watch sockets."""
-
     name = "webui"

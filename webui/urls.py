@@ -1,19 +1,33 @@
-"""The dashboard's pages."""
+"""The console's routes."""
 
 from django.contrib.auth.views import LoginView, LogoutView
 from django.urls import path
 
-from webui import views
+from webui import pages, views
+
+TOPIC = "topics/<str:tenant>/<str:namespace>/<str:topic>"
 
 app_name = "webui"
 urlpatterns = [
     path("", views.home, name="home"),
-    path("login", views.guarded(LoginView.as_view(template_name="webui/login.html")), name="login"),
+    path("login", views.console_csp(LoginView.as_view(template_name="webui/login.html")), name="login"),
     path("logout", LogoutView.as_view(), name="logout"),
     path("favicon.ico", views.favicon, name="favicon"),
-    path("jobs", views.jobs, name="jobs"),
-    path("nodes", views.nodes, name="nodes"),
-    path("topics", views.topics, name="topics"),
-    path("namespaces/<str:tenant>/<str:namespace>", views.namespace, name="namespace"),
-    path("topics/<str:tenant>/<str:namespace>/<str:topic>", views.topic, name="topic"),
+    path("icons/<slug:name>.svg", views.icon, name="icon"),
+    path("api", views.api_reference, name="api"),
+    path("namespaces/<str:tenant>/<str:namespace>", views.page_view(pages.NAMESPACE), name="namespace"),
+    *(
+        path(page.slug, views.page_view(page), name=page.slug)
+        for group in pages.SIDEBAR.values()
+        for page in group
+        if page is not pages.API_REFERENCE
+    ),
+    *(
+        path(
+            TOPIC if tab.slug == "overview" else f"{TOPIC}/{tab.slug}",
+            views.page_view(tab, directory="topic"),
+            name=f"topic-{tab.slug}",
+        )
+        for tab in pages.TOPIC_TABS
+    ),
 ]

@@ -1,96 +1,125 @@
-"""Shell pages: each is drawn by its ES module from the public API; none reads topics itself."""
+"""Render the console's pages. Their ES modules load all data from the public API."""
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, Protocol
 
-from csp.constants import UNSAFE_INLINE
 from csp.decorators import csp_update
 from django.conf import settings
 from django.contrib.auth.decorators import login_required
-from django.http import HttpRequest, HttpResponse, HttpResponseBase
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.shortcuts import redirect, render
 from django.templatetags.static import static
-from django.views.decorators.csrf import ensure_csrf_cookie
+from django.urls import reverse
+from django.views.decorators.cache import cache_control
+from lucide import IconDoesNotExist
+from lucide.templatetags.lucide import lucide
+
+from webui.pages import SIDEBAR, TOPIC_TABS, Page
 
 View = Callable[..., HttpResponseBase]
+ICON_MAX_AGE_SECONDS = 7 * 24 * 3600
 
 
-def guarded(view: View) -> View:
-    """Extend the content security policy with inline styles, blob images and this host's WebSockets."""
+class Viewer(Protocol):
+    """The logged-in user. The page permission middleware provides it as `request.viewer`."""
+
+    def can_open(self, page: str) -> bool: ...
+
+    def default_namespace(self) -> str | None: ...
+
+    def to_json(self) -> dict[str, Any]: ...
+
+
+def console_csp(view: View) -> View:
+    """Extend the content security policy with blob images and this host's WebSockets."""
 
     @wraps(view)
-    def answer(request: HttpRequest, **given: Any) -> HttpResponseBase:
-        sockets = f"{'wss' if request.is_secure() else 'ws'}://{request.get_host()}"  # not 'self' everywhere
-        sources = {"style-src": [UNSAFE_INLINE], "img-src": ["blob:"], "connect-src": [sockets]}
-        decorated: View = csp_update(sources)(view)
-        return decorated(request, **given)
+    def wrapper(request: HttpRequest, **path: str) -> HttpResponseBase:
+        # Some browsers do not match WebSocket URLs against 'self'.
+        sockets = f"{'wss' if request.is_secure() else 'ws'}://{request.get_host()}"
+        decorated: View = csp_update({"img-src": ["blob:"], "connect-src": [sockets]})(view)
+        return decorated(request, **path)
 
-    return answer
-
-
-def _page(view: View) -> View:
-    return ensure_csrf_cookie(login_required(guarded(view)))
+    return wrapper
 
 
-@_page
+def page_view(page: Page, *, directory: str = "pages") -> View:
+    """Return a view that renders the page's template and loads its module, both from `directory`."""
+
+    @login_required
+    @console_csp
+    def view(request: HttpRequest, **path: str) -> HttpResponse:
+        if page.needs_topics and not settings.SCALABLE_TOPICS_ENABLED:
+            return render(request, "webui/errors/topics_disabled.html", status=404)
+        context = _shell_context(request, page, path) | {"module": f"webui/js/{directory}/{page.slug}.js"}
+        return render(request, f"webui/{directory}/{page.slug}.html", context)
+
+    return view
+
+
+@login_required
 def home(request: HttpRequest) -> HttpResponse:
-    """Lead to the topic list; where there are no topics, say so to whom a login led here."""
-    if settings.SCALABLE_TOPICS_ENABLED:
-        return redirect("webui:topics")
-    return render(request, "webui/switched_off.html")
+    """Redirect to the overview of a namespace that the user can see, or of all namespaces."""
+    if not settings.SCALABLE_TOPICS_ENABLED:
+        return render(request, "webui/errors/topics_disabled.html")
+    namespace = _viewer(request).default_namespace()
+    return redirect(reverse("webui:overview", query={"namespace": namespace} if namespace else None))
+
+
+@login_required
+def api_reference(request: HttpRequest) -> HttpResponse:
+    return redirect("docs")
 
 
 def favicon(request: HttpRequest) -> HttpResponse:
-    """Lead to the icon, for what asks at the usual place: a page without a head, as an answer of REST is."""
     return redirect(static("webui/icon.svg"))
 
 
-@guarded
+@cache_control(public=True, max_age=ICON_MAX_AGE_SECONDS)
+def icon(request: HttpRequest, name: str) -> HttpResponse:
+    """Serve a Lucide icon to scripts. The package ships an archive instead of static files."""
+    try:
+        image = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 24 24">{lucide(name)}</svg>'
+    except IconDoesNotExist as error:
+        raise Http404 from error
+    return HttpResponse(image, content_type="image/svg+xml")
+
+
 def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """Refuse a page to whom it is not for, be there anything behind it or not; a reason given is told."""
-    return render(request, "webui/forbidden.html", {"reason": str(exception)}, status=403)
+    """Deny access without revealing whether the resource exists (Django's handler403)."""
+    return render(request, "webui/errors/forbidden.html", {"reason": str(exception)}, status=403)
 
 
-def _shown(request: HttpRequest, page: str, **values: str) -> HttpResponse:
-    """A page that knows whether this node changes anything."""
-    return render(request, f"webui/{page}.html", {"read_only": settings.SCALABLE_READ_ONLY, **values})
+def _viewer(request: HttpRequest) -> Viewer:
+    viewer: Viewer = request.viewer  # type: ignore[attr-defined]
+    return viewer
 
 
-def _of_topics(request: HttpRequest, page: str, **values: str) -> HttpResponse:
-    """A page of topics, or what is there in its place while they are switched off."""
-    if not settings.SCALABLE_TOPICS_ENABLED:
-        return render(request, "webui/switched_off.html", status=404)
-    return _shown(request, page, **values)
-
-
-@_page
-def nodes(request: HttpRequest) -> HttpResponse:
-    """The web nodes, and which topics each leads."""
-    return _shown(request, "nodes")
-
-
-@_page
-def jobs(request: HttpRequest) -> HttpResponse:
-    """The batch jobs on Spark."""
-    return _shown(request, "jobs")
-
-
-@_page
-def topics(request: HttpRequest) -> HttpResponse:
-    """The topics of one namespace (`?namespace=tenant/name`)."""
-    namespace = request.GET.get("namespace", "public/default")
-    place = "" if "" in namespace.split("/") or namespace.count("/") != 1 else namespace
-    return _of_topics(request, "topics", namespace=namespace, place=place)
-
-
-@_page
-def namespace(request: HttpRequest, tenant: str, namespace: str) -> HttpResponse:
-    """What a namespace sets for its topics: the policy, retention and grace."""
-    return _of_topics(request, "namespace", tenant=tenant, namespace=namespace)
-
-
-@_page
-def topic(request: HttpRequest, tenant: str, namespace: str, topic: str) -> HttpResponse:
-    """One topic: its map, active segments, operations, the last decision, and its policy."""
-    return _of_topics(request, "topic", tenant=tenant, namespace=namespace, topic=topic)
+def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> dict[str, Any]:
+    viewer, topic = _viewer(request), path.get("topic")
+    namespace = f"{path['tenant']}/{path['namespace']}" if path else request.GET.get("namespace", "")
+    query = {"namespace": namespace} if namespace else None
+    return {
+        "page": page,
+        "topic": topic,
+        "namespace": namespace,
+        "section": "topics" if topic else "tenants" if path else page.slug,
+        "sidebar": {
+            heading: [
+                (entry, reverse(f"webui:{entry.slug}", query=query))
+                for entry in entries
+                if viewer.can_open(entry.slug)
+            ]
+            for heading, entries in SIDEBAR.items()
+        },
+        "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path)) for tab in TOPIC_TABS if topic],
+        "config": viewer.to_json()
+        | {
+            "root": reverse("webui:home"),
+            "csrfCookie": settings.CSRF_COOKIE_NAME,
+            "chartLibrary": static("unfold/js/chart/chart.js"),
+            "namespace": namespace or None,
+            "topic": topic and f"{namespace}/{topic}",
+        },
+    }

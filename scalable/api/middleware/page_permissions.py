@@ -1,8 +1,9 @@
-"""Authorization and error pages for the dashboard. The REST API separately protects the pages' data."""
+"""Authorization and error pages for the console. The REST API separately protects the pages' data."""
 
 import json
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from django.core.exceptions import BadRequest, PermissionDenied
@@ -12,23 +13,41 @@ from django.template.loader import render_to_string
 
 from scalable.api.core import errors
 from scalable.api.core.authentication import user_to_subject
-from scalable.domain.access import GRANTABLE, Permission, Scope, Subject
+from scalable.api.rest.schemas.discovery import serialize_identity
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
-from scalable.services.access import authorization
+from scalable.services.access import authorization, discovery
 
 DASHBOARD_APP = "webui"
 ADMIN_APP = "admin"
 """The Django admin site authorizes its own pages."""
 
-PUBLIC_PAGES = frozenset({"login", "logout", "favicon"})
+PUBLIC_PAGES = frozenset({"login", "logout", "favicon", "icon"})
 PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "home": Permission.AUTHENTICATED,
+    "overview": Permission.AUTHENTICATED,
     "topics": Permission.AUTHENTICATED,
-    "topic": Permission.LOOKUP,
+    "subscriptions": Permission.AUTHENTICATED,
+    "autoscaler": Permission.AUTHENTICATED,
+    "operations": Permission.AUTHENTICATED,
+    "tenants": Permission.AUTHENTICATED,
+    "api": Permission.AUTHENTICATED,
+    "watch": Permission.AUTHENTICATED,
+    "schedules": Permission.SUPERUSER,
+    "cluster": Permission.SUPERUSER,
+    "access": Permission.SUPERUSER,
+    "audit": Permission.SUPERUSER,
     "namespace": Permission.LOOKUP,
-    "nodes": Permission.SUPERUSER,
-    "jobs": Permission.SUPERUSER,
+    "topic-overview": Permission.LOOKUP,
+    "topic-topology": Permission.LOOKUP,
+    "topic-segments": Permission.LOOKUP,
+    "topic-messages": Permission.LOOKUP,
+    "topic-subscriptions": Permission.LOOKUP,
+    "topic-autoscaling": Permission.LOOKUP,
+    "topic-activity": Permission.LOOKUP,
+    "topic-connect": Permission.LOOKUP,
+    "topic-settings": Permission.LOOKUP,
 }
 """The permission that each page requires in the scope of its path. Unlisted pages are forbidden."""
 
@@ -60,18 +79,27 @@ class PagePermissionMiddleware:
             authorization.require(subject=subject, permission=permission, scope=scope)
         except Forbidden as error:
             raise PermissionDenied from error
-        if path:
-            request.here = _page_context(subject, scope)  # type: ignore[attr-defined]
+        request.viewer = Viewer(subject)  # type: ignore[attr-defined]
 
 
-def _page_context(subject: Subject, scope: Scope) -> dict[str, list[str]]:
-    """Return the user's permissions and the policy profiles, which the page uses to set up its controls."""
-    granted = [
-        permission.value
-        for permission in GRANTABLE
-        if authorization.has_permission(subject=subject, permission=permission, scope=scope)
-    ]
-    return {"rights": sorted(granted), "profiles": list(PROFILES)}
+@dataclass(frozen=True, slots=True)
+class Viewer:
+    """Describes the user to the console's views, which cannot import the services."""
+
+    subject: Subject
+
+    def can_open(self, page: str) -> bool:
+        return authorization.has_permission(subject=self.subject, permission=PAGE_PERMISSIONS[page])
+
+    def default_namespace(self) -> str | None:
+        """Return the user's only namespace, or None if they can see several or none."""
+        names = discovery.search_namespaces(subject=self.subject, limit=2)
+        return names[0] if len(names) == 1 else None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the data that a page embeds to set up its controls without a request."""
+        grants = discovery.effective_grants(subject=self.subject)
+        return {"identity": serialize_identity(self.subject, grants), "profiles": list(PROFILES)}
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
@@ -80,7 +108,9 @@ def server_error(request: HttpRequest) -> HttpResponse:
     headers = {"Retry-After": str(errors.RETRY_AFTER_SECONDS)} if status == 503 else {}
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status, headers=headers)
-    page = render_to_string("webui/failed.html", {"unavailable": status == 503, "reason": body["reason"]})
+    page = render_to_string(
+        "webui/errors/server_error.html", {"unavailable": status == 503, "reason": body["reason"]}
+    )
     return HttpResponse(page, status=status, headers=headers)
 
 
@@ -90,7 +120,7 @@ def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     if "text/html" not in request.headers.get("Accept", ""):
         return response
     reason = json.loads(response.content)["reason"]
-    return render(request, "webui/unknown.html", {"reason": reason}, status=response.status_code)
+    return render(request, "webui/errors/not_found.html", {"reason": reason}, status=response.status_code)
 
 
 def service_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
@@ -98,7 +128,7 @@ def service_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
     status, body = errors.response_for(error).status, error.to_json()
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status)
-    return render(request, "webui/refused.html", body, status=status)
+    return render(request, "webui/errors/rejected.html", body, status=status)
 
 
 def _reject_nul(request: HttpRequest) -> None:

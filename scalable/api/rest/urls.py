@@ -6,6 +6,7 @@ from scalable.api.rest.views import (
     access,
     audit,
     autoscale,
+    discovery,
     docs,
     jobs,
     load,
@@ -46,6 +47,7 @@ def _permissions(
 
 urlpatterns: list[URLPattern] = [
     # Topics
+    path(SUMMARIES, discovery.TopicSearchView.as_view(), name="topic-search"),
     path(f"{TOPICS}/<str:tenant>/<str:namespace>", topics.TopicsView.as_view(), name="topics"),
     path(
         f"{SUMMARIES}/<str:tenant>/<str:namespace>",
@@ -134,6 +136,7 @@ urlpatterns: list[URLPattern] = [
     path(f"{LOAD}/reports", load.LoadReportView.as_view(), name="load-reports"),
     path(f"{LOAD}/loadHistory", load.RollupReportView.as_view(), name="load-history-reports"),
     # Tenants and namespaces
+    path("admin/v2/namespaces", discovery.NamespaceSearchView.as_view(), name="namespace-search"),
     path("admin/v2/tenants", tenants.TenantsView.as_view(), name="tenants"),
     path(TENANT, tenants.TenantView.as_view(), name="tenant"),
     path(
@@ -141,6 +144,7 @@ urlpatterns: list[URLPattern] = [
     ),
     path(NAMESPACE, namespaces.NamespaceView.as_view(), name="namespace"),
     # Access control
+    path("admin/v2/identity", discovery.IdentityView.as_view(), name="identity"),
     *_permissions("tenant", TENANT, access.TenantPermissionsView, access.TenantRolePermissionsView),
     *_permissions(
         "namespace", NAMESPACE, access.NamespacePermissionsView, access.NamespaceRolePermissionsView

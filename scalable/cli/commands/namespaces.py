@@ -34,6 +34,17 @@ def list_namespaces(session: Session, admin: Admin, tenant: str, limit: int | No
 
 
 @namespaces.command()
+@click.option("--search", default="", help="Filter by part of tenant/namespace.")
+@limit_option
+@with_admin
+def find(session: Session, admin: Admin, search: str, limit: int | None) -> None:
+    """Search the namespaces that you can access in all tenants."""
+    session.output.names(
+        fetch_all(lambda size, offset: admin.search_namespaces(search, limit=size, offset=offset), limit)
+    )
+
+
+@namespaces.command()
 @namespace_argument
 @with_admin
 def get(session: Session, admin: Admin, namespace: str) -> None:

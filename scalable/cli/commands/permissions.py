@@ -27,6 +27,13 @@ def permissions() -> None:
     """
 
 
+@permissions.command()
+@with_admin
+def whoami(session: Session, admin: Admin) -> None:
+    """Show your role and permissions."""
+    session.output.document(admin.get_identity())
+
+
 @permissions.command("list")
 @scope_argument
 @with_admin

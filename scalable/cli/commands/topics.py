@@ -174,7 +174,7 @@ def delete(
 
 
 @topics.command()
-@click.argument("namespace", type=NAMESPACE)
+@click.argument("namespace", type=NAMESPACE, required=False)
 @click.option("--search", default="", help="Filter by part of the name.")
 @filter_option
 @click.option(
@@ -192,7 +192,7 @@ def delete(
 def find(
     session: Session,
     admin: Admin,
-    namespace: str,
+    namespace: str | None,
     search: str,
     properties: tuple[tuple[str, str], ...],
     state: TopicState | None,
@@ -201,7 +201,10 @@ def find(
     limit: int,
     offset: int,
 ) -> None:
-    """Search topics and show their segment counts and rates."""
+    """Search topics and show their segment counts and rates.
+
+    Without NAMESPACE, search all topics that you can access.
+    """
     page = admin.list_topic_summaries(
         namespace,
         search=search,
@@ -215,7 +218,8 @@ def find(
     if session.output.as_json:
         session.output.document(page)
         return
-    session.output.rows(page["topics"], SUMMARY_COLUMNS, empty="No topics.")
+    columns = SUMMARY_COLUMNS if namespace else ("namespace", *SUMMARY_COLUMNS)
+    session.output.rows(page["topics"], columns, empty="No topics.")
     session.output.note(f"{len(page['topics'])} of {page['total']}")
 
 

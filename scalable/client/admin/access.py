@@ -21,6 +21,10 @@ AUDIT_PATH = "/admin/v2/audit"
 class AccessAdmin(RestClient):
     """Access control methods of `Admin`."""
 
+    def get_identity(self) -> results.Identity:
+        """Return the caller's role and its permissions in each scope."""
+        return self._result(results.Identity, "GET", "/admin/v2/identity")
+
     def get_tenant_permissions(self, tenant: str) -> Permissions:
         """Return the actions granted on a tenant, by role.
 

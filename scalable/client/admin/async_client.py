@@ -168,6 +168,8 @@ class AsyncAdmin:
     set_namespace_policy = _to_async(Admin.set_namespace_policy)
     remove_namespace_policy = _to_async(Admin.remove_namespace_policy)
     list_topic_summaries = _to_async(Admin.list_topic_summaries)
+    search_namespaces = _to_async(Admin.search_namespaces)
+    get_identity = _to_async(Admin.get_identity)
     list_nodes = _to_async(Admin.list_nodes)
     list_led_topics = _to_async(Admin.list_led_topics)
     get_metrics = _to_async(Admin.get_metrics)

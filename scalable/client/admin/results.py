@@ -594,6 +594,7 @@ class TopicSummary(TypedDict):
     """A topic's state and key statistics."""
 
     name: str
+    namespace: str
     epoch: int
     activeSegments: int
     sealedSegments: int
@@ -753,3 +754,19 @@ class NamespaceQuotaStatus(TypedDict):
     quota: NamespaceQuota
     usage: NamespaceUsage
     blockedBy: list[Literal["backlog", "disk", "storage", "total_storage"]]
+
+
+class EffectiveGrant(TypedDict):
+    """The granted and implied permissions on a tenant, namespace or topic."""
+
+    scope: str
+    permissions: list[str]
+
+
+class Identity(TypedDict):
+    """The caller. A superuser needs no grants. `readOnly` is true if the node rejects all changes."""
+
+    role: str
+    superuser: bool
+    readOnly: bool
+    grants: list[EffectiveGrant]

@@ -84,6 +84,18 @@ class TenantAdmin(RestClient):
         names: list[str] = self._json("GET", path, params=params)
         return names
 
+    def search_namespaces(self, search: str = "", *, limit: int = 100, offset: int = 0) -> list[str]:
+        """Return the caller's namespaces in all tenants, as `tenant/namespace`.
+
+        Args:
+            search: Include only namespaces whose full name contains this text.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {"search": search, "limit": limit, "offset": offset}
+        names: list[str] = self._json("GET", NAMESPACE_ROOT, params=params)["namespaces"]
+        return names
+
     def get_namespace(self, namespace: str) -> results.Namespace:
         """Return the policies that a namespace sets for its topics.
 
@@ -192,7 +204,7 @@ class TenantAdmin(RestClient):
 
     def list_topic_summaries(
         self,
-        namespace: str,
+        namespace: str | None = None,
         *,
         search: str = "",
         properties: Mapping[str, str] | None = None,
@@ -202,10 +214,11 @@ class TenantAdmin(RestClient):
         limit: int = 50,
         offset: int = 0,
     ) -> results.TopicSummaryPage:
-        """Search a namespace's topics.
+        """Search the topics of one namespace or of all namespaces.
 
         Args:
-            namespace: The namespace, as `tenant/namespace`.
+            namespace: The namespace, as `tenant/namespace`. By default, search all topics that the caller
+                can look up, except system topics.
             search: Include only topics whose name contains this text.
             properties: Include only topics that have all of these properties.
             state: Filter by state.
@@ -221,7 +234,6 @@ class TenantAdmin(RestClient):
             NamespaceNotFound: The namespace does not exist.
             InvalidFilter: A property filter is malformed.
         """
-        tenant, _, name = namespace.partition("/")
         params: Json = {
             "search": search,
             "property": [f"{key}={value}" for key, value in (properties or {}).items()],
@@ -232,6 +244,9 @@ class TenantAdmin(RestClient):
         }
         if state is not None:
             params["state"] = state
+        if namespace is None:
+            return self._result(results.TopicSummaryPage, "GET", COLLECTION_ROOT, params=params)
+        tenant, _, name = namespace.partition("/")
         return self._result(
             results.TopicSummaryPage, "GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params
         )

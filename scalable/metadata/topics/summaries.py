@@ -22,6 +22,7 @@ class TopicSummaryRecord:
     """One entry in a topic list. `msg_rate_in` comes from the latest load report."""
 
     name: str
+    namespace: str
     epoch: int
     active_segments: int
     sealed_segments: int
@@ -58,8 +59,15 @@ class Page:
 
 def page(*, tenant: str, namespace: str, criteria: TopicFilter, limit: int, offset: int) -> Page:
     """Return a page of topics, breaking ties by name, or raise NamespaceNotFound."""
-    rows = _matching(Topic.objects.filter(namespace_id=namespace_id(tenant, namespace)), criteria)
-    page_rows = list(_sorted(rows, criteria).annotate(changing_layout=_unfinished())[offset : offset + limit])
+    rows = Topic.objects.filter(namespace_id=namespace_id(tenant, namespace))
+    return summarize(rows, criteria=criteria, limit=limit, offset=offset)
+
+
+def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offset: int) -> Page:
+    """Return a page of the rows that match the criteria."""
+    rows = _matching(rows, criteria)
+    ordered = _sorted(rows, criteria).select_related("namespace").annotate(changing_layout=_unfinished())
+    page_rows = list(ordered[offset : offset + limit])
     last_decisions = decisions.latest_by_topic([row.pk for row in page_rows])
     summaries = [_to_record(row, last_decisions.get(row.pk)) for row in page_rows]
     if not criteria.is_filtered:
@@ -83,7 +91,7 @@ def _unfinished() -> Exists:
 
 
 def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
-    columns = dict.fromkeys((_COLUMNS[criteria.sort], "name"))
+    columns = dict.fromkeys((_COLUMNS[criteria.sort], "name", "namespace_id"))
     sign = "-" if criteria.descending else ""
     return rows.order_by(*(f"{sign}{column}" for column in columns))
 
@@ -91,6 +99,7 @@ def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
 def _to_record(row: Topic, decision: DecisionRecord | None) -> TopicSummaryRecord:
     return TopicSummaryRecord(
         name=row.name,
+        namespace=str(row.namespace),
         epoch=row.epoch,
         active_segments=row.active_segments,
         sealed_segments=row.sealed_segments,

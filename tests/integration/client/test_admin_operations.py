@@ -21,7 +21,7 @@ NODE = "00000000-0000-4000-8000-000000000001"
 TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
-    b'"events": [], "segments": [], "nodes": [], "topics": [], "jobs": []}'
+    b'"events": [], "segments": [], "nodes": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
 Call = Callable[[Any], Any]
@@ -30,6 +30,9 @@ CALLS: dict[str, Call] = {
     "listTopicSummaries": lambda admin: admin.list_topic_summaries(
         NAMESPACE, state="STEADY", properties={"a": "b"}
     ),
+    "searchTopics": lambda admin: admin.list_topic_summaries(search="x"),
+    "searchNamespaces": lambda admin: admin.search_namespaces("n"),
+    "getIdentity": lambda admin: admin.get_identity(),
     "getTopic": lambda admin: admin.get_topic(TOPIC),
     "createTopic": lambda admin: admin.create_topic(TOPIC, properties={"a": "b"}),
     "deleteTopic": lambda admin: admin.delete_topic(TOPIC, expected_epoch=1),

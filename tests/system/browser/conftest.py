@@ -1,18 +1,30 @@
 """Fixtures that run Chromium against a live node."""
 
+import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+from urllib.parse import quote, urlsplit
 
 import httpx
 import pytest
 import pytest_asyncio
-from django.contrib.auth import get_user_model
-from playwright.async_api import Browser, Page, async_playwright
+from axe_playwright_python.async_playwright import Axe
+from django.conf import settings
+from django.contrib.auth.models import User
+from django.db import connections
+from django.test import Client, override_settings
+from playwright.async_api import Browser, Page, Request, Response, ViewportSize, async_playwright, expect
 
+from launch.sandbox import SECRET_KEY
 from tests.support.processes import LiveNode, ProcessFactory
 
+TIMEOUT_MS = 60_000
+DESKTOP = ViewportSize(width=1440, height=1000)
+PHONE = ViewportSize(width=390, height=844)
 PASSWORD = "a password for one test"
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 ARGUMENTS = [
@@ -46,28 +58,49 @@ class Console:
     node: LiveNode
     errors: list[str]
 
+    async def log_in(self, username: str, *, superuser: bool = False, password: str | None = None) -> None:
+        """Create a user and continue in their session, without the cost of the login form."""
+        session = await asyncio.to_thread(_create_session, username, superuser, password)
+        name = f"scalable_session_{urlsplit(self.node.url).port}"
+        await self.page.context.add_cookies([{"name": name, "value": session, "url": self.node.url}])
+
+    async def on_node(self, node: LiveNode) -> "Console":
+        """Return a console for another node, logged in as a superuser."""
+        other = Console(self.page, node, self.errors)
+        await other.log_in("admin", superuser=True)
+        return other
+
     async def open(self, path: str) -> None:
-        """Open a dashboard page, logging in if necessary."""
         await self.page.goto(self.node.url + path)
-        if "/login" in self.page.url:
-            await self.page.fill("[name=username]", "admin")
-            await self.page.fill("[name=password]", PASSWORD)
-            await self.page.click("button.primary")
-            await self.page.wait_for_url(self.node.url + path)
 
-    async def open_topic(self, name: str) -> None:
-        """Open a topic's page and wait until its watch is live."""
-        await self.open(f"/topics/public/default/{name}")
-        await self.page.wait_for_selector("#live.live")
+    async def open_topic(self, name: str, tab: str = "") -> None:
+        """Open a tab of a topic in public/default, and wait until its watch and polls have data."""
+        await self.open(f"/topics/public/default/{quote(name)}/{tab}".removesuffix("/"))
+        await self.page.wait_for_selector("#live[data-status=live]")
 
-    async def wait_for_segments(self, *ids: int) -> None:
-        """Wait until the map shows exactly these segments."""
-        expected = sorted(ids)
-        await self.page.wait_for_function(
-            "ids => JSON.stringify([...document.querySelectorAll('.segment')]"
-            ".map(one => Number(one.dataset.segment)).sort((a, b) => a - b)) === JSON.stringify(ids)",
-            arg=expected,
-        )
+    async def refresh(self) -> None:
+        """Make the page's polls reload now."""
+        await self.page.evaluate("() => document.dispatchEvent(new Event('visibilitychange'))")
+
+    async def check_accessibility(self) -> None:
+        """Fail on serious axe-core violations in either theme, or if the page overflows a phone."""
+        for scheme in ("dark", "light"):
+            await self.page.emulate_media(color_scheme=scheme)
+            results = await Axe().run(self.page)
+            impacts = {violation["impact"] for violation in results.response["violations"]}
+            assert not impacts & {"serious", "critical"}, results.generate_report()
+        await self.page.set_viewport_size(PHONE)
+        await self.page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
+        await self.page.set_viewport_size(DESKTOP)
+
+    async def screenshot(self, name: str) -> None:
+        """Save dark, phone and light images if CONSOLE_SCREENSHOTS names a directory."""
+        if not (directory := os.environ.get("CONSOLE_SCREENSHOTS")):
+            return
+        for variant in ("dark", "phone", "light"):
+            await self.page.emulate_media(color_scheme="dark" if variant == "dark" else "light")
+            await self.page.set_viewport_size(PHONE if variant == "phone" else DESKTOP)
+            await self.page.screenshot(path=Path(directory, f"{name}-{variant}.png"), full_page=True)
 
     def call(
         self, method: str, path: str, body: object = None, *, role: str = "admin", prefer: str = ""
@@ -98,20 +131,47 @@ async def browser() -> AsyncIterator[Browser]:
         await running.close()
 
 
-@pytest.fixture
-def administrator(transactional_db: None) -> None:
-    get_user_model().objects.create_superuser("admin", password=PASSWORD)
+def _create_session(username: str, superuser: bool, password: str | None) -> str:
+    try:
+        user = User.objects.filter(username=username).first() or User.objects.create_user(
+            username, password=password, is_superuser=superuser, is_staff=superuser
+        )
+        with override_settings(SECRET_KEY=SECRET_KEY):
+            client = Client()
+            client.force_login(user)
+        return client.cookies[settings.SESSION_COOKIE_NAME].value
+    finally:
+        connections.close_all()
+
+
+def _collect_errors(page: Page) -> list[str]:
+    errors: list[str] = []
+
+    def check_request(request: Request) -> None:
+        if urlsplit(request.url).hostname not in {None, "127.0.0.1", "localhost"}:
+            errors.append(f"External request: {request.url}")
+
+    def check_response(response: Response) -> None:
+        if response.status == 404 and response.url.endswith((".js", ".css", ".svg", ".woff2")):
+            errors.append(f"Missing asset: {response.url}")
+
+    page.on("pageerror", lambda error: errors.append(error.stack or error.message))
+    page.on("console", lambda line: errors.append(line.text) if "Content Security" in line.text else None)
+    page.on("request", check_request)
+    page.on("response", check_response)
+    return errors
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def console(administrator: None, live_node: LiveNode, browser: Browser) -> AsyncIterator[Console]:
-    """Open a blank page. Script errors and CSP violations fail the test."""
-    page = await browser.new_page(viewport={"width": 1400, "height": 1000})
-    page.set_default_timeout(60_000)
-    errors: list[str] = []
-    page.on("pageerror", lambda error: errors.append(str(error)))
-    page.on("console", lambda line: errors.append(line.text) if "Content Security" in line.text else None)
-    yield Console(page, live_node, errors)
+async def console(transactional_db: None, live_node: LiveNode, browser: Browser) -> AsyncIterator[Console]:
+    """Open a blank page as a superuser. Script errors, CSP violations and missing assets fail the test."""
+    page = await browser.new_page(viewport=DESKTOP, reduced_motion="reduce")
+    page.set_default_timeout(TIMEOUT_MS)
+    expect.set_options(timeout=TIMEOUT_MS)
+    errors = _collect_errors(page)
+    opened = Console(page, live_node, errors)
+    await opened.log_in("admin", superuser=True)
+    yield opened
     for context in browser.contexts:
         await context.close()
     assert errors == []

@@ -6,7 +6,6 @@ from tests.system.browser.conftest import Console
 async def test_create_edit_and_list_users(console: Console) -> None:
     page, root = console.page, f"{console.node.url}/manage/"
     page.on("console", lambda line: console.errors.append(line.text) if line.type == "error" else None)
-    await console.open("/topics")
     await page.goto(f"{root}auth/user/add/")
     await page.fill("#id_username", "bob")
     await page.fill("#id_password1", "a long secret 1")
@@ -21,3 +20,14 @@ async def test_create_edit_and_list_users(console: Console) -> None:
     shown = await page.inner_text("#result_list")
     assert "user.create" in shown
     assert "user.change" in shown
+
+
+async def test_add_grant(console: Console) -> None:
+    page = console.page
+    await console.open("/manage/")
+    await page.click("#content-main a[href='/manage/scalable/grant/add/']")
+    await page.fill("#id_tenant", "public")
+    await page.fill("#id_role", "worker")
+    await page.select_option("#id_actions", ["consume"])
+    await page.click("input[name=_save]")
+    assert "was added successfully" in await page.inner_text(".messagelist")

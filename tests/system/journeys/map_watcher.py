@@ -41,7 +41,7 @@ def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_dir
         page.fill("[name=username]", "admin")
         page.fill("[name=password]", (data_directory / "admin-password").read_text().strip())
         page.click("button.primary")
-        page.wait_for_selector("#live.live")
+        page.wait_for_selector("#live[data-status=live]")
         page.evaluate("() => { window.untouched = true; }")
         while process.poll() is None:
             history.sample(page)

@@ -95,6 +95,7 @@ class TopicSummary(Body):
     """A topic's state and key statistics."""
 
     name: str
+    namespace: str
     epoch: int
     active_segments: int
     sealed_segments: int

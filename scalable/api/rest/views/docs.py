@@ -87,7 +87,7 @@ class SwaggerView(EndpointView):
                 icon=static("webui/icon.svg"),
                 home=reverse("webui:topics"),
                 script=static(f"{ASSETS}/swagger-ui-bundle.js"),
-                theme=static("webui/js/theme.js"),
+                theme=static("webui/js/shell/theme.js"),
                 dark=static("webui/js/docs_theme.js"),
                 start=static("webui/js/docs.js"),
                 description=reverse("openapi"),

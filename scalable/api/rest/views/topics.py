@@ -96,18 +96,13 @@ class TopicSummariesView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(ListSummariesQuery)
-        filters = topics.TopicFilter(
-            search=query.search,
-            properties=parse_filters(query.property),
-            changing_layout=None if query.state is None else query.state == "RESHAPING",
-            sort=query.sort,
-            descending=query.descending,
-        )
         found = topics.list_summaries(
-            **parse_namespace(path), wanted=filters, limit=query.fetch_limit, offset=query.offset
+            **parse_namespace(path),
+            wanted=parse_criteria(query),
+            limit=query.fetch_limit,
+            offset=query.offset,
         )
-        page = [serialize_summary(summary) for summary in found.topics]
-        return Response(query.paginate("topics", page) | {"total": found.total, "totalExact": found.exact})
+        return Response(serialize_summaries(query, found))
 
 
 class TopicView(EndpointView):
@@ -203,9 +198,25 @@ def serialize_topic(topic: topics.TopicRecord) -> dict[str, Any]:
     }
 
 
+def parse_criteria(query: ListSummariesQuery) -> topics.TopicFilter:
+    return topics.TopicFilter(
+        search=query.search,
+        properties=parse_filters(query.property),
+        changing_layout=None if query.state is None else query.state == "RESHAPING",
+        sort=query.sort,
+        descending=query.descending,
+    )
+
+
+def serialize_summaries(query: PageQuery, found: topics.Page) -> dict[str, Any]:
+    page = [serialize_summary(summary) for summary in found.topics]
+    return query.paginate("topics", page) | {"total": found.total, "totalExact": found.exact}
+
+
 def serialize_summary(summary: topics.TopicSummaryRecord) -> dict[str, Any]:
     return {
         "name": summary.name,
+        "namespace": summary.namespace,
         "epoch": summary.epoch,
         "activeSegments": summary.active_segments,
         "sealedSegments": summary.sealed_segments,

@@ -4,7 +4,8 @@ import re
 
 import pytest
 from django.contrib.auth.models import User
-from django.test import Client
+from django.test import Client, override_settings
+from django.test.utils import override_script_prefix
 
 from scalable.api.middleware.page_permissions import PAGE_PERMISSIONS, PUBLIC_PAGES
 from scalable.domain.access import Scope
@@ -20,6 +21,7 @@ PATHS = {
     .replace("<str:topic>", "nothing")
     for page in pages
 }
+SUPERUSER_PAGES = {"schedules", "cluster", "access", "audit"}
 GRANTED = {"producer": "produce", "consumer": "consume", "reader": "lookup", "owner": "admin"}
 
 
@@ -36,8 +38,9 @@ def test_page_authorization(db: None, name: str) -> None:
         user = User.objects.create_user(caller, is_superuser=caller == "superuser")
         client = Client()
         client.force_login(user)
-        visible = {"home", "topics"} | ({"topic", "namespace"} if caller != "outsider" else set())
-        allowed = caller == "superuser" or name in visible
+        needs_grant = name == "namespace" or name.startswith("topic-")
+        denied = name in SUPERUSER_PAGES or (needs_grant and caller == "outsider")
+        allowed = caller == "superuser" or not denied
         assert client.get(PATHS[name]).status_code in ({200, 302} if allowed else {403}), caller
     response = Client().get(PATHS[name])
     assert (response.status_code, response["Location"].partition("?")[0]) == (302, "/login")
@@ -51,3 +54,22 @@ def test_forbidden_page_does_not_reveal_existence(rest: Rest) -> None:
     assert (there.status_code, nothing.status_code) == (403, 403)
     hidden = re.compile(rb'name="csrfmiddlewaretoken" value="[^"]+"')
     assert hidden.sub(b"", there.content) == hidden.sub(b"", nothing.content)
+
+
+def test_topic_pages_explain_that_topics_are_disabled(admin_client: Client) -> None:
+    with override_settings(SCALABLE_TOPICS_ENABLED=False):
+        assert admin_client.get("/cluster").status_code == 200
+        for path, status in (("/topics", 404), (PATHS["topic-overview"], 404), ("/", 200)):
+            response = admin_client.get(path)
+            assert response.status_code == status
+            assert "Topics are disabled" in response.text
+
+
+def test_pages_keep_the_path_prefix_and_a_strict_csp(admin_client: Client) -> None:
+    with override_script_prefix("/prefix/"), override_settings(STATIC_URL="/prefix/static/"):
+        for name in PAGE_PERMISSIONS.keys() - {"home", "api"}:
+            response = admin_client.get(PATHS[name])
+            assert set(re.findall(r'(?:href=|src=|action=|"root": )"/(\w*)', response.text)) == {"prefix"}, (
+                name
+            )
+            assert "unsafe" not in response["Content-Security-Policy"]

@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import Client
 from django.urls import reverse
 
-PAGES = ["/login", "/topics", "/nodes", "/topics/public/default/orders", "/manage/"]
+PAGES = ["/login", "/topics", "/cluster", "/topics/public/default/orders", "/manage/"]
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def test_pages_return_503_without_database(locked_sessions: None, path: str) -> 
     response = client.get(path, headers={"Accept": "text/html"})
     assert (response.status_code, response["Retry-After"]) == (503, "1")
     page = response.content.decode()
-    assert "The database is out of reach" in page
+    assert "The database is unavailable" in page
     assert "Traceback" not in page
     assert "script-src 'self'" in response["Content-Security-Policy"]
     as_json = client.get(path)

@@ -1,6 +1,4 @@
-/** The pages of the REST description: a file of its own, because pages run no inline script. */
+/** Start Swagger UI. */
 
-/* global SwaggerUIBundle */
-
-const place = /** @type {HTMLElement} */ (document.querySelector("#swagger-ui"));
-SwaggerUIBundle({ url: place.dataset.description, dom_id: "#swagger-ui", deepLinking: true });
+const element = document.getElementById("swagger-ui");
+SwaggerUIBundle({ url: element.dataset.description, dom_id: "#swagger-ui", deepLinking: true });

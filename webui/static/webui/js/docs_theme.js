@@ -1,15 +1,12 @@
-/** Dark where the dashboard is: what draws the doors knows a class, not the page's colour scheme. No module, so that it is there before anything is drawn. */
+/** Apply the console's theme to Swagger UI, which expects a class. This is a classic script so that it runs before the first paint. */
 "use strict";
 {
-  const prefersDark = matchMedia("(prefers-color-scheme: dark)");
-
-  /** Give the page the class that fits its theme. */
-  const follow = () => {
-    const theme = document.documentElement.dataset.theme;
-    document.documentElement.classList.toggle("dark-mode", theme === "dark" || (theme !== "light" && prefersDark.matches));
+  const apply = () => {
+    const { dataset, classList } = document.documentElement;
+    const prefersDark = matchMedia("(prefers-color-scheme: dark)").matches;
+    classList.toggle("dark-mode", dataset.theme === "dark" || (dataset.theme === "auto" && prefersDark));
   };
 
-  document.addEventListener("themechange", follow);
-  prefersDark.addEventListener("change", follow);
-  follow();
+  document.addEventListener("themechange", apply);
+  apply();
 }

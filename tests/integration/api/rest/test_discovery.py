@@ -1,0 +1,56 @@
+"""The caller's identity and the searches across namespaces."""
+
+import pytest
+
+from tests.support.rest.client import Rest
+
+TOPICS = ["acme/shop/carts", "acme/shop/orders", "acme/web/orders", "public/default/orders"]
+
+
+@pytest.fixture(autouse=True)
+def topics(rest: Rest) -> None:
+    rest.call("PUT", "/admin/v2/tenants/acme", {"adminRoles": []})
+    for path in ("namespaces/acme/shop", "namespaces/acme/web", *(f"scalable/{name}" for name in TOPICS)):
+        assert rest.call("PUT", f"/admin/v2/{path}").status_code == 204
+
+
+def search(caller: Rest, query: str = "") -> tuple[list[str], int]:
+    page = caller.call("GET", f"/admin/v2/scalable-topics?{query}").json()
+    return [f"{topic['namespace']}/{topic['name']}" for topic in page["topics"]], page["total"]
+
+
+@pytest.mark.parametrize(
+    ("resource", "scope", "visible", "namespaces"),
+    [
+        ("tenants", "acme", TOPICS[:3], ["acme/shop", "acme/web"]),
+        ("namespaces", "acme/shop", TOPICS[:2], ["acme/shop"]),
+        ("scalable", "acme/shop/orders", TOPICS[1:2], ["acme/shop"]),
+    ],
+)
+def test_results_follow_grants(
+    rest: Rest, resource: str, scope: str, visible: list[str], namespaces: list[str]
+) -> None:
+    vera = Rest("vera")
+    assert search(vera) == ([], 0)
+    assert vera.call("GET", "/admin/v2/namespaces").json()["namespaces"] == []
+    rest.call("POST", f"/admin/v2/{resource}/{scope}/permissions/vera", ["consume"])
+    assert search(vera) == (visible, len(visible))
+    assert search(vera, "namespace=public/default") == search(vera, "namespace=no/such") == ([], 0)
+    assert vera.call("GET", "/admin/v2/namespaces").json()["namespaces"] == namespaces
+    assert vera.call("GET", "/admin/v2/identity").json() == {
+        "role": "vera",
+        "superuser": False,
+        "readOnly": False,
+        "grants": [{"scope": scope, "permissions": ["consume", "lookup"]}],
+    }
+
+
+def test_pages_do_not_repeat_topics_with_equal_names(rest: Rest) -> None:
+    pages = [search(rest, f"search=ORD&limit=1&offset={offset}") for offset in range(3)]
+    assert sorted(pages) == [([name], 3) for name in TOPICS[1:]]
+
+
+def test_filter_by_namespace(rest: Rest) -> None:
+    assert search(rest, "namespace=acme/shop") == (TOPICS[:2], 2)
+    assert rest.error("GET", "/admin/v2/scalable-topics?namespace=acme")[1] == "invalid_name"
+    assert rest.call("GET", "/admin/v2/namespaces?search=ME/W").json()["namespaces"] == ["acme/web"]

@@ -1,0 +1,114 @@
+"""Login, navigation, search, health, themes and the live topic header."""
+
+import re
+
+import pytest
+from playwright.async_api import WebSocketRoute, expect
+
+from tests.support.processes import ProcessFactory
+from tests.system.browser.conftest import PASSWORD, Console
+
+ORDERS = "scalable/public/default/orders"
+
+
+@pytest.mark.essential
+async def test_search_finds_a_topic_in_another_namespace(console: Console) -> None:
+    page = console.page
+    console.call("PUT", "namespaces/public/shop")
+    console.call("PUT", "scalable/public/shop/orders?numInitialSegments=3", {"team": "sales"})
+    await console.open("/topics?namespace=public/default")
+    await expect(page.get_by_text("No topics yet")).to_be_visible()
+    await page.keyboard.press("Control+k")
+    await page.keyboard.type("ORD")
+    await expect(page.get_by_role("dialog").get_by_role("option")).to_have_text(["orderspublic/shop"])
+    await console.screenshot("search")
+    await page.keyboard.press("Enter")
+    await expect(page.locator("#segments-count")).to_have_text("3")
+    await expect(page.locator("#topic-properties")).to_have_text("team=sales")
+    await page.select_option("#time-range", "6h")
+    await expect(page.locator(".tabs a", has_text="Topology")).to_have_attribute(
+        "href", re.compile("range=6h")
+    )
+    await page.click("#switch-namespace")
+    await page.get_by_role("option", name="public/default").click()
+    await expect(page.get_by_text("No topics yet")).to_be_visible()
+
+
+async def test_user_logs_in_and_lands_in_their_namespace(console: Console) -> None:
+    page = console.page
+    console.call("PUT", "namespaces/public/shop")
+    console.call("POST", "namespaces/public/shop/permissions/user:vera", ["lookup"])
+    await console.log_in("vera", password=PASSWORD)
+    await page.context.clear_cookies()
+    await console.open("/")
+    await page.get_by_label("Username").fill("vera")
+    await page.get_by_label("Password").fill("wrong")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("alert")).to_have_text("Incorrect username or password.")
+    await console.screenshot("login")
+    await page.get_by_label("Password").fill(PASSWORD)
+    await page.keyboard.press("Enter")
+    await expect(page.locator("#switch-namespace")).to_have_text("public/shop")
+    await expect(page.get_by_role("link", name="Audit log")).to_have_count(0)
+    await page.click("[data-page=Topics]")
+    await expect(page.locator("#actions button")).to_have_attribute(
+        "title", "Requires the admin permission on public/shop."
+    )
+    await page.context.clear_cookies()
+    await page.get_by_label("Filter by name").fill("any")
+    await page.wait_for_url("**/login?next=*")
+
+
+async def test_watch_reconnects_pauses_and_ends_with_the_topic(console: Console) -> None:
+    page, status = console.page, console.page.locator("#topic-status")
+    sockets: list[WebSocketRoute] = []
+
+    def forward(socket: WebSocketRoute) -> None:
+        socket.connect_to_server()
+        sockets.append(socket)
+
+    await page.route_web_socket("**/lookup/**", forward)
+    console.call("PUT", ORDERS)
+    await console.open_topic("orders", "connect")
+    await page.click("#pause")
+    await expect(page.locator("#live")).to_have_text("Paused")
+    console.call("POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
+    async with page.expect_websocket() as reconnection:
+        await sockets[0].close(code=1011)
+    await reconnection.value
+    await expect(status).to_be_empty()
+    await page.click("#pause")
+    await expect(status).to_have_text("Autoscaling off")
+    await expect(page.locator("#live")).to_have_text("Live")
+    console.call("DELETE", ORDERS)
+    await expect(page.get_by_text("This topic was deleted.")).to_be_visible()
+    await expect(page.locator("#actions")).to_be_hidden()
+    await page.reload()
+    await expect(page.get_by_text("Topic unavailable")).to_be_visible()
+
+
+async def test_health_theme_and_phone_navigation(console: Console) -> None:
+    page = console.page
+    worker = {"kind": "worker", "name": "worker-1", "status": "stalled"}
+    health = {"status": "degraded", "components": [worker], "autoscalerLastRunMs": None}
+    await page.route("**/health", lambda route: route.fulfill(json=health))
+    await console.open("/topics")
+    await expect(page.locator("#health")).to_contain_text("worker-1: stalled")
+    await page.dblclick("#theme")
+    await page.route("**/health", lambda route: route.abort())
+    await page.set_viewport_size({"width": 390, "height": 800})
+    await page.reload()
+    await expect(page.locator("html")).to_have_css("color-scheme", "dark")
+    await expect(page.locator("#sidebar")).to_be_hidden()
+    await page.get_by_role("button", name="Menu").click()
+    await expect(page.get_by_text("Health unknown")).to_be_visible()
+    await page.get_by_role("link", name="REST API").click()
+    await page.wait_for_selector(".dark-mode .opblock")
+
+
+async def test_read_only_mode_disables_controls(console: Console, processes: ProcessFactory) -> None:
+    read_only = await console.on_node(processes.node(SCALABLE_READ_ONLY="true"))
+    await read_only.open("/topics")
+    create = console.page.locator("#actions").get_by_role("button", name="Create topic")
+    await expect(create).to_be_disabled()
+    await expect(create).to_have_attribute("title", "The server is in read-only mode.")

@@ -1,0 +1,51 @@
+"""The console's pages. Routes, navigation and search results are derived from these lists."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A page with a template and an ES module, both named after `slug`."""
+
+    slug: str
+    title: str
+    icon: str = ""
+    has_time_range: bool = False
+    needs_topics: bool = True
+    """False if the page also works with SCALABLE_TOPICS_ENABLED=false."""
+
+
+API_REFERENCE = Page("api", "REST API", "braces", needs_topics=False)
+"""Redirects to the reference that the REST API serves."""
+
+SIDEBAR = {
+    "": (
+        Page("overview", "Overview", "layout-dashboard", has_time_range=True),
+        Page("topics", "Topics", "layers"),
+        Page("subscriptions", "Subscriptions", "users"),
+    ),
+    "Scaling": (
+        Page("autoscaler", "Autoscaler", "gauge", has_time_range=True),
+        Page("operations", "Operations", "split"),
+        Page("schedules", "Schedules and jobs", "calendar-clock", needs_topics=False),
+    ),
+    "Administration": (
+        Page("cluster", "Cluster", "server", needs_topics=False),
+        Page("tenants", "Tenants", "folder-tree", needs_topics=False),
+        Page("access", "Access", "key-round", needs_topics=False),
+        Page("audit", "Audit log", "scroll-text", needs_topics=False),
+    ),
+    "Develop": (API_REFERENCE, Page("watch", "Topology watch", "radio")),
+}
+NAMESPACE = Page("namespace", "Namespace settings")
+TOPIC_TABS = (
+    Page("overview", "Overview", has_time_range=True),
+    Page("topology", "Topology", has_time_range=True),
+    Page("segments", "Segments"),
+    Page("messages", "Messages"),
+    Page("subscriptions", "Subscriptions", has_time_range=True),
+    Page("autoscaling", "Autoscaling", has_time_range=True),
+    Page("activity", "Activity"),
+    Page("connect", "Connect"),
+    Page("settings", "Settings"),
+)

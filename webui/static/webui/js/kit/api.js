@@ -1,0 +1,78 @@
+/**
+ * The REST client. Paths are relative to /admin/v2/.
+ * @typedef {{method?: string, path: string, query?: object, body?: any, headers?: object, timeoutMs?: number}} Request
+ */
+
+import { config } from "./session.js";
+import { encodeName, pageUrl } from "./url.js";
+
+const READ_TIMEOUT_MS = 20_000;
+const WRITE_TIMEOUT_MS = 90_000;
+
+/** An error response. `status` is 0 if none arrived. `message` holds the reason and the remedy. */
+export class ApiError extends Error {
+  constructor(status, { reason = `The server responded with status ${status}.`, hint = "", code = "", fields = {} }) {
+    super(`${reason} ${hint}`.trim());
+    Object.assign(this, { status, reason, hint, code, fields });
+  }
+
+  get isTransient() {
+    return this.status === 0 || this.status === 429 || this.status >= 500;
+  }
+}
+
+/** Join and escape names, as in `path("scalable", "acme/shop/orders", "stats")`. */
+export const path = (...names) => names.map((name) => encodeName(String(name))).join("/");
+
+export const url = (path, query) => pageUrl(`admin/v2/${path}`, query);
+
+export const get = (path, query) => send({ path, query });
+
+/** Send a request and return its JSON body, or null if it has none. Throws ApiError. @param {Request} request */
+export const send = async (request) => (await exchange(request)).body;
+
+/** Like `send`, but return `{status, headers, body}`. An expired session redirects to the login page. */
+export async function exchange({ method = "GET", path, query, body, headers, timeoutMs }) {
+  if (path.split("/").some((part) => /^\.{0,2}$/.test(part))) {
+    // The browser would resolve these and send the request to a different resource.
+    throw new ApiError(400, { code: "invalid_name", reason: "A name cannot be empty, '.' or '..'." });
+  }
+  let response, content;
+  try {
+    response = await fetch(url(path, query), {
+      method,
+      headers: { Accept: "application/json", "Content-Type": "application/json", "X-CSRFToken": csrfToken(), ...headers },
+      body: JSON.stringify(body),
+      signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
+    });
+    const text = await response.text();
+    content = text && response.headers.get("Content-Type")?.includes("json") ? JSON.parse(text) : null;
+  } catch {
+    const hint = method === "GET" ? "Check your connection." : "Check whether the change was applied before you try again.";
+    throw new ApiError(0, { reason: "The server did not respond.", hint });
+  }
+  if (response.status === 401) location.assign(pageUrl("login", { next: location.pathname + location.search }));
+  if (!response.ok) throw new ApiError(response.status, content ?? {});
+  return { status: response.status, headers: response.headers, body: content };
+}
+
+function csrfToken() {
+  return document.cookie.split("; ").find((cookie) => cookie.startsWith(`${config.csrfCookie}=`))?.split("=")[1] ?? "";
+}
+
+function shellQuote(value) {
+  return /^[\w@%+=:,./-]+$/.test(value) ? value : `'${String(value).replaceAll("'", "'\\''")}'`;
+}
+
+/** Return the CLI command with these arguments, quoted for a POSIX shell. */
+export const cliCommand = (args) => ["scalable-topics", ...args].map(shellQuote).join(" ");
+
+/** Return the curl command that sends a request. @param {Request} request */
+export function curlCommand({ method = "GET", path, query, body, headers = {} }) {
+  return [
+    `curl -X ${method} ${shellQuote(url(path, query))}`,
+    '-H "Authorization: Bearer $SCALABLE_TOKEN"',
+    ...Object.entries(headers).map(([name, value]) => `-H ${shellQuote(`${name}: ${value}`)}`),
+    ...(body === undefined ? [] : [`-H 'Content-Type: application/json' -d ${shellQuote(JSON.stringify(body))}`]),
+  ].join(" \\\n  ");
+}

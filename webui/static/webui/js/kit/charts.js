@@ -1,0 +1,148 @@
+/** Time series charts, sparklines and KPI tiles. */
+
+import { h, svg } from "./dom.js";
+import * as format from "./format.js";
+import { config } from "./session.js";
+
+const SERIES_COLORS = ["accent", "success", "load-high", "danger", "load-normal", "muted"];
+const DAY_MS = 86_400_000;
+const TICK_STEPS_MS = [1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1440, 2880, 10_080].map((minutes) => minutes * 60_000);
+const TICK_SPACING_PX = 80;
+let library;
+
+/** Resolve a token such as "accent" to `rgba(…)` for a canvas. Resolve it again on the document's "themechange" event. */
+export function color(token, opacity = 1) {
+  const probe = document.body.appendChild(h("span", { hidden: true, style: { color: `var(--${token})` } }));
+  const channels = getComputedStyle(probe).color.match(/[\d.]+/g).slice(0, 3);
+  probe.remove();
+  return `rgba(${channels.join(", ")}, ${opacity})`;
+}
+
+/** A small trend line that starts at zero. Missing values are skipped. */
+export function sparkline(values, tone = "") {
+  const known = values.filter(Number.isFinite);
+  if (known.length < 2) return null;
+  const max = Math.max(...known) || 1;
+  const points = known.map((value, index) => `${(index / (known.length - 1)) * 78},${31 - (value / max) * 29}`).join(" ");
+  return svg("svg", { class: `sparkline ${tone}`, viewBox: "0 0 78 32", preserveAspectRatio: "none", "aria-hidden": true },
+    svg("polygon", { points: `0,32 ${points} 78,32`, fill: "currentColor", opacity: 0.1 }),
+    svg("polyline", { points, fill: "none", stroke: "currentColor", "stroke-width": 1.6, "stroke-linejoin": "round" }));
+}
+
+/** A tile for a `.kpis` container. `trend` holds the values of its sparkline. */
+export function kpi({ label, value, note, trend = [], tone }) {
+  return h("div", { class: "card kpi", key: label },
+    h("p", { class: "muted small" }, label),
+    h("div", { class: "row nowrap" }, h("strong", {}, value), sparkline(trend, tone)),
+    h("p", { class: "muted small" }, note));
+}
+
+/**
+ * Mount a line chart that follows the theme. Chart.js loads on first use.
+ * @typedef {{label: string, points: [timeMs: number, value: ?number][], color?: string, dashed?: boolean, stepped?: boolean}} Series
+ *   A null value leaves a gap. `color` is a token name.
+ * @returns {{update: (series: Series[], range?: {fromMs: number, toMs: number}) => Promise<void>, destroy: () => void}}
+ */
+export function timeChart(element, { label, formatValue = format.compact, heightPx = 200, legend = true }) {
+  const canvas = h("canvas", { role: "img", "aria-label": label });
+  const empty = h("p", { class: "muted", hidden: true }, "No data in this time range");
+  element.replaceChildren(h("div", { class: "chart", style: { height: `${heightPx}px` } }, canvas, empty));
+  let chart, latest;
+
+  async function draw() {
+    await loadLibrary();
+    if (!latest) return;
+    const { series, range } = latest;
+    const summaries = series.flatMap((line) => {
+      const last = line.points.findLast(([, value]) => Number.isFinite(value));
+      return last ? `${line.label}: ${formatValue(last[1])}` : [];
+    });
+    empty.hidden = summaries.length > 0;
+    canvas.ariaLabel = [label, ...summaries].join(". ");
+    const options = chartOptions({ series, range, formatValue, legend });
+    chart ??= new Chart(canvas, { type: "line", options });
+    chart.options = options;
+    chart.data.datasets = series.map((line, index) => {
+      // Reusing a dataset keeps it hidden if the user has turned it off in the legend.
+      const existing = chart.data.datasets.find((dataset) => dataset.label === line.label);
+      return Object.assign(existing ?? {}, toDataset(line, index));
+    });
+    chart.update();
+  }
+
+  document.addEventListener("themechange", draw);
+  return {
+    update(series, range) {
+      latest = { series, range };
+      return draw();
+    },
+    destroy() {
+      latest = null;
+      document.removeEventListener("themechange", draw);
+      chart?.destroy();
+    },
+  };
+}
+
+function loadLibrary() {
+  library ??= new Promise((onload, onerror) => document.head.append(h("script", { src: config.chartLibrary, onload, onerror })))
+    .then(() => Object.assign(Chart.defaults.font, { family: getComputedStyle(document.body).fontFamily, size: 11 }))
+    .catch(() => {
+      library = null;
+      throw new Error("Could not load the chart library.");
+    });
+  return library;
+}
+
+function toDataset({ label, points, color: token, dashed = false, stepped = false }, index) {
+  token ??= dashed ? "muted" : SERIES_COLORS[index % SERIES_COLORS.length];
+  const hasValue = (position) => Number.isFinite(points[position]?.[1]);
+  return {
+    label,
+    stepped,
+    data: points.map(([x, y]) => ({ x, y })),
+    borderColor: color(token),
+    backgroundColor: color(token, 0.1),
+    borderWidth: dashed ? 1 : 2,
+    borderDash: dashed ? [4, 4] : [],
+    fill: index === 0 && !dashed,
+    pointRadius: points.map((_, position) => (hasValue(position - 1) || hasValue(position + 1) ? 0 : 2)),
+  };
+}
+
+function chartOptions({ series, range, formatValue, legend }) {
+  const text = color("muted");
+  const axis = { type: "linear", border: { display: false }, grid: { color: color("border", 0.7), drawTicks: false } };
+  const ticks = { color: text, padding: 8, maxRotation: 0 };
+  const formatTick = (timeMs) => (format.time(timeMs) === "00:00" ? format.date(timeMs) : format.time(timeMs));
+  const precision = series.every((line) => line.points.every(([, value]) => Number.isInteger(value ?? 0))) ? 0 : undefined;
+  return {
+    animation: false,
+    maintainAspectRatio: false,
+    interaction: { mode: "nearest", axis: "x", intersect: false },
+    scales: {
+      x: { ...axis, bounds: "data", min: range?.fromMs, max: range?.toMs, afterBuildTicks: alignTicks, ticks: { ...ticks, callback: formatTick } },
+      y: { ...axis, beginAtZero: true, ticks: { ...ticks, precision, maxTicksLimit: 5, callback: (value) => formatValue(value) } },
+    },
+    plugins: {
+      legend: { display: legend && series.length > 1, position: "bottom", labels: { color: text, boxWidth: 14, boxHeight: 0 } },
+      tooltip: {
+        callbacks: {
+          title: ([item]) => format.dateTime(item?.parsed.x),
+          label: (item) => `${item.dataset.label}: ${formatValue(item.parsed.y)}`,
+        },
+      },
+    },
+  };
+}
+
+/** Put ticks on round local times. The time scale of Chart.js would need a date library. */
+function alignTicks(scale) {
+  const minStepMs = (scale.max - scale.min) / Math.max(3, scale.chart.width / TICK_SPACING_PX);
+  const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
+  const zoneMs = new Date(scale.max).getTimezoneOffset() * 60_000;
+  scale.ticks = [];
+  for (let value = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs; value <= scale.max; value += stepMs) {
+    scale.ticks.push({ value });
+  }
+}

@@ -1,0 +1,175 @@
+/**
+ * Forms and dialogs that make a change through the REST API. `values` holds the parsed fields by name.
+ *
+ * @typedef {object} Action
+ * @property {string} submitLabel
+ * @property {(values: object) => import("./api.js").Request} request Also shown as a curl command.
+ * @property {(values: object) => (string|number)[]} [cli] The arguments of the equivalent CLI command.
+ * @property {any} [description] Text or nodes above the fields.
+ * @property {import("./fields.js").Field[]} [fields]
+ * @property {string} [permission] See `button`.
+ * @property {?string} [scope]
+ * @property {(values: object) => Promise<any>} [preview] Returns nodes. The form can be submitted once they are shown.
+ * @property {string} [confirmText] Text that the user must type to confirm. Implies `danger`.
+ * @property {boolean} [danger]
+ * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several requests.
+ * @property {string} [successMessage]
+ * @property {(response: any, values: object) => void} [onSuccess] All polls reload afterwards.
+ */
+
+import * as api from "./api.js";
+import { banner, button, codeBlock, openDialog, toast } from "./components.js";
+import { h, render } from "./dom.js";
+import { createField } from "./fields.js";
+import { live } from "./live.js";
+import { debounce } from "./url.js";
+
+export { parseName, parsePairs } from "./fields.js";
+
+/** Open an action's form in a dialog that closes on success. @param {Action & {title: string, wide?: boolean}} action */
+export function actionDialog({ title, wide, ...action }) {
+  const content = actionForm({
+    submitLabel: title,
+    ...action,
+    buttons: [button("Cancel", { onclick: () => dialog.close() }), action.buttons],
+    onSuccess(response, values) {
+      dialog.close();
+      action.onSuccess?.(response, values);
+    },
+  });
+  const dialog = openDialog({ title, content, wide });
+  return dialog;
+}
+
+/** Return a form element. Mount it with `append` or `replaceChildren`. @param {Action & {buttons?: any}} action */
+export function actionForm(action) {
+  const { permission, scope, confirmText, send = (values) => api.send(action.request(values)) } = action;
+  const fields = (action.fields ?? []).map(createField);
+  const confirmations = confirmText ? [confirmationField(confirmText)] : [];
+  const preview = h("div", { class: "preview", role: "status" });
+  const problem = h("div", { class: "notice", role: "alert" });
+  const commands = h("div", { class: "stack" });
+  const variant = action.danger || confirmText ? "primary danger" : "primary";
+  const submitButton = button(action.submitLabel, { type: "submit", variant, permission, scope });
+  const form = h("form", { class: "form", novalidate: true, onsubmit: submit },
+    action.description && h("div", { class: "muted" }, action.description),
+    h("div", { class: "contents", oninput: update }, layOut(fields)),
+    preview,
+    confirmations.map((field) => field.element),
+    problem,
+    h("details", {}, h("summary", {}, action.cli ? "CLI and curl" : "curl"), commands),
+    h("div", { class: "row form-buttons" }, action.buttons, submitButton));
+  const schedulePreview = debounce(loadPreview);
+  const pending = { preview: false, request: false };
+  let latestEdit = 0;
+
+  function setPending(changes) {
+    Object.assign(pending, changes);
+    submitButton.disabled = pending.preview || pending.request;
+  }
+
+  function clearErrors() {
+    render(problem);
+    for (const field of fields) field.setError("");
+  }
+
+  function showError(error) {
+    if (!(error instanceof api.ApiError)) reportError(error);
+    const matching = fields.filter((field) => field.matches(error));
+    for (const field of matching) field.setError(error.message);
+    if (matching.length === 0) render(problem, banner({ tone: "danger", text: error.message }));
+  }
+
+  function update() {
+    const values = readValues(fields);
+    latestEdit++;
+    render(commands, values ? equivalents(action.request(values), action.cli?.(values)) : "Complete the form to see the commands.");
+    if (!action.preview) return;
+    setPending({ preview: Boolean(values) });
+    preview.classList.add("stale");
+    if (!values || !preview.hasChildNodes()) render(preview, values && "Loading preview…");
+    if (values) schedulePreview(values, latestEdit);
+  }
+
+  async function loadPreview(values, edit) {
+    try {
+      const content = await action.preview(values);
+      if (edit !== latestEdit) return;
+      clearErrors();
+      preview.classList.remove("stale");
+      preview.replaceChildren(h("div", { class: "stack" }, content));
+      setPending({ preview: false });
+    } catch (error) {
+      if (edit !== latestEdit) return;
+      clearErrors();
+      showError(error);
+      render(preview, error.isTransient && button("Retry preview", { onclick: update }));
+    }
+  }
+
+  async function submit(event) {
+    event.preventDefault();
+    if (submitButton.disabled || submitButton.ariaDisabled) return;
+    clearErrors();
+    const values = readValues(fields, { showErrors: true });
+    if (readValues(confirmations, { showErrors: true }) && values) await apply(values);
+    (form.querySelector("[aria-invalid=true]") ?? submitButton).focus();
+  }
+
+  async function apply(values) {
+    setPending({ request: true });
+    try {
+      const response = await send(values);
+      if (action.successMessage) toast(action.successMessage);
+      action.onSuccess?.(response, values);
+      live.refresh();
+    } catch (error) {
+      if (form.isConnected) showError(error);
+      else toast(error.message, "danger");
+    } finally {
+      setPending({ request: false });
+    }
+  }
+
+  update();
+  return form;
+}
+
+/** Return code blocks with the CLI and curl commands for a request. */
+export function equivalents(request, cliArguments) {
+  return [cliArguments && codeBlock(api.cliCommand(cliArguments), "CLI command"), codeBlock(api.curlCommand(request), "curl command")];
+}
+
+/** Show the fields that apply and return their values, or null if any is invalid. */
+function readValues(fields, { showErrors = false } = {}) {
+  const values = {};
+  let isValid = true;
+  for (const field of fields) {
+    field.element.hidden = !field.when(values);
+    if (field.element.hidden) continue;
+    try {
+      values[field.name] = field.value();
+    } catch (error) {
+      isValid = false;
+      if (showErrors) field.setError(error.message);
+    }
+  }
+  return isValid ? values : null;
+}
+
+function layOut(fields) {
+  return [...Map.groupBy(fields, (field) => field.group)].map(([group, members]) => {
+    const elements = members.map((field) => field.element);
+    return group ? h("fieldset", { class: "columns" }, h("legend", {}, group), elements) : elements;
+  });
+}
+
+function confirmationField(expected) {
+  return createField({
+    name: "confirmation",
+    label: ["Type ", h("b", {}, expected), " to confirm"],
+    parse(text) {
+      if (text !== expected) throw new Error(`The text does not match "${expected}".`);
+    },
+  });
+}

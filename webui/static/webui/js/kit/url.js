@@ -1,0 +1,99 @@
+/** Build URLs under the server's path prefix, and keep view state in the query string. */
+
+import { config } from "./session.js";
+
+const TYPING_DELAY_MS = 200;
+const MINUTE_MS = 60_000;
+const listeners = new Set();
+const isSet = (value) => value !== null && value !== undefined && value !== "";
+
+/** Return the absolute URL of a path such as "topics". Empty values are omitted, and arrays repeat their parameter. */
+export function pageUrl(path, query = {}) {
+  const url = new URL(config.root + path, location.origin);
+  for (const [name, values] of Object.entries(query)) {
+    for (const value of [values].flat().filter(isSet)) url.searchParams.append(name, value);
+  }
+  return url.href;
+}
+
+/** Escape a tenant, namespace or topic name for a path. A "topic://" prefix is removed. */
+export const encodeName = (name) => name.replace(/^topic:\/\//, "").split("/").map(encodeURIComponent).join("/");
+
+/** Return the URL of a topic's tab, with the current time range. */
+export function topicUrl(topic, tab = "overview", query = {}) {
+  return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, { range: params.get("range"), ...query });
+}
+
+export const params = {
+  get: (name, fallback = null) => new URLSearchParams(location.search).get(name) ?? fallback,
+
+  /** Return a non-negative integer, or `fallback` if the parameter is missing or malformed. */
+  integer: (name, fallback = null) => (/^\d{1,15}$/.test(params.get(name, "")) ? Number(params.get(name)) : fallback),
+
+  /** Change parameters without adding a history entry. Null or "" removes a parameter. */
+  set(changes) {
+    const url = new URL(location.href);
+    for (const [name, value] of Object.entries(changes)) {
+      if (isSet(value)) url.searchParams.set(name, value);
+      else url.searchParams.delete(name);
+    }
+    const changed = Object.keys(changes).filter((name) => url.searchParams.get(name) !== params.get(name));
+    history.replaceState(null, "", url);
+    for (const { names, listener } of listeners) {
+      if (names.some((name) => changed.includes(name))) listener();
+    }
+  },
+
+  /** Call `listener` when one of the named parameters changes. Returns a function that unsubscribes. */
+  subscribe(names, listener) {
+    const entry = { names, listener };
+    listeners.add(entry);
+    return () => listeners.delete(entry);
+  },
+};
+
+/** Delay calls until the user stops typing. */
+export function debounce(callback, delayMs = TYPING_DELAY_MS) {
+  let timer;
+  return (...args) => {
+    clearTimeout(timer);
+    timer = setTimeout(callback, delayMs, ...args);
+  };
+}
+
+/** Keep a form's inputs and selects in sync with the parameters of the same names. Returns those names. */
+export function bindFilters(form) {
+  const controls = [...form.elements].filter((control) => control.name);
+  for (const control of controls) {
+    const show = () => (control.value = params.get(control.name, ""));
+    show();
+    params.subscribe([control.name], show);
+    control.addEventListener("input", debounce(() => control.validity.valid && params.set({ [control.name]: control.value })));
+  }
+  form.addEventListener("submit", (event) => event.preventDefault());
+  return controls.map((control) => control.name);
+}
+
+export const TIME_RANGES = new Map([
+  ["5m", { label: "Last 5 minutes", durationMs: 5 * MINUTE_MS }],
+  ["15m", { label: "Last 15 minutes", durationMs: 15 * MINUTE_MS }],
+  ["1h", { label: "Last hour", durationMs: 60 * MINUTE_MS }],
+  ["6h", { label: "Last 6 hours", durationMs: 6 * 60 * MINUTE_MS }],
+  ["24h", { label: "Last 24 hours", durationMs: 24 * 60 * MINUTE_MS }],
+  ["7d", { label: "Last 7 days", durationMs: 7 * 24 * 60 * MINUTE_MS }],
+]);
+
+/** Return the range that the `range` parameter selects, ending now. */
+export function timeRange() {
+  const key = TIME_RANGES.has(params.get("range")) ? params.get("range") : "1h";
+  const { label, durationMs } = TIME_RANGES.get(key);
+  const toMs = Date.now();
+  return { key, label, durationMs, fromMs: toMs - durationMs, toMs };
+}
+
+/** Call `callback` if the page was opened with `?action=name`. Removes the parameter, so that a reload does not repeat it. */
+export function onAction(name, callback) {
+  if (params.get("action") !== name) return;
+  params.set({ action: null });
+  callback();
+}

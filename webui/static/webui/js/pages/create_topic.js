@@ -1,0 +1,44 @@
+/** The Create topic dialog. */
+
+import { actionDialog, api, button, can, config, parseName, parsePairs, topicUrl } from "../kit/index.js";
+
+export const createTopicButton = () => button("Create topic", { icon: "plus", variant: "primary", permission: "admin", onclick: openCreateTopic });
+
+export async function openCreateTopic() {
+  // The form also works without suggestions.
+  const { namespaces } = await api.get("namespaces").catch(() => ({ namespaces: [] }));
+  if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
+  const suggestions = namespaces.filter((namespace) => can("admin", namespace));
+  actionDialog({
+    title: "Create topic",
+    permission: "admin",
+    fields: [
+      { name: "topic", label: "Name", required: true, placeholder: "orders", parse: parseName, errorCodes: ["topic_exists"] },
+      {
+        name: "namespace", label: "Namespace", required: true, value: config.namespace ?? suggestions[0], suggestions,
+        parse: parseNamespace, errorCodes: ["namespace_not_found", "namespace_deleting", "forbidden"],
+      },
+      {
+        name: "numInitialSegments", label: "Initial segments", type: "number", required: true, min: 1, value: 1,
+        help: "The autoscaler adds and removes segments as the load changes.", errorCodes: ["invalid_initial_segments"],
+      },
+      {
+        name: "properties", label: "Properties", type: "textarea", placeholder: "team=sales",
+        help: "Optional. Enter one key=value pair per line.", parse: parsePairs, errorCodes: ["malformed_body"],
+      },
+    ],
+    request: ({ namespace, topic, numInitialSegments, properties }) => ({
+      method: "PUT", path: api.path("scalable", namespace, topic), query: { numInitialSegments }, body: properties,
+    }),
+    cli: ({ namespace, topic, numInitialSegments, properties }) => [
+      "topics", "create", `${namespace}/${topic}`, "--segments", numInitialSegments,
+      ...Object.entries(properties).flatMap((pair) => ["--property", pair.join("=")]),
+    ],
+    onSuccess: (_, { namespace, topic }) => location.assign(topicUrl(`${namespace}/${topic}`)),
+  });
+}
+
+function parseNamespace(text) {
+  if (!/^[^/]+\/[^/]+$/.test(text)) throw new Error("Expected tenant/namespace.");
+  return text;
+}

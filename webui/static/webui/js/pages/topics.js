@@ -1,0 +1,45 @@
+/** The topic list. */
+
+import {
+  api, bindFilters, button, byId, can, config, emptyState, encodeName, format, h, onAction, pageUrl, params, pill, propertyPills,
+  remoteTable, render, timestamp, topicUrl,
+} from "../kit/index.js";
+import { createTopicButton, openCreateTopic } from "./create_topic.js";
+
+const filters = bindFilters(byId("filters"));
+const fullName = (topic) => `${topic.namespace}/${topic.name}`;
+
+const columns = [
+  { label: "Topic", sort: "name", cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name) },
+  { label: "Namespace", cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace) },
+  { label: "State", cell: (topic) => (topic.state === "STEADY" ? pill("Steady", "success") : pill("Scaling", "accent")) },
+  { label: "Properties", cell: (topic) => h("div", { class: "row" }, propertyPills(topic.properties, 2)) },
+  { label: "Active segments", sort: "segments", numeric: true, cell: (topic) => format.number(topic.activeSegments) },
+  { label: "Messages in", sort: "rate", numeric: true, cell: (topic) => format.rate(topic.msgRateIn) },
+  { label: "Created", sort: "created", numeric: true, cell: (topic) => timestamp(topic.createdAtMs) },
+];
+
+async function load(query) {
+  const criteria = Object.fromEntries(filters.map((name) => [name, params.get(name)]));
+  const page = await api.get("scalable-topics", { namespace: config.namespace, ...criteria, ...query });
+  return { ...page, rows: page.topics };
+}
+
+function empty() {
+  if (filters.some((name) => params.get(name))) {
+    const onclick = () => params.set(Object.fromEntries(filters.map((name) => [name, null])));
+    return emptyState({ icon: "search", title: "No topics match these filters", actions: button("Clear filters", { onclick }) });
+  }
+  if (!can("lookup")) {
+    const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
+    return emptyState({ icon: "lock", title: "No topics that you can access", text });
+  }
+  const text = "Create a topic to start sending messages. It splits and merges as its load changes.";
+  return emptyState({ icon: "layers", title: "No topics yet", text, actions: createTopicButton() });
+}
+
+render(byId("actions"),
+  config.namespace && can("lookup") && button("Namespace settings", { icon: "settings", href: pageUrl(`namespaces/${encodeName(config.namespace)}`) }),
+  createTopicButton());
+remoteTable(byId("topics"), { label: "Topics", columns, key: fullName, sort: "name", dependsOn: filters, load, empty });
+onAction("create", openCreateTopic);

@@ -1,0 +1,60 @@
+/** The header above a topic's tabs. Its actions link to the tabs, which handle the `action` parameter. */
+
+import { api, button, byId, config, emptyState, format, menu, pageUrl, params, pill, poll, propertyPills, render } from "../kit/index.js";
+import { topic } from "./store.js";
+
+const REFRESH_INTERVAL_MS = 30_000;
+
+function showActions() {
+  render(byId("actions"),
+    button("Locate key", { icon: "crosshair", href: topic.url("topology", { action: "locate" }) }),
+    button("Produce message", { icon: "send", permission: "produce", href: topic.url("messages", { action: "produce" }) }),
+    menu("Actions", [
+      button("Split or merge", { icon: "split", permission: "admin", href: topic.url("topology") }),
+      button("Create subscription", { icon: "plus", permission: "consume", href: topic.url("subscriptions", { action: "create" }) }),
+      button("Edit autoscaling policy", { icon: "gauge", permission: "admin", href: topic.url("autoscaling") }),
+      button("Delete topic", { icon: "trash-2", variant: "danger", permission: "admin", href: topic.url("settings", { action: "delete" }) }),
+    ]));
+}
+
+function statusPill({ active, detail }) {
+  const policy = detail.policy?.policy;
+  if (detail.operations.some((operation) => !operation.outcome)) return pill("Scaling", "accent");
+  if (!policy?.enabled) return pill("Autoscaling off");
+  return active.length >= policy.maxSegments && pill("At segment limit", "warning");
+}
+
+/** Fill a part of the header from a REST resource. The part stays empty if the request fails. */
+function decorate(element, resource, content) {
+  const { stop } = poll({
+    load: () => api.get(topic.path(resource)),
+    show: (body) => render(element, content(body)),
+    onError: () => render(element),
+    intervalMs: REFRESH_INTERVAL_MS,
+  });
+  topic.gone.then(stop);
+}
+
+showActions();
+params.subscribe(["range"], showActions);
+decorate(byId("topic-properties"), "properties", propertyPills);
+decorate(byId("subscriptions-count"), "subscriptions", (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`);
+
+const currentTab = document.querySelector(".tabs [aria-current]");
+currentTab.parentElement.scrollLeft = currentTab.offsetLeft - innerWidth / 2;
+
+topic.subscribe((state) => {
+  render(byId("topic-status"), statusPill(state));
+  render(byId("segments-count"), format.number(state.active.length));
+});
+
+topic.gone.then((reason) => {
+  // The controls address the topic by name, so they could change a new topic with the same name.
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  for (const id of ["content", "actions", "topic-status"]) byId(id).hidden = true;
+  const actions = [
+    button("View topics", { variant: "primary", href: pageUrl("topics", { namespace: config.namespace }) }),
+    button("Reload", { onclick: () => location.reload() }),
+  ];
+  byId("content").before(emptyState({ icon: "unplug", title: "Topic unavailable", text: reason, actions }));
+});

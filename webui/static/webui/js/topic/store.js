@@ -1,0 +1,54 @@
+/** The live state of the page's topic. The header and the tab share one watch. */
+
+import { api, config, live, topicUrl } from "../kit/index.js";
+import { watchTopic } from "./watch.js";
+
+const changes = new EventTarget();
+const ready = Promise.withResolvers();
+const gone = Promise.withResolvers();
+let latest = null;
+
+export const topic = {
+  /** "tenant/namespace/topic" */
+  name: config.topic,
+  shortName: config.topic.split("/")[2],
+
+  /** Null until the first snapshot, and frozen while updates are paused. @type {?import("./watch.js").TopicState} */
+  state: null,
+  /** Resolves with the first state. */
+  ready: ready.promise,
+  /** Resolves with a reason if the topic is missing, deleted or no longer accessible. */
+  gone: gone.promise,
+
+  /** Return a REST path below the topic, as in `topic.path("subscriptions", name)`. */
+  path: (...parts) => api.path("scalable", config.topic, ...parts),
+  /** Return the URL of one of the topic's tabs. */
+  url: (tab, query) => topicUrl(config.topic, tab, query),
+
+  /** Call `listener` with the current state, if any, and after every change. Returns a function that unsubscribes. */
+  subscribe(listener) {
+    const notify = () => listener(topic.state);
+    changes.addEventListener("change", notify);
+    if (topic.state) notify();
+    return () => changes.removeEventListener("change", notify);
+  },
+};
+
+function publish() {
+  if (topic.state === latest) return;
+  topic.state = latest;
+  ready.resolve(latest);
+  changes.dispatchEvent(new Event("change"));
+}
+
+live.addEventListener("refresh", publish);
+watchTopic(topic.name, {
+  onState(state) {
+    latest = state;
+    if (!live.paused || !topic.state) publish();
+  },
+  onStatus(status, reason) {
+    live.report(topic, status);
+    if (status === "gone") gone.resolve(reason);
+  },
+});

@@ -1,0 +1,104 @@
+/**
+ * Follow a topic over the WebSocket watch. See docs/reference/websocket.md for segments and `detail`.
+ *
+ * @typedef {object} TopicState
+ * @property {number} incarnation
+ * @property {number} epoch
+ * @property {number} revision
+ * @property {number} term
+ * @property {?string} leaderUrl
+ * @property {Map<number, object>} segments By id. Stays the same object if a delta changes no segment.
+ * @property {object[]} active The active segments in hash order.
+ * @property {{operations: object[], decision: ?object, loads: object, loadKnown: boolean, policy: object}} detail
+ */
+
+import { api, encodeName, pageUrl } from "../kit/index.js";
+
+const MIN_BACKOFF_MS = 250;
+const MAX_BACKOFF_MS = 8000;
+const SNAPSHOT_TIMEOUT_MS = 20_000;
+const FINAL_CLOSE_CODES = new Set([4400, 4403, 4404, 4410]);
+
+/** Return the state after a snapshot or delta, or null if a delta was missed. */
+export function reduce(state, frame) {
+  const isDelta = frame.type === "delta";
+  if (isDelta && frame.base_revision !== state?.revision) return frame.revision <= state?.revision ? state : null;
+  let { segments, active } = isDelta ? state : {};
+  if (!isDelta || frame.segments.length > 0 || frame.removed.length > 0) {
+    segments = new Map(segments);
+    for (const id of frame.removed ?? []) segments.delete(id);
+    for (const segment of frame.segments) segments.set(segment.segmentId, segment);
+    active = [...segments.values()].filter((segment) => segment.state === "ACTIVE").sort((a, b) => a.start - b.start);
+  }
+  const { incarnation, epoch, revision, term, controller_url: leaderUrl } = frame;
+  return { incarnation, epoch, revision, term, leaderUrl, segments, active, detail: frame.detail ?? state?.detail };
+}
+
+/**
+ * Watch a topic and reconnect with backoff. Returns a function that stops watching.
+ * @param {string} name
+ * @param {object} callbacks
+ * @param {(status: "connecting"|"live"|"reconnecting"|"gone", reason?: string) => void} callbacks.onStatus "gone" is final.
+ * @param {(state: TopicState) => void} [callbacks.onState]
+ * @param {(frame: object) => void} [callbacks.onFrame] Receives every frame.
+ */
+export function watchTopic(name, { onStatus, onState, onFrame }) {
+  let socket, timer, lastError;
+  let state = null;
+  let stopped = false;
+  let backoffMs = MIN_BACKOFF_MS;
+
+  function connect() {
+    socket = new WebSocket(pageUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), ["scalable.v1"]);
+    socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 1, client: "console", detail: "full" }));
+    socket.onmessage = ({ data }) => receive(JSON.parse(data));
+    socket.onclose = ({ code }) => (FINAL_CLOSE_CODES.has(code) ? end(lastError) : reconnect());
+    timer = setTimeout(reconnect, SNAPSHOT_TIMEOUT_MS);
+  }
+
+  function disconnect() {
+    clearTimeout(timer);
+    socket.onopen = socket.onmessage = socket.onclose = null;
+    socket.close();
+  }
+
+  function receive(frame) {
+    onFrame?.(frame);
+    if (frame.type === "error") lastError = frame.reason;
+    if (frame.type === "topic_deleted") end("This topic was deleted.");
+    if (frame.type !== "snapshot" && frame.type !== "delta") return;
+    if (state && frame.incarnation !== state.incarnation) return end("This topic was deleted and created again.");
+    const next = reduce(state, frame);
+    if (!next) return reconnect();
+    clearTimeout(timer);
+    backoffMs = MIN_BACKOFF_MS;
+    state = next;
+    onState?.(state);
+    onStatus("live");
+  }
+
+  async function reconnect() {
+    disconnect();
+    onStatus("reconnecting");
+    // Browsers hide why a handshake failed. A REST request reveals an expired session or a revoked permission.
+    const error = await api.get(api.path("scalable", name, "properties")).then(() => null, (failure) => failure);
+    if (stopped) return;
+    if (error?.code && !error.isTransient) return end(error.reason);
+    timer = setTimeout(connect, backoffMs * (0.5 + Math.random()));
+    backoffMs = Math.min(backoffMs * 2, MAX_BACKOFF_MS);
+  }
+
+  function end(reason = "The server closed the connection.") {
+    stop();
+    onStatus("gone", reason);
+  }
+
+  function stop() {
+    stopped = true;
+    disconnect();
+  }
+
+  onStatus("connecting");
+  connect();
+  return stop;
+}
