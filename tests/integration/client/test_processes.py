@@ -94,7 +94,7 @@ run(async_consumer.close())
 
 def run(script: str, node: LiveNode, topic: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "SCALABLE_URL": node.url, "SCALABLE_TOKEN": node.admin_token}
-    command = [sys.executable, "-c", PRELUDE + script, topic]
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", PRELUDE + script, topic]
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90, check=False)
 
 
@@ -114,6 +114,6 @@ def test_exit_reports_messages_that_cannot_be_flushed(live_node: LiveNode, topic
 
 def test_child_does_not_disturb_its_parent(live_node: LiveNode, admin: Admin, topic: str) -> None:
     result = run(FORK, live_node, topic)
-    assert result.returncode == 0, result.stderr
+    assert (result.returncode, result.stderr) == (0, "")
     values = sorted(record.value or b"" for record in stored_records(admin, topic))
     assert values == [b"async child", b"async parent", b"child", b"parent"]
