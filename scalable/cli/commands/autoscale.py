@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from typing import Any
 
@@ -73,13 +74,20 @@ def set_policy(
     if not override:
         raise click.UsageError("Specify at least one field, or use remove-policy to delete the override.")
     _check_epoch(target, expected_epoch)
+    previous = _get_override(admin, target) or {}
     if merge:
-        override = {**(_get_override(admin, target) or {}), **override}
+        override = {**previous, **override}
     if isinstance(target, TopicName):
         admin.set_policy(target, override, expected_epoch=expected_epoch)
     else:
         admin.set_namespace_policy(str(target), override)
-    session.output.done(f"Set the policy of {target}", **target_field(target), policy=override)
+    removed = {name: value for name, value in previous.items() if name not in override}
+    session.output.done(
+        f"Set the policy of {target}", **target_field(target), policy=override, removed=removed
+    )
+    if removed:
+        pairs = ", ".join(f"{name}={json.dumps(value)}" for name, value in removed.items())
+        session.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
 
 
 def _check_epoch(target: Target, expected_epoch: int | None) -> None:

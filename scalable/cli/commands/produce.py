@@ -32,8 +32,8 @@ name_option = click.option(
 resume_option = click.option(
     "--resume",
     is_flag=True,
-    help="Skip the line numbers already stored under --name. Pass it on the first run too, and use a new name "
-    "for each input.",
+    help="Skip the line numbers already stored under --name. Pass it on the first run too, and use a new "
+    "name for each input.",
 )
 flush_option = click.option(
     "--flush-timeout",
@@ -119,7 +119,12 @@ def produce(
         task = progress.add_task("sending", total=None if line_count is None else line_count * repeat)
         sender = Sender(
             AsyncProducer(
-                url=session.url, topic=topic, token=session.token, name=name, compression=compression
+                url=session.url,
+                topic=topic,
+                token=session.token,
+                name=name,
+                compression=compression,
+                send_timeout_seconds=None,
             ),
             repeat=repeat,
             deduplicate=resume,

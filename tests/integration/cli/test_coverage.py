@@ -17,6 +17,7 @@ from scalable.client import Admin
 WITHOUT_COMMAND = {
     "close",
     "merge_pair",  # Covered by `segments merge`.
+    "publish_messages",  # `produce` uses a producer.
     "read_batches",  # Returns encoded batches; `consume` prints messages.
     # Internal APIs for the system role.
     "report_loads",
@@ -93,4 +94,4 @@ def test_parameters_match_callback_signatures() -> None:
         assert command.callback, name
         signature = inspect.signature(command.callback)
         injected = [None for argument in ("session", "admin") if argument in signature.parameters]
-        signature.bind(*injected, **{str(parameter.name): None for parameter in command.params})
+        signature.bind(*injected, **{str(each.name): None for each in command.params if each.expose_value})

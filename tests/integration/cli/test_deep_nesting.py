@@ -58,7 +58,7 @@ def test_deeply_nested_line_is_rejected(command: Command, tmp_path: Path, depth:
     command("topics", "create", TOPIC)
     source = tmp_path / "lines"
     source.write_text(f'{{"value": "a"}}\n{{"value": {nested(depth)}}}\n')
-    rejected = command("-o", "json", "produce", TOPIC, "-f", str(source), "--json-lines")
+    rejected = command("-o", "json", "produce", TOPIC, "-f", str(source), "--format=messages")
     assert (rejected.status, rejected.error["code"], "line 2" in rejected.error["reason"]) == (
         2,
         "usage",
@@ -71,5 +71,5 @@ def test_line_near_recursion_limit_is_sent_or_rejected(command: Command, tmp_pat
     source = tmp_path / "lines"
     for depth in range(900, 1_000, 2):
         source.write_text(f'{{"value": {nested(depth)}}}\n')
-        sent = command("produce", TOPIC, "-f", str(source), "--json-lines")
+        sent = command("produce", TOPIC, "-f", str(source), "--format=messages")
         assert sent.status == 0 or (sent.status, "line 1" in sent.err) == (2, True)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from scalable.cli.commands.produce import WINDOW, WINDOW_BYTES, Outgoing, _window
 from tests.integration.cli.conftest import Command
 from tests.support.paths import ROOT
 
@@ -65,11 +64,11 @@ def test_only_one_line_ending_is_stripped(command: Command, tmp_path: Path) -> N
     ("line", "options"),
     [
         (b"\xff:a", ("--key-separator", ":")),
-        (b'{"value": "\xff"}', ("--json-lines",)),
-        (b'{"value": "\\ud800"}', ("--json-lines",)),
-        (b'{"value": "a", "key": "\\ud800"}', ("--json-lines",)),
-        (b'{"value": "a", "properties": {"\\ud800": "a"}}', ("--json-lines",)),
-        (b'{"value": "a", "properties": {"a": "\\udfff"}}', ("--json-lines",)),
+        (b'{"value": "\xff"}', ("--format=messages",)),
+        (b'{"value": "\\ud800"}', ("--format=messages",)),
+        (b'{"value": "a", "key": "\\ud800"}', ("--format=messages",)),
+        (b'{"value": "a", "properties": {"\\ud800": "a"}}', ("--format=messages",)),
+        (b'{"value": "a", "properties": {"a": "\\udfff"}}', ("--format=messages",)),
     ],
 )
 def test_encoding_error_reports_line_number(
@@ -95,15 +94,3 @@ def test_endless_line_is_rejected(command: Command) -> None:
     error = json.loads(rejected.stderr.splitlines()[-1])
     assert (rejected.returncode, error["code"]) == (2, "usage"), rejected.stderr[-500:]
     assert "line 1 is longer than 67,108,864 bytes" in error["reason"]
-
-
-def test_window_is_bounded_by_count_and_bytes() -> None:
-    half = WINDOW_BYTES // 2
-    small = Outgoing(None, b"")
-    for large in (
-        Outgoing(None, bytes(half)),
-        Outgoing("k" * half, b""),
-        Outgoing(None, b"", {"p": "v" * half}),
-    ):
-        left = iter([*[small] * WINDOW, large, small, large, large])
-        assert [len(_window(left)) for _ in range(4)] == [WINDOW, 3, 1, 0]

@@ -80,8 +80,13 @@ def check_host(scope: Scope) -> None:
 
 
 def check_origin(scope: Scope, subject: Subject) -> None:
-    """Raise Forbidden for an untrusted origin, to prevent cross-site WebSocket hijacking."""
-    if get_header(scope, b"origin") is not None and not is_own_origin(scope):
+    """Raise Forbidden unless the origin is this site, a trusted origin or a CORS origin.
+
+    A CORS origin must use a token, because `_authenticate_session` rejects its cookies.
+    """
+    origin = get_header(scope, b"origin")
+    is_cors_origin = settings.CORS_ALLOW_ALL_ORIGINS or origin in settings.CORS_ALLOWED_ORIGINS
+    if origin is not None and not is_cors_origin and not is_own_origin(scope):
         raise Forbidden(role=subject.role, permission=ORIGIN_PERMISSION)
 
 

@@ -101,9 +101,12 @@ def _request(token: str, method: str, path: str) -> tuple[int, str]:
 def test_endpoint_authorization(callers: dict[str, str], method: str, path: str, endpoint: Endpoint) -> None:
     for caller in INVALID:
         assert _request(callers[caller], method, path) == (401, "unauthenticated"), caller
-    for caller in VALID - authorized_callers(endpoint.permission, endpoint.level):
+    authorized = authorized_callers(endpoint.permission, endpoint.level)
+    if endpoint.operation_id == "redrive":  # It also reads the dead-letter topic.
+        authorized &= AUTHORIZED[Permission.CONSUME]
+    for caller in VALID - authorized:
         assert _request(callers[caller], method, path) == (403, "forbidden"), caller
-    for caller in authorized_callers(endpoint.permission, endpoint.level):
+    for caller in authorized:
         assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 

@@ -1,0 +1,113 @@
+"""Publish and browse messages as JSON."""
+
+from typing import Annotated
+
+from asgiref.sync import async_to_sync
+from msgspec import UNSET, Raw
+from rest_framework.request import Request
+from rest_framework.response import Response
+
+from scalable.api.core.endpoint import Endpoint
+from scalable.api.core.parsing import read_body
+from scalable.api.rest.schemas.messages import (
+    MESSAGES_PER_REQUEST,
+    BrowseQuery,
+    MessagePageBody,
+    PublishBody,
+    PublishedBody,
+    serialize_page,
+)
+from scalable.api.rest.views.base import EndpointView, parse_topic, require_json
+from scalable.domain.access import Permission
+from scalable.domain.errors import (
+    BatchInvalid,
+    DiskFull,
+    InvalidParameter,
+    MalformedBody,
+    QuotaExceeded,
+    SegmentNotFound,
+    SegmentStoreMissing,
+    SegmentTerminated,
+    TopicDeleted,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName
+from scalable.node.sampling.sampler import sampler
+from scalable.services.messaging.browse import Filters, browse
+from scalable.services.messaging.publish import NewMessage, Published, publish
+from scalable.wire.json_messages import JsonMessage
+from scalable.wire.records.header import decode_header
+
+
+class MessagesView(EndpointView):
+    tag = "Messages"
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="browseMessages",
+            summary="Read messages by segment, time or key, without a subscription",
+            permission=Permission.CONSUME,
+            query=BrowseQuery,
+            responses={200: MessagePageBody},
+            errors=(TopicNotFound, TopicDeleted, SegmentNotFound),
+        ),
+        "POST": Endpoint(
+            operation_id="publishMessages",
+            summary="Publish one message, or an array of messages atomically",
+            permission=Permission.PRODUCE,
+            body=PublishBody,
+            responses={200: PublishedBody},
+            errors=(
+                TopicNotFound,
+                TopicDeleted,
+                BatchInvalid,
+                SegmentTerminated,
+                SegmentStoreMissing,
+                QuotaExceeded,
+                DiskFull,
+            ),
+        ),
+    }
+
+    def get(self, request: Request, **path: str) -> Response:
+        query = self.query(BrowseQuery)
+        if query.offset and query.segment_id is None:
+            raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
+        key = None if query.key is UNSET else query.key
+        page = browse(
+            name=parse_topic(path),
+            filters=Filters(query.segment_id, query.offset, key, query.since_ms, query.until_ms),
+            count=query.count,
+            backward=query.order == "newest",
+            cursor=query.cursor,
+        )
+        return Response(serialize_page(page, max_value_bytes=query.max_value_bytes))
+
+    def post(self, request: Request, **path: str) -> Response:
+        name = parse_topic(path)
+        require_json(request)
+        published = publish(name=name, messages=_parse_messages(request._request.body))
+        async_to_sync(_count_load)(name, published)
+        ids = [{"segmentId": segment_id, "offset": offset} for segment_id, offset in published.message_ids]
+        return Response({"messageIds": ids})
+
+
+def _parse_messages(body: bytes) -> list[NewMessage]:
+    is_array = body.lstrip().startswith(b"[")
+    items = read_body(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
+    messages = []
+    for index, item in enumerate(items):
+        location = f" (array index {index})" if is_array else ""
+        try:
+            message = read_body(bytes(item), JsonMessage)
+            messages.append(NewMessage(message.to_record(), message.deliver_at_ms))
+        except MalformedBody as error:
+            raise MalformedBody(problem=error.problem + location) from error
+        except ValueError as error:
+            raise MalformedBody(problem=f"{error}{location}") from error
+    return messages
+
+
+async def _count_load(name: TopicName, published: Published) -> None:
+    """Runs on the event loop, because the sampler is not thread-safe."""
+    for batch in published.batches:
+        sampler.count_in(name, published.incarnation, batch, decode_header(batch.batch))

@@ -1,0 +1,150 @@
+"""Parse the input formats of `produce`. Every error names the input line."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import json
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import IO, Any, NamedTuple
+
+import click
+import msgspec
+
+from scalable.domain.strict_json import load_json, reject_duplicate_keys
+from scalable.wire.json_messages import JsonMessage
+from scalable.wire.records.batch import Record
+
+MAX_LINE_BYTES = 64 * 1024 * 1024
+"""Larger than the largest message, even with JSON escaping."""
+EPOCH = datetime.fromtimestamp(0, UTC)
+
+Lines = Iterable[tuple[int, bytes]]
+
+
+class InputMessage(NamedTuple):
+    """A message and the input line on which it starts."""
+
+    line: int
+    record: Record
+    deliver_at: datetime | None = None
+
+
+class BadLine(click.UsageError):
+    def __init__(self, number: int, problem: str) -> None:
+        super().__init__(f"Input line {number} {problem.rstrip('.')}.")
+
+
+class PrintedMessage(JsonMessage):
+    """Also accepts the fields that `consume` and `messages browse` print about the original message."""
+
+    topic: str = ""
+    segment_id: int = 0
+    offset: int = 0
+    published_at_ms: int = 0
+    stored_at_ms: int = 0
+    deliveries: int = 0
+    size_bytes: int = 0
+    truncated: bool = False
+
+
+def read_lines(source: IO[bytes]) -> Lines:
+    """Yield numbered lines, rejecting oversized ones without reading them in full."""
+    for number, line in enumerate(iter(partial(source.readline, MAX_LINE_BYTES + 1), b""), start=1):
+        if len(line) > MAX_LINE_BYTES:
+            raise BadLine(number, f"is longer than {MAX_LINE_BYTES:,} bytes")
+        yield number, line
+
+
+def parse_plain(lines: Lines, *, key_separator: str | None) -> Iterator[InputMessage]:
+    """Each line is a value, which may contain any bytes."""
+    separator = (key_separator or "").encode()
+    for number, line in lines:
+        key, value = None, line.removesuffix(b"\n").removesuffix(b"\r")
+        if separator and separator in value:
+            prefix, _, value = value.partition(separator)
+            key = _decode(number, prefix)
+        yield InputMessage(number, Record(key, value))
+
+
+def parse_csv(lines: Lines, *, key_field: str | None, delimiter: str) -> Iterator[InputMessage]:
+    """Each row after the header becomes a JSON object of strings. An empty key cell means no key."""
+    rows = _read_rows(lines, delimiter)
+    number, columns = next(rows, (1, []))
+    if len(set(columns)) < len(columns):
+        raise BadLine(number, "repeats a column name")
+    if columns and key_field is not None and key_field not in columns:
+        raise BadLine(number, f"has no column {key_field!r}. The columns are {', '.join(columns)[:500]}")
+    for number, cells in rows:
+        if len(cells) != len(columns):
+            raise BadLine(number, f"has {len(cells)} fields, but the header has {len(columns)}")
+        row = dict(zip(columns, cells, strict=True))
+        key = None if key_field is None else row[key_field] or None
+        yield InputMessage(number, Record(key, msgspec.json.encode(row)))
+
+
+def _read_rows(lines: Lines, delimiter: str) -> Iterator[tuple[int, list[str]]]:
+    csv.field_size_limit(MAX_LINE_BYTES)
+    reader = csv.reader((_decode(*line) for line in lines), delimiter=delimiter, strict=True)
+    number = 1
+    try:
+        for cells in reader:
+            if cells:
+                yield number, cells
+            number = reader.line_num + 1
+    except csv.Error as error:
+        raise BadLine(number, f"is not valid CSV: {error}") from error
+
+
+def parse_json_lines(lines: Lines, *, key_field: str | None) -> Iterator[InputMessage]:
+    """Each line is a JSON document, which is sent unchanged."""
+    for number, text in _non_blank(lines):
+        try:
+            # Numbers stay text, so that a numeric key is exactly what the file says.
+            document = load_json(text, parse_int=str, parse_float=str)
+        except ValueError as error:
+            problem = (
+                f"{error.msg} (column {error.colno})" if isinstance(error, json.JSONDecodeError) else error
+            )
+            raise BadLine(number, f"is not valid JSON: {problem}") from error
+        key = None if key_field is None else _find_key(number, document, key_field)
+        yield InputMessage(number, Record(key, text.encode()))
+
+
+def _find_key(number: int, value: Any, field: str) -> str | None:
+    for name in [field] if isinstance(value, dict) and field in value else field.split("."):
+        if not isinstance(value, dict) or name not in value:
+            raise BadLine(number, f"has no field {field!r}")
+        value = value[name]
+    if isinstance(value, dict | list):
+        raise BadLine(number, f"has an object or array in the key field {field!r}")
+    return value if isinstance(value, str | None) else json.dumps(value)
+
+
+def parse_messages(lines: Lines) -> Iterator[InputMessage]:
+    """Each line is a complete message, as written by `messages export`."""
+    for number, text in _non_blank(lines):
+        try:
+            message = msgspec.json.decode(text, type=PrintedMessage)
+            load_json(text, object_pairs_hook=reject_duplicate_keys, parse_int=str)
+            record = message.to_record()
+        except (ValueError, RecursionError, msgspec.DecodeError) as error:
+            raise BadLine(number, f"is not a valid message: {error}") from error
+        if message.truncated:
+            raise BadLine(number, "has a truncated value. Use 'messages export' to get complete values")
+        # The extra half millisecond keeps the producer's conversion from rounding down.
+        deliver_at = EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)
+        yield InputMessage(number, record, deliver_at if message.deliver_at_ms else None)
+
+
+def _non_blank(lines: Lines) -> Iterator[tuple[int, str]]:
+    return ((number, text) for number, line in lines if (text := _decode(number, line.strip())))
+
+
+def _decode(number: int, line: bytes) -> str:
+    try:
+        return (line.removeprefix(codecs.BOM_UTF8) if number == 1 else line).decode()
+    except UnicodeDecodeError as error:
+        raise BadLine(number, "is not valid UTF-8") from error

@@ -1,0 +1,206 @@
+"""Send parsed input through a producer, and account for every message that was read.
+
+The parsers are synchronous. The event loop runs whenever they need more input, so a message is submitted
+before the command waits for the next line, and a slow server stops the command from reading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import select
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from math import inf
+from typing import IO, Any
+
+import click
+
+from scalable.cli.input_formats import BadLine, InputMessage
+from scalable.client import AsyncProducer, ConnectionLost, MessageId
+from scalable.domain.errors import BatchInvalid, MessageTooLarge, ScalableError
+
+READ_BYTES = 64 * 1024
+POLL_INTERVAL_SECONDS = 0.1
+SEND_ERRORS = (ScalableError, ConnectionLost, TimeoutError)
+
+
+class _Stopped(Exception):
+    """A signal or a failure ended the input."""
+
+
+class Sender:
+    """Sends one input. Afterwards, `error` and `signal_number` tell why it ended early, if it did."""
+
+    def __init__(
+        self,
+        producer: AsyncProducer,
+        *,
+        repeat: int,
+        deduplicate: bool,
+        timeout_seconds: float,
+        flush_seconds: float,
+        on_progress: Callable[[int], None],
+    ) -> None:
+        self.stored = self.duplicates = self.last_line = 0
+        self.error: BaseException | None = None
+        self.signal_number: int | None = None
+        self._producer = producer
+        self._repeat, self._deduplicate = repeat, deduplicate
+        self._timeout_seconds, self._flush_seconds = timeout_seconds, flush_seconds
+        self._on_progress = on_progress
+        self._runner = asyncio.Runner()
+        self._parsed: deque[InputMessage] = deque()
+        self._unconfirmed: dict[int, int] = {}  # The input line of each sequence id.
+        self._progress, self._progress_at = 0, inf
+        self._deadline = inf
+        self._input_closed = False
+
+    @property
+    def unconfirmed_lines(self) -> list[int]:
+        """The input lines that were read but are not known to be stored."""
+        return sorted({*self._unconfirmed.values(), *(message.line for message in self._parsed)})
+
+    def open(self, source: IO[bytes]) -> IO[bytes]:
+        """Wrap the input, so that sending continues while a read waits."""
+        return io.BufferedReader(_CallbackReader(partial(self._read, source.fileno())), READ_BYTES)
+
+    def send(self, messages: Iterable[InputMessage]) -> None:
+        """Connect, send and flush. Only a failure to connect is raised."""
+        with self._runner:
+            self._runner.run(self._producer.start(min(30, self._timeout_seconds)))
+            with self._handling_signals():
+                input_error = self._parse(messages)
+                self._run(self._submit_parsed())
+                self._run(self._wait_for_receipts())
+                error = self.error or input_error
+                with suppress(*SEND_ERRORS):  # `unconfirmed_lines` reports these messages.
+                    self._runner.run(self._producer.close(POLL_INTERVAL_SECONDS))
+        self.error = error
+
+    def _parse(self, messages: Iterable[InputMessage]) -> Exception | None:
+        try:
+            with suppress(_Stopped):
+                for message in messages:
+                    self._parsed.append(message)
+                    self.last_line = message.line
+        except (click.ClickException, OSError) as error:
+            return error
+        return None
+
+    def _read(self, descriptor: int, size_bytes: int) -> bytes:
+        self._run(self._submit_parsed())
+        self._run(self._wait_for_input(descriptor))
+        if self.error or self._input_closed or not _is_readable(descriptor, 0):
+            raise _Stopped
+        # Read once more after a signal, because the lines left in a pipe would be lost.
+        self._input_closed = self.signal_number is not None
+        return os.read(descriptor, size_bytes)
+
+    async def _wait_for_input(self, descriptor: int) -> None:
+        while not (self.error or self.signal_number or _is_readable(descriptor, 0)):
+            await asyncio.to_thread(_is_readable, descriptor, POLL_INTERVAL_SECONDS)
+
+    async def _wait_for_receipts(self) -> None:
+        while self._producer.pending_messages:
+            with suppress(TimeoutError):
+                await self._producer.flush(POLL_INTERVAL_SECONDS)
+
+    async def _submit_parsed(self) -> None:
+        while self._parsed and not self.error:
+            message = self._parsed[0]
+            for sequence in range((message.line - 1) * self._repeat, message.line * self._repeat):
+                await self._submit(message, sequence)
+                if self.error or self.signal_number:
+                    break
+            self._parsed.popleft()
+
+    async def _submit(self, message: InputMessage, sequence: int) -> None:
+        record = message.record
+        try:
+            receipt = await self._producer.submit(
+                record.key,
+                record.value,
+                properties=record.properties,
+                event_time_ms=record.event_time_ms,
+                deliver_at=message.deliver_at,
+                sequence=sequence if self._deduplicate else None,
+            )
+        except (BatchInvalid, MessageTooLarge) as error:
+            raise BadLine(message.line, f"cannot be sent: {error.reason}") from error
+        if not self._unconfirmed:
+            self._progress_at = time.monotonic()
+        self._unconfirmed[sequence] = message.line
+        receipt.add_done_callback(partial(self._on_receipt, sequence))
+
+    def _on_receipt(self, sequence: int, receipt: asyncio.Future[MessageId]) -> None:
+        if error := receipt.exception():
+            self.error = self.error or error
+            return
+        del self._unconfirmed[sequence]
+        self._progress, self._progress_at = max(self._progress, sequence + 1), time.monotonic()
+        if receipt.result().duplicate:
+            self.duplicates += 1
+        else:
+            self.stored += 1
+
+    def _run(self, step: Coroutine[Any, Any, None]) -> None:
+        try:
+            self._runner.run(self._supervise(step))
+        except (BadLine, *SEND_ERRORS) as error:
+            self.error = self.error or error
+
+    async def _supervise(self, step: Coroutine[Any, Any, None]) -> None:
+        """Run a step until it finishes, the server stalls or the time to flush runs out."""
+        task = asyncio.create_task(step)
+        while True:
+            await asyncio.wait([task], timeout=POLL_INTERVAL_SECONDS)
+            self._on_progress(self._progress)
+            if task.done():
+                return task.result()
+            stalled_at = self._progress_at + self._timeout_seconds if self._unconfirmed else inf
+            if time.monotonic() > min(self._deadline, stalled_at):
+                task.cancel()
+                raise ConnectionLost(1006, "the server did not confirm the messages in time")
+
+    @contextmanager
+    def _handling_signals(self) -> Iterator[None]:
+        is_main = threading.current_thread() is threading.main_thread()
+        previous = {
+            number: signal.signal(number, self._on_signal)
+            for number in (signal.SIGINT, signal.SIGTERM)
+            if is_main and signal.getsignal(number) is not signal.SIG_IGN
+        }
+        try:
+            yield
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+
+    def _on_signal(self, number: int, _frame: object) -> None:
+        # A repeated signal does not shorten the flush: `timeout` and similar wrappers send two.
+        self._deadline = min(self._deadline, time.monotonic() + self._flush_seconds)
+        self.signal_number = number
+
+
+class _CallbackReader(io.RawIOBase):
+    def __init__(self, read: Callable[[int], bytes]) -> None:
+        self._read = read
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+
+def _is_readable(descriptor: int, timeout_seconds: float) -> bool:
+    return bool(select.select([descriptor], [], [], timeout_seconds)[0])

@@ -1,0 +1,135 @@
+"""Route and store messages on behalf of a client that does not know the topic's layout."""
+
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from django.conf import settings
+from django.db import transaction
+
+from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
+from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.topics.segment import Segment
+from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicRecord
+from scalable.services.audit import idempotency
+from scalable.services.messaging import streams
+from scalable.wire.frames import Publish, count_parts
+from scalable.wire.records.batch import Record, encode_batch
+
+MAX_ATTEMPTS = 10
+BATCH_BYTES = 256 * 1024
+"""The target size of a batch. A larger message gets its own batch."""
+
+
+class NewMessage(NamedTuple):
+    record: Record
+    deliver_at_ms: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the value and the properties, which is what the message size limit covers."""
+        texts = (text for pair in self.record.properties.items() for text in pair)
+        return len(self.record.value or b"") + sum(len(text.encode()) for text in texts)
+
+
+class Published(NamedTuple):
+    """`message_ids` has a (segment id, offset) pair for each message, in request order."""
+
+    incarnation: int
+    message_ids: list[tuple[int, int]]
+    batches: list[Publish]
+
+
+def publish(*, name: TopicName, messages: Sequence[NewMessage]) -> Published:
+    """Store all messages or none, preserving the order of each key.
+
+    The batches have no producer name, so they create no deduplication state. Raises TopicNotFound,
+    MessageTooLarge, or any error of `streams.append`.
+    """
+    largest = max(message.size_bytes for message in messages)
+    if largest > settings.SCALABLE_MAX_MESSAGE_BYTES:
+        raise MessageTooLarge(size_bytes=largest, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
+    topic = topics.read(name)
+    for _ in range(MAX_ATTEMPTS - 1):
+        try:
+            return _store(topic, messages)
+        except (SegmentTerminated, SegmentNotFound):
+            # A segment is sealed in the transaction that creates its children, so they are visible now.
+            stale, topic = topic, topics.read(name)
+            if topic.epoch == stale.epoch:
+                raise
+    return _store(topic, messages)
+
+
+def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
+    routes = _route(topic, messages)
+    batches = {
+        segment_id: [
+            _encode(topic.layout.get(segment_id), group)
+            for group in _group([messages[index] for index in indexes])
+        ]
+        for segment_id, indexes in routes.items()
+    }
+    message_ids = {}
+    with transaction.atomic():
+        for segment_id in sorted(routes):  # The lock order.
+            results = streams.append(
+                name=topic.name,
+                incarnation=topic.incarnation,
+                segment_id=segment_id,
+                batches=[each.batch for each in batches[segment_id]],
+                producer=None,
+            )
+            for offset, index in enumerate(routes[segment_id], start=results[0].base_offset):
+                message_ids[index] = (segment_id, offset)
+        idempotency.mark_done()
+    return Published(
+        topic.incarnation,
+        [message_ids[index] for index in range(len(messages))],
+        [batch for group in batches.values() for batch in group],
+    )
+
+
+def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list[int]]:
+    """Return the message indexes for each segment. All keyless messages go to one random segment."""
+    keyless_hash = secrets.randbelow(KEYSPACE_SIZE)
+    routes = defaultdict(list)
+    for index, (record, _) in enumerate(messages):
+        hash16 = keyless_hash if record.key is None else segment_hash(key_hash(record.key))
+        routes[topic.layout.find_active(hash16).segment_id].append(index)
+    return routes
+
+
+def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
+    """Yield runs of consecutive messages that can share a batch."""
+    group: list[NewMessage] = []
+    group_bytes = 0
+    for message in messages:
+        size_bytes = message.size_bytes + len((message.record.key or "").encode())
+        if group and (group_bytes + size_bytes > BATCH_BYTES or _kind(message) != _kind(group[0])):
+            yield group
+            group, group_bytes = [], 0
+        group.append(message)
+        group_bytes += size_bytes
+    yield group
+
+
+def _kind(message: NewMessage) -> tuple[bool, int]:
+    return message.record.key is None, message.deliver_at_ms
+
+
+def _encode(segment: Segment, group: Sequence[NewMessage]) -> Publish:
+    records = [message.record for message in group]
+    batch = encode_batch(
+        records,
+        published_at_ms=time.time_ns() // 1_000_000,
+        bucket_starts=segment.entry_bucket_splits,
+        deliver_at_ms=group[0].deliver_at_ms,
+    )
+    hashes = [segment_hash(key_hash(record.key)) for record in records if record.key is not None]
+    parts = count_parts(segment.hash_range, hashes) if hashes else None
+    return Publish(request_id=0, segment_id=segment.segment_id, restart=False, batch=batch, parts=parts)

@@ -1,0 +1,160 @@
+"""Produce from files and pipes, and browse, export and import messages."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.integration.cli.conftest import Command
+from tests.integration.cli.shell import BLOCK, run_block
+from tests.support.paths import ROOT
+from tests.support.processes import LiveNode
+
+TOPIC = "orders"
+
+
+def printed(command: Command, *arguments: str) -> list[Any]:
+    result = command(*arguments, "-o", "json")
+    assert result.status == 0, result.err
+    return [json.loads(line) for line in result.out.splitlines()]
+
+
+def test_produce_reads_csv_and_json_lines(command: Command, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC)
+    table, documents = tmp_path / "a.csv", tmp_path / "a.jsonl"
+    table.write_bytes(b'\xef\xbb\xbfid,note\r\n007,"two\nlines, one row"\r\n\r\n,keyless\r\n')
+    documents.write_text('{"user": {"id": 1.50}}\n\n')
+    assert command("produce", TOPIC, "-f", str(table), "--key-field", "id").status == 0
+    assert command("produce", TOPIC, "-f", str(documents), "--key-field", "user.id").status == 0
+    assert {each["key"]: each["value"] for each in printed(command, "messages", "browse", TOPIC)} == {
+        "007": '{"id":"007","note":"two\\nlines, one row"}',
+        None: '{"id":"","note":"keyless"}',
+        "1.50": '{"user": {"id": 1.50}}',
+    }
+    for path, content, line, sent in (
+        (table, "name\na\n", 1, 0),
+        (table, 'id,note\n1,"a\nb"\n2\n3,c\n', 4, 1),
+        (table, 'id\n1\n"unclosed\n2\n', 3, 1),
+        (table, f"id\n1\n{'k' * 70_000}\n2\n", 3, 1),
+        (documents, '{"id": 1}\n{"id"\n', 2, 1),
+        (documents, '{"id": 1}\n{}\n', 2, 1),
+    ):
+        path.write_text(content)
+        result = command("produce", TOPIC, "-f", str(path), "--key-field", "id", "-o", "json")
+        assert (result.status, result.body["sent"]) == (2, sent)
+        assert result.error["reason"].startswith(f"Input line {line} ")
+
+
+def test_only_resume_skips_stored_lines(command: Command, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC, "-s", "2")
+    source = tmp_path / "a.jsonl"
+    produce = ("produce", TOPIC, "-f", str(source), "--name", "import", "-o", "json")
+    source.write_text("1\n2\nbad\n4\n")
+    assert command(*produce, "--resume").status == 2
+    source.write_text("1\n2\n3\n4\n")
+    results = [command(*produce, *flags).body for flags in (["--resume"], ["--resume"], [])]
+    assert [(each["sent"], each["duplicates"]) for each in results] == [(2, 2), (0, 4), (4, 0)]
+    assert sorted(each["value"] for each in printed(command, "messages", "browse", TOPIC)) == list("11223344")
+
+
+def test_export_and_import_are_lossless(command: Command, tmp_path: Path) -> None:
+    values: list[dict[str, Any]] = [
+        {"valueBase64": "/wAK"},
+        *({"value": each} for each in (None, "", "null", "é\r\n" * 2_000)),
+    ]
+    original = [
+        {"key": key, **value, "properties": {"n": str(n)}, "eventTimeMs": n, "deliverAtMs": 1_001 * (n % 2)}
+        for key in ("", "a", "b", None)
+        for n, value in enumerate(values if key is not None else values[:1])
+    ]
+    source = tmp_path / "original.jsonl"
+    source.write_text("".join(json.dumps(each) + "\n" for each in original))
+    for topic, segments in (("first", "3"), ("second", "2")):
+        command("topics", "create", topic, "-s", segments)
+        assert command("messages", "import", topic, "-f", str(source)).status == 0
+        source = tmp_path / f"{topic}.jsonl"
+        assert command("messages", "export", topic, "-f", str(source)).status == 0
+    copied = [json.loads(line) for line in source.read_text().splitlines()]
+    assert sorted(copied, key=lambda each: repr(each["key"])) == original
+    last = printed(command, "messages", "tail", "second", "-k", "a", "-n", "2", "--idle", "0")
+    assert [(each["eventTimeMs"], each["truncated"]) for each in last] == [(3, False), (4, True)]
+    source.write_text("".join(json.dumps(each) + "\n" for each in last))
+    assert "line 2 has a truncated value" in command("messages", "import", "first", "-f", str(source)).err
+
+
+@contextmanager
+def piped_producer(
+    command: Command, topic: str, *options: str
+) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Yield a producer and its open input pipe, after the producer has stored one line."""
+    command("topics", "create", topic)
+    reading, writing = os.pipe()
+    argv = [sys.executable, "-m", "scalable.cli", "produce", topic, "-f", "-", "-o", "json", *options]
+    inherited = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores SIGINT.
+    with subprocess.Popen(argv, cwd=ROOT, stdin=reading, stdout=subprocess.PIPE) as process:
+        signal.signal(signal.SIGINT, inherited)
+        try:
+            os.write(writing, b"first\n")
+            assert printed(command, "consume", topic, "-n", "1", "--idle", "60s")[0]["value"] == "first"
+            yield process, writing
+        finally:
+            process.kill()
+            os.close(reading)
+            os.close(writing)
+
+
+def test_signal_flushes_piped_lines(command: Command) -> None:
+    for number in (signal.SIGINT, signal.SIGTERM):
+        with piped_producer(command, number.name, "--flush-timeout", "60") as (process, pipe):
+            os.write(pipe, b"a\n" * 900 + b"incomplete")
+            process.send_signal(number)
+            report = json.loads(process.communicate(timeout=90)[0])
+        assert (process.returncode, report["sent"], report["unconfirmedLines"]) == (128 + number, 901, [])
+        assert len(printed(command, "messages", "browse", number.name, "-n", "2000")) == 901
+
+
+def test_signal_reports_unconfirmed_lines(command: Command, live_node: LiveNode) -> None:
+    with piped_producer(command, TOPIC, "--flush-timeout", "0.2") as (process, pipe):
+        live_node.process.kill_group()
+        os.write(pipe, b"a\nb\n")
+        process.terminate()
+        report = json.loads(process.communicate(timeout=60)[0])
+    assert (process.returncode, report["unconfirmedLines"][-2:]) == (3, [2, 3])
+
+
+@pytest.mark.slow
+def test_guide_works(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC)
+    blocks = BLOCK.findall((ROOT / "docs/how-to/messages.md").read_text())
+    script = "".join(['SCALABLE_TOKEN=$(cat "$SCALABLE_TOKEN_FILE")\n', *blocks])
+    output = run_block(script, live_node, folder=tmp_path, token_file=tmp_path / "token", timeout_seconds=200)
+    assert "orders-copy: 7" in output
+
+
+def test_policy_and_stats_output(command: Command) -> None:
+    command("topics", "create", TOPIC)
+    command("autoscale", "set-policy", TOPIC, "maxSegments=8")
+    assert "Removed maxSegments=8" in command("autoscale", "set-policy", TOPIC, "enabled=false").err
+    stats = command("topics", "stats", TOPIC)
+    assert (stats.status, "maxSegments" in stats.out) == (0, False)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "remedy"),
+    [
+        ("split", "'segments split'"),
+        ("produce orders -m a --resume", "requires --name"),
+        ("produce orders -f /dev/null --key-field id", "requires --format csv or jsonl"),
+        ("consume orders --type queue", "require --subscription"),
+    ],
+)
+def test_usage_error_names_the_remedy(offline_command: Command, arguments: str, remedy: str) -> None:
+    result = offline_command(*arguments.split())
+    assert (result.status, remedy in result.err) == (2, True)
