@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 from axe_playwright_python.async_playwright import Axe
 from django.conf import settings
-from django.contrib.auth.models import User
+from django.contrib.auth import get_user_model
 from django.db import connections
 from django.test import Client, override_settings
 from playwright.async_api import Browser, Page, Request, Response, ViewportSize, async_playwright, expect
@@ -133,7 +133,8 @@ async def browser() -> AsyncIterator[Browser]:
 
 def _create_session(username: str, superuser: bool, password: str | None) -> str:
     try:
-        user = User.objects.filter(username=username).first() or User.objects.create_user(
+        users = get_user_model().objects
+        user = users.filter(username=username).first() or users.create_user(
             username, password=password, is_superuser=superuser, is_staff=superuser
         )
         with override_settings(SECRET_KEY=SECRET_KEY):
