@@ -6,7 +6,7 @@ Connections with the same name count as one client, because a client can have se
 import uuid
 from collections.abc import Collection
 from dataclasses import asdict, dataclass
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from django.conf import settings
 from django.db.models import Count, Min, Q, QuerySet
@@ -88,7 +88,9 @@ def list_queue_consumers(
     )
     consumers: dict[int, list[ConnectedClient]] = {}
     for row in rows.annotate(since=Min("connected_at_ms")).order_by("name")[:MAX_LISTED]:
-        consumers.setdefault(row["subscription_id"], []).append(ConnectedClient(row["name"], row["since"]))
+        consumers.setdefault(cast("int", row["subscription_id"]), []).append(
+            ConnectedClient(row["name"], row["since"])
+        )
     return consumers
 
 

@@ -91,6 +91,7 @@ def _lock_progress(name: TopicName, subscription: str, dead_letter_topic: TopicN
         name=dead_letter_topic,
         subscription=dead_letters.redrive_subscription(name, subscription),
         kind=SubscriptionType.QUEUE,
+        holds_pruning=False,
         incarnation=incarnation,
     )
 

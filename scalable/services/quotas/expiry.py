@@ -5,6 +5,7 @@ import logging
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import presence
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import activity, subscriptions
@@ -25,6 +26,8 @@ def expire_subscriptions(topic: QuotaRecord) -> None:
     if topic.quota.subscription_expiry_seconds is None:
         return
     for subscription in subscriptions.list_for_topic(topic.incarnation):
+        if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
+            continue  # It retains no messages, and without it the next redrive would publish duplicates.
         if _has_consumers(subscription):
             activity.mark_active(subscription.subscription_id)
         elif _is_overdue(subscription, topic):

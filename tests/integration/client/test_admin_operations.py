@@ -21,6 +21,7 @@ NODE = "00000000-0000-4000-8000-000000000001"
 TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
+    b'"redriven": 0, "skipped": 0, "remaining": 0, '
     b'"events": [], "segments": [], "nodes": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 

@@ -32,7 +32,9 @@ from scalable.wire.frames import (
 
 numbers = st.integers(0, 2**63 - 1)
 ranges = st.lists(
-    st.builds(DeliveredRange, numbers, numbers, st.integers(1, 2**32 - 1)), min_size=1, max_size=9
+    st.builds(DeliveredRange, numbers, numbers, st.integers(1, 2**32 - 1), st.integers(0, 2**32 - 1)),
+    min_size=1,
+    max_size=9,
 )
 
 

@@ -18,7 +18,8 @@ from scalable.client import Admin, MultiTopicQueueConsumer
 
 url, token, *topics = sys.argv[1:]
 options = {"max_deliveries": 1, "ack_timeout_seconds": 600}
-with Admin(url, token) as admin, MultiTopicQueueConsumer(url, "public/default", "tasks", token, **options) as c:
+admin = Admin(url, token)
+with MultiTopicQueueConsumer(url, "public/default", "tasks", token, **options) as c:
     while True:
         try:
             message = c.receive(0.3)
