@@ -189,7 +189,7 @@ def lineage_row(node: results.SegmentNode, parents: list[int]) -> dict[str, Any]
         "range": format_range(node),
         "parents": ",".join(map(str, parents)),
         "created epoch": node["createdAtEpoch"],
-        "sealed": format_timestamp(sealed if sealed is not None and sealed >= 0 else None),
+        "sealed": format_timestamp(sealed if sealed >= 0 else None),
         "pruned": format_timestamp(node["prunedAtMs"]),
         "end offset": node["endOffset"],
     }

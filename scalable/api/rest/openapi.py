@@ -34,6 +34,7 @@ PATH_PARAMETERS = {
     "role": "A token's subject, or `user:<username>` for a dashboard user.",
     "token_id": "The token id (its `jti` claim).",
     "job_id": "The job id.",
+    "producer": "The producer name.",
     "file": "A file name from the job's result.",
     "subscription": "The subscription name.",
     "descriptor": "The segment's hash range and id, such as `0000-7fff-1`.",

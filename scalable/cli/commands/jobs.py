@@ -191,10 +191,10 @@ def _follow(session: Session, admin: Admin, job: results.Job) -> int:
     with Progress(*columns, console=console) as progress:
         bars = {name: progress.add_task(name, total=None) for name in ("stages", "tasks")}
         while True:
-            for name, bar in bars.items():
-                done, total = job[name]["done"], job[name]["total"] or None
+            for name, counts in (("stages", job["stages"]), ("tasks", job["tasks"])):
+                done, total = counts["done"], counts["total"] or None
                 text = f"{job['kind']} {job['state'].lower()}: {name}"
-                progress.update(bar, completed=done, total=total, description=text)
+                progress.update(bars[name], completed=done, total=total, description=text)
             if job["state"] not in UNFINISHED:
                 break
             time.sleep(POLL_SECONDS)

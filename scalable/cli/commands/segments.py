@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
 from typing import Any
 
@@ -218,7 +218,7 @@ def _show_preview(session: Session, preview: results.LayoutChangePreview) -> Non
 
 
 def _child_row(child: results.PlannedSegment) -> dict[str, Any]:
-    rates = child["estimatedRates"] or {}
+    rates: Mapping[str, object] = child["estimatedRates"] or {}
     return {
         "segment": child["segmentId"],
         "range": format_range(child),

@@ -114,12 +114,13 @@ def peek(session: Session, admin: Admin, topic: TopicName, subscription: str, co
     session.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
 
 
-def _decode_value(message: results.PeekedMessage) -> Any:
+def _decode_value(message: results.PeekedMessage) -> str | None:
     """Decode the value as UTF-8, falling back to its base64 form."""
+    value = message["value"]
     try:
-        return base64.b64decode(message["value"]).decode()
-    except (KeyError, TypeError, ValueError):
-        return message.get("value")
+        return value and base64.b64decode(value).decode()
+    except ValueError:
+        return value
 
 
 @subscriptions.command()

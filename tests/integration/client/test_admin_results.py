@@ -46,12 +46,14 @@ def response_shapes() -> dict[str, Any]:
 
 
 RESPONSES = response_shapes()
+SHARED_METHODS = {"search_topics": "list_topic_summaries"}
 WITHOUT_RESULT = {"merge_pair", "report_load_history"}
 
 
 @pytest.mark.parametrize("method", sorted(RESPONSES.keys() - WITHOUT_RESULT))
 def test_result_type_matches_response(method: str) -> None:
-    (schema,), components = msgspec.json.schema_components([get_type_hints(getattr(Admin, method))["return"]])
+    function = getattr(Admin, SHARED_METHODS.get(method, method))
+    (schema,), components = msgspec.json.schema_components([get_type_hints(function)["return"]])
     result, response = shape(schema, components), RESPONSES[method]
     if isinstance(result, tuple):  # The method returns None for a response without a body.
         (result,) = (choice for choice in result if choice != "null")

@@ -33,8 +33,8 @@ def test_consumers_block_deletion(live_node: LiveNode, admin: Admin, topic: str)
         with pytest.raises(TopicInUse, match="consumer reader, consumer worker"):
             admin.delete_topic(topic)
         admin.delete_subscription(topic, "unused")
-        for consumer, subscription in ((reader, "stream"), (worker, "queue")):
-            with pytest.raises(SubscriptionInUse, match=rf"by consumer {consumer.name}\."):
+        for consumer, name, subscription in ((reader, "reader", "stream"), (worker, "worker", "queue")):
+            with pytest.raises(SubscriptionInUse, match=rf"by consumer {name}\."):
                 admin.delete_subscription(topic, subscription)
             admin.delete_subscription(topic, subscription, force=True)
             with pytest.raises(client.SubscriptionNotFound):

@@ -90,7 +90,7 @@ def test_clients_work_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> Non
                 assert consumer.receive(WAIT_SECONDS).value == b"value"
             # Only the leader knows the state, so the other node must forward the request.
             (member,) = admin.get_assignments(TOPIC, "redirected")["consumers"]
-            assert member["state"] == "CONNECTED"
+            assert member["session"] == "CONNECTED"
 
     headers = {"Authorization": f"Bearer {secret}", "Prefer": "respond-async"}
     with httpx.Client(base_url=leader, headers=headers, verify=tls, timeout=WAIT_SECONDS) as http:
