@@ -27,6 +27,7 @@ from scalable.client.serializers import Serializer, serialize, validate_serializ
 from scalable.client.watch.topology import Topology
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 
 
 class Producer:
@@ -167,6 +168,8 @@ class Producer:
             UsedAfterFork: A forked child passed `sequence` to a named producer of its parent.
             SerializationError: The serializer could not encode the value.
             MessageTooLarge: The message exceeds the server's size limit.
+            QuotaExceeded: The topic or namespace is at its quota. Send the message again later.
+            DiskFull: The server's disk is almost full. Send the message again later.
             BatchTooLarge: The encoded message exceeds the server's batch size limit.
             ConnectionLost: The producer is closed.
             ScalableError: The producer has failed, for example with `TopicDeleted`.

@@ -33,7 +33,7 @@ from scalable.client.credentials import Token
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
 from scalable.client.history import ObservedHistory
-from scalable.client.producer.accumulator import MessageAccumulator, SendResult
+from scalable.client.producer.accumulator import NO_SPACE_CODES, MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
 from scalable.client.producer.memory_limit import MemoryLimiter
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
@@ -47,7 +47,9 @@ from scalable.client.producer.validation import (
 from scalable.client.serializers import Serializer, serialize, validate_serializer
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
+    DiskFull,
     PermitsExceeded,
+    QuotaExceeded,
     TopicDeleted,
     TopicNotFound,
     error_from_json,
@@ -143,6 +145,8 @@ class AsyncProducer:
         self._welcomed: asyncio.Future[None] | None = None
         self._closing = self._stopping = self._abandoned = False
         self._failure: Exception | None = None
+        self._rejection: Exception | None = None
+        self._rejection_reported = True
         self._closed_error = ConnectionLost(1000, "the producer was closed")
 
     @property
@@ -276,7 +280,11 @@ class AsyncProducer:
             deliver_at=deliver_at,
             deliver_after=deliver_after,
         )
-        return await delivered
+        try:
+            return await delivered
+        except (QuotaExceeded, DiskFull):
+            self._rejection_reported = True
+            raise
 
     async def submit(
         self,
@@ -295,6 +303,8 @@ class AsyncProducer:
             require_no_inherited_sequence(self._configured_name, sequence)
             await self._start_in_child()
         self._require_open()
+        self._report_rejection()
+        earlier_rejection = self._rejection
         self._sequences.check(sequence)
         handle: asyncio.Future[MessageId] = asyncio.get_running_loop().create_future()
         entry = make_entry(
@@ -313,6 +323,9 @@ class AsyncProducer:
                 await self._memory.acquire(entry.size, self._send_timeout_seconds)
             except TimeoutError:
                 raise self._timeout("The buffer stayed full, so this message was not sent") from None
+            if self._rejection is not earlier_rejection:  # The rejected messages freed this buffer space.
+                self._memory.release(entry.size)
+                self._report_rejection(again=True)
         entry.added_at = _now()
         self._pending[entry] = None
         self._accumulator.add(entry)
@@ -321,6 +334,12 @@ class AsyncProducer:
         if exit_flusher.get().exiting:
             await self.flush(FLUSH_SECONDS)
         return handle
+
+    def _report_rejection(self, *, again: bool = False) -> None:
+        """Raise the latest QuotaExceeded or DiskFull once, so that the caller cannot overlook a gap."""
+        if self._rejection is not None and (again or not self._rejection_reported):
+            self._rejection_reported = True
+            raise self._rejection
 
     def _require_open(self) -> None:
         if self._failure is not None:
@@ -341,6 +360,7 @@ class AsyncProducer:
             raise self._timeout("The flush timed out") from None
         if self._failure is not None:
             raise self._failure
+        self._report_rejection()
 
     def _send_now(self) -> None:
         self._accumulator.flush(_now())
@@ -521,6 +541,9 @@ class AsyncProducer:
         )
         if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
             logger.warning("%s could not store %d messages: %s", self._label, rejected, frame.reason)
+        if completed and frame.code in NO_SPACE_CODES:
+            self._rejection, self._rejection_reported = error_from_json(body), False
+            self._sequences.rewind(min(outcome.entry.sequence for outcome in completed))
         if frame.fields.get("successors"):
             self._route_to_successors(frame.fields)
         return completed
@@ -558,6 +581,7 @@ class AsyncProducer:
             future.set_result(result)
         else:
             future.set_exception(result)
+            future.exception()  # The producer logs the failure, so asyncio need not log it per message.
 
     def _fail(self, error: Exception) -> None:
         """Stop permanently and fail all pending messages with `error`."""
@@ -575,9 +599,6 @@ class AsyncProducer:
         exit_flusher.get().remove(self)
         self._abandoned = self._abandoned or bool(pending)
         self._complete([SendResult(entry, error) for entry in pending])
-        for entry in pending:
-            # Mark the exception as retrieved. `close` raises it, so asyncio need not log it per message.
-            entry.handle.cancelled() or entry.handle.exception()
 
 
 def _now() -> float:

@@ -73,15 +73,18 @@ def append(
     batches: Sequence[bytes],
     producer: str | None,
     expiry: DeduplicationExpiry = "idle",
+    admitted: bool = False,
 ) -> list[AppendResult]:
-    """Append encoded batches atomically and in order.
+    """Append encoded batches atomically and in order. `admitted` means that the caller checked the quotas.
 
     Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid,
     BatchPartlyDuplicate, QuotaExceeded or DiskFull.
     """
     key = SegmentKey(incarnation, segment_id)
     try:
-        _admit(key, batches, producer)
+        if not admitted:
+            if not admitted:
+            _admit(key, batches, producer)
         results = get_storage().append(key, batches, producer=producer, expiry=expiry)
     except SegmentTerminated as error:
         raise _terminated_error(incarnation, segment_id) from error

@@ -227,6 +227,9 @@ class FakeSocket:
     def evict(self, error: ScalableError) -> None:
         self.errors.append(error)
 
+    async def wait_closed(self) -> None:
+        pass
+
 
 def test_connection_limits_are_enforced(settings: pytest.FixtureRequest) -> None:
     settings.SCALABLE_MAX_SOCKETS, settings.SCALABLE_MAX_SOCKETS_PER_ROLE = 3, 2  # type: ignore[attr-defined]

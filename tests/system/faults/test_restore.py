@@ -56,7 +56,9 @@ class Database:
             "BACKUP": str(self._backup),
         }
         self.process = sandbox.run(self._spec)
-        self._shell('createdb --maintenance-db="$MAINTENANCE_URL" topics; mkdir "$(dirname "$BACKUP")"')
+        self._shell('createdb --maintenance-db="$MAINTENANCE_URL" topics')
+        self._backup.parent.mkdir()
+        shutil.chown(self._backup.parent, self._data.stat().st_uid)
 
     def restart(self) -> None:
         self.process.stop()

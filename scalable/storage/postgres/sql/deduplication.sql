@@ -95,7 +95,8 @@ $$;
 
 -- Save the sequences of a locked log's batches below an offset. Call this before deleting the batches.
 CREATE FUNCTION segment_save_sequences(p_log_id bigint, before_offset bigint) RETURNS void
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql
+SET enable_seqscan = off AS $$
 DECLARE
     deleted record;
 BEGIN

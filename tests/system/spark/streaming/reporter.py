@@ -79,8 +79,11 @@ class Reporter:
 
     def start_in(self, session: SparkSession) -> StreamingQuery:
         """Start the streaming query in an existing session."""
+        return start_query(session, self.options())
+
+    def options(self) -> ReportOptions:
         self.directory.mkdir(exist_ok=True)
-        options = ReportOptions(
+        return ReportOptions(
             url=self.node.url,
             token_file=self._token_file,
             directory=self.directory,
@@ -91,7 +94,6 @@ class Reporter:
             history=str(self.directory / "history"),
             configuration={},
         )
-        return start_query(session, options)
 
     def status(self) -> dict[str, Any]:
         """Read the job's status file."""

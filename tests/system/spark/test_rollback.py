@@ -1,0 +1,97 @@
+"""The source, the sink and the load reporter after a database rollback."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from django.db import connection, transaction
+from pyspark.sql import SparkSession
+from pyspark.sql.streaming.datasource import ReadAllAvailable
+from pyspark.sql.types import StringType, StructType
+
+from scalable.client import DatabaseRolledBack
+from spark.connector.options import sink_options, source_options
+from spark.connector.receipts import RECEIPTS_FILE
+from spark.connector.sink import EpochPartition, TopicStreamWriter, _send
+from spark.connector.source import TopicStreamReader
+from spark.streaming.load_report import run_query
+from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.topology import make_topic
+from tests.system.spark.streaming.reporter import Reporter
+from tests.system.spark.waiting import wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+
+
+def restart_database(*, kept_messages: int) -> None:
+    """Truncate every log, start a new timeline and drop all connections, as a real restart does."""
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("DELETE FROM segment_batch WHERE base_offset >= %s", [kept_messages])
+        cursor.execute("UPDATE scalable_timeline SET fingerprint = ''")
+        cursor.execute("SELECT scalable_current_timeline()")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+    connection.close()
+    connection.close_pool()  # type: ignore[attr-defined]
+
+
+def test_connector_reports_lost_messages(live_node: LiveNode, tmp_path: Path) -> None:
+    options = {
+        "url": live_node.url,
+        "token": live_node.admin_token,
+        "topic": str(make_topic(segments=1).name),
+    }
+    sink = sink_options({**options, "checkpointLocation": str(tmp_path)}, named_by_query=True)
+    writer = TopicStreamWriter(
+        sink, StructType().add("value", StringType()), overwrite=False, repeatable=False
+    )
+    reader = TopicStreamReader(source_options(options))
+
+    def write(epoch: int) -> None:
+        result = asyncio.run(_send(sink, "sink", EpochPartition(epoch, 0, 1), pa.table({"value": ["row"]})))
+        writer.commit([result], epoch)
+
+    write(0)
+    kept = reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
+    restart_database(kept_messages=1)
+    write(1)
+    lost = reader.latestOffset(kept, ReadAllAvailable())
+    (planned,) = reader.partitions(kept, lost)
+    restart_database(kept_messages=1)
+    with pytest.raises(DatabaseRolledBack):
+        write(2)
+    (tmp_path / RECEIPTS_FILE).unlink()
+    write(2)
+    with pytest.raises(DatabaseRolledBack):
+        reader.latestOffset(lost, ReadAllAvailable())
+    with pytest.raises(DatabaseRolledBack):
+        list(reader.read(planned))
+    assert reader.latestOffset(kept, ReadAllAvailable())["positions"] == {"0": 2}
+
+
+@pytest.mark.spark
+def test_load_reporter_starts_again(
+    session: SparkSession, live_node: LiveNode, processes: ProcessFactory, tmp_path: Path
+) -> None:
+    reporter, stop = Reporter(live_node, processes, {}, tmp_path), threading.Event()
+    reporter.publish_raw([b"lost 1", b"lost 2"])
+    with ThreadPoolExecutor(1) as pool:
+        job = pool.submit(run_query, session, reporter.options(), stop)
+        try:
+            wait_for(lambda: reporter.status().get("unreadable") == 2, "the first two messages")
+            restart_database(kept_messages=0)
+            reporter.publish_raw([b"new 1", b"new 2", b"new 3"])
+            wait_for(lambda: job.done() or reporter.status().get("unreadable") == 3, "all new messages")
+        finally:
+            # Stop the query here, because the job exits the process if stopping takes too long.
+            running = not job.done()
+            for query in session.streams.active:
+                query.stop()
+            stop.set()
+    assert running
