@@ -25,6 +25,7 @@ class MessageAdmin(RestClient):
 
         Raises:
             MalformedBody: A message does not have this form.
+            QuotaExceeded: The topic or its namespace has reached a quota.
             MessageTooLarge: A message or the request exceeds the server's limit.
         """
         body = [dict(message) for message in messages]
@@ -64,6 +65,7 @@ class MessageAdmin(RestClient):
         Raises:
             SegmentNotFound: The segment does not exist.
             InvalidParameter: The cursor is malformed or belongs to other filters.
+            DatabaseRolledBack: A restore or failover lost messages that the cursor has passed.
             TopicDeleted: The cursor belongs to an earlier topic of this name.
         """
         options = {

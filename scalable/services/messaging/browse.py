@@ -13,9 +13,12 @@ import msgspec
 from scalable.domain.errors import BatchInvalid, SegmentStoreMissing, TopicDeleted
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
+from scalable.domain.timelines import offset_counters
+from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.messaging.browse_cursor import BrowseCursor, invalid_cursor
+from scalable.services.timelines import verify_counters
 from scalable.storage.base import BatchSummary, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import BatchHeader, Record, decode_batch, decode_header
@@ -72,7 +75,7 @@ def browse(
 ) -> MessagePage:
     """Return up to `count` messages in storage order. A cursor overrides `backward`.
 
-    Raises TopicNotFound, TopicDeleted, SegmentNotFound or InvalidParameter.
+    Raises TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack or InvalidParameter.
     """
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
@@ -128,7 +131,9 @@ class _Scan:
             if span or (not self.backward and topic.layout.get(segment_id).is_active)
         }
         checksum = self.filters.checksum
-        return BrowseCursor(topic.incarnation, topic.epoch, checksum, self.backward, positions).encode()
+        return BrowseCursor(
+            current_timeline(), topic.incarnation, topic.epoch, checksum, self.backward, positions
+        ).encode()
 
     def resume(self, text: str, retained: Mapping[int, range]) -> None:
         cursor = BrowseCursor.decode(text)
@@ -136,6 +141,12 @@ class _Scan:
             raise TopicDeleted(topic=str(self.topic.name))
         if cursor.filters != self.filters.checksum:
             raise invalid_cursor(text, "repeat the filters of the request that returned it")
+        verify_counters(
+            name=self.topic.name,
+            timeline=cursor.timeline,
+            incarnation=cursor.incarnation,
+            counters={**offset_counters(cursor.positions), "epoch": cursor.epoch},
+        )
         if cursor.epoch > self.topic.epoch or any(
             cursor.positions.get(segment_id, 0) > span.stop for segment_id, span in retained.items()
         ):

@@ -18,6 +18,7 @@ class BrowseCursor(msgspec.Struct, frozen=True, array_like=True):
     checksum of the filters, because the positions are meaningless with different ones.
     """
 
+    timeline: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
     incarnation: int
     epoch: int
     filters: int

@@ -17,6 +17,7 @@ from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import idempotency
 from scalable.services.messaging import streams
+from scalable.services.quotas import admission
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, encode_batch
 
@@ -74,7 +75,11 @@ def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
         ]
         for segment_id, indexes in routes.items()
     }
+    all_batches = [batch for group in batches.values() for batch in group]
+    # Admit the request as a whole, or its first segment could use up the quota for the others.
+    admission.admit(topic.incarnation, [each.batch for each in all_batches])
     message_ids = {}
+    admission.admit(topic.incarnation, [each.batch for group in batches.values() for each in group])
     with transaction.atomic():
         for segment_id in sorted(routes):  # The lock order.
             results = streams.append(
@@ -83,15 +88,13 @@ def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
                 segment_id=segment_id,
                 batches=[each.batch for each in batches[segment_id]],
                 producer=None,
+                admitted=True,
+                admitted=True,
             )
             for offset, index in enumerate(routes[segment_id], start=results[0].base_offset):
                 message_ids[index] = (segment_id, offset)
         idempotency.mark_done()
-    return Published(
-        topic.incarnation,
-        [message_ids[index] for index in range(len(messages))],
-        [batch for group in batches.values() for batch in group],
-    )
+    return Published(topic.incarnation, [message_ids[index] for index in range(len(messages))], all_batches)
 
 
 def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list[int]]:

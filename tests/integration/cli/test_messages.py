@@ -110,6 +110,7 @@ def piped_producer(
             os.close(writing)
 
 
+@pytest.mark.slow
 def test_signal_flushes_piped_lines(command: Command) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         with piped_producer(command, number.name, "--flush-timeout", "60") as (process, pipe):

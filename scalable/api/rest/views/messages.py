@@ -21,6 +21,7 @@ from scalable.api.rest.views.base import EndpointView, parse_topic, require_json
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BatchInvalid,
+    DatabaseRolledBack,
     DiskFull,
     InvalidParameter,
     MalformedBody,
@@ -48,7 +49,7 @@ class MessagesView(EndpointView):
             permission=Permission.CONSUME,
             query=BrowseQuery,
             responses={200: MessagePageBody},
-            errors=(TopicNotFound, TopicDeleted, SegmentNotFound),
+            errors=(TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack),
         ),
         "POST": Endpoint(
             operation_id="publishMessages",

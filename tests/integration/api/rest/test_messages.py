@@ -97,6 +97,13 @@ def test_bad_message_rejects_the_whole_request(rest: Rest, settings: Any) -> Non
     assert read(rest) == []
 
 
+def test_quota_admits_or_rejects_the_whole_request(rest: Rest) -> None:
+    assert rest.call("POST", f"{TOPIC}/quota", {"storageBytes": 1}).status_code == 204
+    publish_round(rest, "a")
+    assert rest.error("POST", MESSAGES, {"key": KEYS[0], "value": "b"})[1] == "quota_exceeded"
+    assert histories(read(rest)) == {"a"}
+
+
 def test_retry_with_idempotency_key_stores_once(rest: Rest) -> None:
     first, second = (publish(rest, {"value": 1}, Idempotency_Key="once") for _ in range(2))
     assert (first, len(read(rest))) == (second, 1)
@@ -173,6 +180,11 @@ def test_unusable_cursor_is_rejected(rest: Rest) -> None:
     with connection.cursor() as database:  # Like a restore from an older backup.
         database.execute("DELETE FROM segment_batch")
     assert rest.error("GET", f"{MESSAGES}?cursor={cursor}")[1] == "invalid_parameter"
+    with connection.cursor() as database:  # The restart after the restore.
+        database.execute("UPDATE scalable_timeline SET fingerprint = ''")
+        database.execute("SELECT scalable_current_timeline()")
+    publish_round(rest, "b")
+    assert rest.error("GET", f"{MESSAGES}?cursor={cursor}")[1] == "database_rolled_back"
     rest.call("DELETE", f"{TOPIC}?force=true")
     rest.call("PUT", TOPIC)
     assert rest.error("GET", f"{MESSAGES}?cursor={cursor}")[1] == "topic_deleted"
