@@ -28,7 +28,7 @@ def pytest_arguments(argv: Sequence[str]) -> list[str]:
         arguments += ["-m", f"not ({EXTENDED_TIER})"]
     if not has_paths:
         # Most tests wait for other processes, so one worker per core would leave the cores idle.
-        workers = min((os.cpu_count() or 1) + 2, MAX_WORKERS)
+        workers = min((os.cpu_count() or 1) + 1, MAX_WORKERS)
         arguments += ["-n", str(workers), "--dist", "loadfile"]
     return [*arguments, *others]
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+import pyspark
 from pyspark.sql import SparkSession
 
 from spark.connector.source import ScalableTopicSource
@@ -54,7 +55,7 @@ def make_session(
     builder = SparkSession.builder.appName(name).master(master)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
-    with _preserve_sigint_handler():
+    with _preserve_sigint_handler(), _unzipped_spark_home(directory / "temporary" / name / "home"):
         session = builder.getOrCreate()
     session.sparkContext.setLogLevel("FATAL")  # Jobs log their own, shorter error messages.
     logging.getLogger("py4j").setLevel(logging.WARNING)
@@ -71,6 +72,28 @@ def _preserve_sigint_handler() -> Iterator[None]:
     finally:
         if handler is not None and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGINT, handler)
+
+
+@contextmanager
+def _unzipped_spark_home(home: Path) -> Iterator[None]:
+    """Start the JVM with a SPARK_HOME that lacks `pyspark.zip`, unless the operator chose the installation.
+
+    Spark puts that archive first on the path of its Python workers. Python cannot cache bytecode for an
+    archive, so each worker would compile PySpark again. That triples the start-up time, and on a busy machine
+    the worker misses Spark's 10-second connection deadline. The installed package has cached bytecode.
+    """
+    is_customized = "SPARK_HOME" in os.environ or os.environ["PYSPARK_PYTHON"] != sys.executable
+    if is_customized or os.pathsep in str(home):  # A class path entry cannot contain the separator.
+        yield
+        return
+    home.mkdir()
+    for part in ("bin", "jars"):
+        (home / part).symlink_to(Path(pyspark.__file__).with_name(part))
+    os.environ["SPARK_HOME"] = str(home.absolute())
+    try:
+        yield
+    finally:
+        del os.environ["SPARK_HOME"]
 
 
 def _prepare_environment(master: str) -> None:

@@ -20,7 +20,7 @@ from tests.system.faults.injection import Fault, FaultKind, wait_for_event
 from tests.system.faults.scenarios import PHASES, Scenario, create_scenarios, finished
 from tests.system.faults.waiting import until
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.essential]
 
 
 def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: redis.Redis) -> None:

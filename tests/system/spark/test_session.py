@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pyspark
 import pytest
 from pyspark.sql import SparkSession
 
@@ -14,6 +15,11 @@ def test_jvm_temp_directory_is_inside_session_directory(session: SparkSession) -
     local = Path(session.sparkContext.getConf().get("spark.local.dir") or "")
     temporary = session.sparkContext._jvm.System.getProperty("java.io.tmpdir")  # type: ignore[union-attr]
     assert Path(temporary) == local.parent / "temporary" / str(session.sparkContext.appName)
+
+
+def test_python_workers_import_the_installed_pyspark(session: SparkSession) -> None:
+    location = session.sparkContext.parallelize([0], 1).map(lambda _: pyspark.__file__).first()
+    assert location == pyspark.__file__
 
 
 def test_java_options_quote_paths(tmp_path: Path) -> None:

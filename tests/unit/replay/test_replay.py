@@ -66,6 +66,7 @@ def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
 
 @pytest.mark.parametrize("profile", ["pip-483", "recommended"])
 @pytest.mark.parametrize("spread", [keys.uniform(), keys.dominant(0.3)], ids=lambda each: each.name)
+@pytest.mark.slow
 def test_skipping_idle_evaluations_does_not_change_outcome(profile: str, spread: KeyDistribution) -> None:
     config = replace(SHORT, points=60)
     history = History(load_named("elb_request_count_8c0756", config), config)
@@ -111,6 +112,7 @@ def test_sine_wave_around_threshold_does_not_flap(profile: str, segments: int, p
 @pytest.mark.parametrize("profile", ["pip-483", "pulsar-5.0", "recommended"])
 @pytest.mark.parametrize("minutes", [27, 30, 40, 50, 60, 70, 90])
 @pytest.mark.parametrize("share", [0.2, 0.35, 0.5, 0.8])
+@pytest.mark.slow
 def test_square_wave_around_threshold_does_not_flap(profile: str, minutes: int, share: float) -> None:
     """This includes low periods that are long enough to allow a merge."""
     policy = resolve_policy(profile, {}, 64)
@@ -159,6 +161,7 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, rate: float
         ("dominant:0.95", 1, 6_000),
     ],
 )
+@pytest.mark.slow
 def test_constant_load_converges(spread: str, segments: int, rate: float) -> None:
     """This includes loads that exceed the capacity of maxSegments."""
     config = ReplayConfig(initial_segments=segments, warm_up_seconds=3_600)

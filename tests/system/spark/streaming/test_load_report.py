@@ -85,6 +85,7 @@ def check_history(reporter: Reporter, topic: TopicRecord) -> None:
         assert (row["incarnation"], row["active_segments"]) == (topic.incarnation, SEGMENTS)
 
 
+@pytest.mark.essential
 def test_loads_and_rollups_match_oracle(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
