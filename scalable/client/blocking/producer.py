@@ -100,7 +100,10 @@ class Producer:
     def _connect(self) -> tuple[Portal, AsyncProducer]:
         if self._closed:
             raise ConnectionLost(1000, "the producer was closed")
-        client = start_client(self._create, name=self._name if self._process == current_process() else None)
+        if self._process == current_process():
+            client = start_client(self._create, name=self._name)
+        else:
+            client = start_client(self._create, name=None, deduplication_expiry="close")
         exit_flusher.get().update_signal_handler()  # The portal's thread cannot set signal handlers.
         return client
 

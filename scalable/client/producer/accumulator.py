@@ -35,6 +35,7 @@ MAX_RETRY_SECONDS = 2.0
 RESUME_GAP = 1 << 24
 """Sequence ids skipped when a producer name is reused. Exceeds what its last user can have in flight."""
 
+NO_SPACE_CODES = frozenset({"quota_exceeded", "disk_full"})
 _STALE_LAYOUT_CODES = frozenset({"segment_terminated", "segment_not_active", "segment_not_found"})
 _RESEND_CODES = frozenset({"stream_broken", "batch_partly_duplicate"})
 
@@ -78,7 +79,16 @@ class SegmentStream:
 
     def requeue(self, batches: list[Batch]) -> None:
         """Queue batches for retry, in sequence order."""
-        self.retries = sorted([*self.retries, *batches], key=lambda batch: batch.first_sequence)
+        pending = [batch for batch in (*self.retries, *batches) if batch.entries]
+        self.retries = sorted(pending, key=lambda batch: batch.first_sequence)
+
+    def abandon(self) -> list[Entry]:
+        """Remove and return all entries. In-flight batches stay, empty, until their permits return."""
+        entries = _all_entries(self)
+        self.retries = []
+        for batch in self.in_flight.values():
+            batch.entries = []
+        return entries
 
     def back_off(self, now: float) -> None:
         """Pause sending for an interval that doubles with each failure."""
@@ -271,6 +281,12 @@ class MessageAccumulator:
         if code == "batch_too_large" and len(batch.entries) > 1:
             stream.requeue(batch.halves())
             return []
+        if code in NO_SPACE_CODES:
+            # Space can return at any time, so later messages must fail too or they would overtake these.
+            affected = [other for other in self._streams.values() if other.overlaps(stream)]
+            later = [entry for other in affected for entry in other.abandon()]
+            error = error_from_json(body)
+            return [SendResult(entry, error) for entry in (*batch.entries, *later)]
         batch.record_error(code, body)
         if code in _STALE_LAYOUT_CODES:
             stream.terminated = True

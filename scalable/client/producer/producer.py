@@ -215,6 +215,7 @@ class AsyncProducer:
             started, closing = self._needs_start or self._task is not None, self._closing
             self._inherited.append(dict(vars(self)))  # The parent's tasks must not be finalized here.
             self._reset(None)
+            self._expiry = "close"
             self._needs_start, self._closing = started and not closing, closing
 
     async def _start_in_child(self) -> None:

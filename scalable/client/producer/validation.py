@@ -61,6 +61,11 @@ class SequenceValidator:
                 problem=f"sequence must be greater than {self._last} and below 2**63, got {sequence}"
             )
 
+    def rewind(self, sequence: int) -> None:
+        """Allow a rejected message to be sent again with its sequence id."""
+        if self.explicit:
+            self._last = min(self._last, sequence - 1)
+
     @contextmanager
     def using(self, sequence: int | None) -> Iterator[None]:
         """Reserve a sequence id. If the block fails, free it unless a later one has been reserved."""

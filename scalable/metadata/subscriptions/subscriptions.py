@@ -21,6 +21,7 @@ from scalable.domain.topics.segment import Segment as SegmentValue
 from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.subscriptions import activity
 from scalable.metadata.topics.segments import read_segments
 from scalable.models import Assignment, ConsumerRegistration, Segment, Subscription, Topic
 
@@ -252,6 +253,7 @@ def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
 
 def write_consumers(subscription_id: int, sessions: Mapping[str, str]) -> None:
     """Register consumers, given their session ids by name. The caller must hold the subscription lock."""
+    activity.mark_active(subscription_id)
     ConsumerRegistration.objects.bulk_create(
         (
             ConsumerRegistration(

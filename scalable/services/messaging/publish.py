@@ -79,7 +79,6 @@ def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
     # Admit the request as a whole, or its first segment could use up the quota for the others.
     admission.admit(topic.incarnation, [each.batch for each in all_batches])
     message_ids = {}
-    admission.admit(topic.incarnation, [each.batch for group in batches.values() for each in group])
     with transaction.atomic():
         for segment_id in sorted(routes):  # The lock order.
             results = streams.append(
@@ -88,7 +87,6 @@ def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
                 segment_id=segment_id,
                 batches=[each.batch for each in batches[segment_id]],
                 producer=None,
-                admitted=True,
                 admitted=True,
             )
             for offset, index in enumerate(routes[segment_id], start=results[0].base_offset):

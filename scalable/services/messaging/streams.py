@@ -83,7 +83,6 @@ def append(
     key = SegmentKey(incarnation, segment_id)
     try:
         if not admitted:
-            if not admitted:
             _admit(key, batches, producer)
         results = get_storage().append(key, batches, producer=producer, expiry=expiry)
     except SegmentTerminated as error:
