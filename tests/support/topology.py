@@ -14,6 +14,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
+from tests.support.values import non_null
 
 ACTOR = "test"
 
@@ -87,7 +88,7 @@ def _read_segment(storage: SegmentStorage, key: SegmentKey) -> Iterable[str]:
     while True:
         page = storage.read(key, offset=offset, max_bytes=1_000_000, max_batches=100)
         for batch in page.batches:
-            yield from (record.value.decode() for record in decode_batch(batch.payload))
+            yield from (non_null(record.value).decode() for record in decode_batch(batch.payload))
         if page.next_offset == offset:
             return
         offset = page.next_offset

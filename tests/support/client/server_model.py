@@ -22,6 +22,7 @@ from scalable.domain.topics.operations import OperationKind
 from scalable.domain.topics.segment import Segment, SegmentState
 from scalable.wire.frames import SegmentFrame
 from scalable.wire.records.deduplication import SequenceRange, Verdict, classify_batch, clip, flatten
+from tests.support.values import non_null
 
 
 @dataclass
@@ -103,7 +104,7 @@ class ModelServer:
         verdict = classify_batch(segment.marks, HashRange(min(hashes), max(hashes)), first, last)
         if verdict is Verdict.NEW:
             base_offset = len(segment.log)
-            segment.log += [(entry.key, entry.value, entry.sequence) for entry in batch.entries]
+            segment.log += [(entry.key, non_null(entry.value), entry.sequence) for entry in batch.entries]
             segment.own = last
             return base_offset
         if verdict is Verdict.DUPLICATE:

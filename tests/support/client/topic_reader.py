@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from scalable.client import Admin
 from scalable.wire.records.batch import Record, decode_batch
+from tests.support.values import non_null
 
 
 def stored_records(admin: Admin, topic: str) -> list[Record]:
@@ -26,5 +27,5 @@ def _segment(admin: Admin, topic: str, segment_id: str) -> list[Record]:
 def values_by_key(records: list[Record]) -> dict[str | None, list[bytes]]:
     found: dict[str | None, list[bytes]] = {}
     for record in records:
-        found.setdefault(record.key, []).append(record.value)
+        found.setdefault(record.key, []).append(non_null(record.value))
     return found

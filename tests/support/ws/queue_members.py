@@ -21,6 +21,7 @@ from scalable.wire.frames import (
 )
 from scalable.wire.records.batch import decode_batch
 from tests.support.topology import make_topic
+from tests.support.values import non_null
 from tests.support.ws.peers import Peer, run_sync, socket
 
 F = TypeVar("F", bound=Frame)
@@ -116,7 +117,7 @@ def unpack_delivery(delivery: QueueDelivery) -> list[ReceivedMessage]:
             offset,
             deliveries,
             delivery.incarnation,
-            records[offset - delivery.base_offset].value,
+            non_null(records[offset - delivery.base_offset].value),
         )
         for first, end, deliveries, _ in delivery.ranges
         for offset in range(first, end)

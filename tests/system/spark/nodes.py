@@ -15,6 +15,7 @@ from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import NewSegment, TopicSampling
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record, decode_batch, decode_header, encode_batch
+from tests.support.values import non_null
 from tests.system.spark.streaming.oracle import Message
 
 START_MS = 1_795_000_020_000
@@ -91,7 +92,7 @@ class Node:
             return self._rows.topics.get(kwargs["incarnation"])
         if function is load_samples.new_segments:
             return [new for new in self._rows.segments if new.row_id > kwargs["above"]]
-        self._stored += [json.loads(record.value) for record in decode_batch(kwargs["batch"])]
+        self._stored += [json.loads(non_null(record.value)) for record in decode_batch(kwargs["batch"])]
         return None
 
 

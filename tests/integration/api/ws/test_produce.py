@@ -26,6 +26,7 @@ from scalable.wire.frames import (
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 from tests.support.topology import ACTOR, drive, make_topic
+from tests.support.values import non_null
 from tests.support.ws.peers import Peer, batch, eventually, keys_in, run_sync, socket
 
 PATH = "produce/public/default/orders"
@@ -63,7 +64,7 @@ async def stored(topic: TopicRecord, segment_id: int) -> list[bytes]:
         max_bytes=100 * MIB,
         max_batches=1_000,
     )
-    return [record.value for one in page.batches for record in decode_batch(one.payload)]
+    return [non_null(record.value) for one in page.batches for record in decode_batch(one.payload)]
 
 
 async def test_batches_are_ordered_and_deduplicated(live_node: LiveNode, topic: TopicRecord) -> None:

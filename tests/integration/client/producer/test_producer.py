@@ -32,6 +32,7 @@ from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records, values_by_key
 from tests.support.processes import LiveNode
 from tests.support.topology import ACTOR, drive, make_topic, request
+from tests.support.values import non_null
 
 MIB = 1024 * 1024
 
@@ -105,7 +106,7 @@ async def test_invalid_message_does_not_affect_others(live_node: LiveNode, admin
         for extreme in (-(2**63), 2**63 - 1):
             await producer.send("k", b"a time", event_time_ms=extreme)
     stored = await asyncio.to_thread(stored_records, admin, topic)
-    values = [each.value.decode() for each in stored]
+    values = [non_null(each.value).decode() for each in stored]
     assert values == [*INVALID_MESSAGES, "octets of any kind", "a time", "a time"]
     assert [each.event_time_ms for each in stored[-2:]] == [-(2**63), 2**63 - 1]
 

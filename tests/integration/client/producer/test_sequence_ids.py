@@ -16,6 +16,7 @@ from scalable.domain.errors import BatchInvalid, MessageTooLarge
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
+from tests.support.values import non_null
 
 MIB = 1024 * 1024
 
@@ -128,7 +129,7 @@ async def test_split_under_load_needs_no_lookups_and_logs_little(
     own = [record for record in caplog.records if record.name == "scalable.client"]
     assert len(own) <= 5
     records = await asyncio.to_thread(stored_records, admin, topic)
-    assert sorted(int(record.value) for record in records) == list(range(500))
+    assert sorted(int(non_null(record.value)) for record in records) == list(range(500))
 
 
 @pytest.mark.parametrize(

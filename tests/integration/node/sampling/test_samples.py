@@ -14,6 +14,7 @@ from scalable.services.messaging.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
+from tests.support.values import non_null
 from tests.support.ws.peers import batch, eventually, keys_in, run_sync, socket
 
 NAME = TopicName("public", "default", "orders")
@@ -45,7 +46,11 @@ async def sample_messages() -> list[dict[str, Any]]:
         max_bytes=10_000_000,
         max_batches=10_000,
     )
-    return [json.loads(record.value) for stored in page.batches for record in decode_batch(stored.payload)]
+    return [
+        json.loads(non_null(record.value))
+        for stored in page.batches
+        for record in decode_batch(stored.payload)
+    ]
 
 
 async def wait_for_samples(incarnation: int, *, until: int) -> list[dict[str, Any]]:

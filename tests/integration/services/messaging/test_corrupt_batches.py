@@ -14,6 +14,7 @@ from scalable.storage.base import SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, check_batch, decode_batch, decode_header, encode_batch
 from tests.integration.services.subscriptions.test_lifecycle import backlog, create
 from tests.support.topology import append, drive, make_topic, read_layout, request
+from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db
 CRC = struct.Struct(">I")
@@ -45,7 +46,7 @@ def append_corrupt_batch(storage: SegmentStorage, segment_id: int, topic: TopicR
 def peeked(topic: TopicRecord) -> list[str]:
     found = peek.peek(name=topic.name, subscription="s", count=100)
     assert not found.complete
-    return [message.value.decode() for message in found.messages]
+    return [non_null(message.value).decode() for message in found.messages]
 
 
 def test_peek_omits_corrupt_batch_and_skip_counts_it(storage: SegmentStorage) -> None:

@@ -31,6 +31,7 @@ from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.storage import get_backlog, get_cursor_incarnation
 from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request
+from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db
 
@@ -105,7 +106,7 @@ def offsets(result: ClaimResult) -> list[int]:
 
 def values(result: ClaimResult) -> set[str]:
     return {
-        decode_batch(batch.payload)[offset - batch.base_offset].value.decode()
+        non_null(decode_batch(batch.payload)[offset - batch.base_offset].value).decode()
         for batch, offset in claimed_messages(result)
     }
 

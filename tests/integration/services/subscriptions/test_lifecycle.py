@@ -26,6 +26,7 @@ from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.registry import get_storage, override_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
+from tests.support.values import non_null
 
 pytestmark = pytest.mark.django_db
 
@@ -86,7 +87,8 @@ def test_subscription_created_after_split_receives_everything(
     create(topic, kind=kind, key_shared=key_shared)
     assert backlog(topic) == {0: 10, 1: 5, 2: 5}
     seen = [
-        message.value.decode() for message in peek.peek(name=topic.name, subscription="s", count=100).messages
+        non_null(message.value).decode()
+        for message in peek.peek(name=topic.name, subscription="s", count=100).messages
     ]
     assert seen[:10] == [f"first {number}" for number in range(10)]
     assert len(set(seen)) == 20
@@ -292,7 +294,11 @@ def test_peek_truncates_values_and_keeps_position() -> None:
     append(topic, 0, "x" * 100_000)
     append(topic, 0, "small")
     large, small = peek.peek(name=topic.name, subscription="s", count=10).messages
-    assert (large.size_bytes, large.truncated, len(large.value)) == (100_000, True, peek.VALUE_BYTES)
+    assert (large.size_bytes, large.truncated, len(non_null(large.value))) == (
+        100_000,
+        True,
+        peek.VALUE_BYTES,
+    )
     assert (small.value, small.truncated, small.offset) == (b"small", False, 1)
     assert backlog(topic) == {0: 2}
     assert peek.peek(name=topic.name, subscription="s", count=1).messages == (large,)

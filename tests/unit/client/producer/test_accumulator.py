@@ -20,6 +20,7 @@ from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.topics.operations import OperationKind
 from scalable.wire.frames import SegmentFrame
 from tests.support.client.server_model import ModelServer
+from tests.support.values import non_null
 
 KEYS = [f"key-{number}" for number in range(24)]
 
@@ -89,7 +90,7 @@ class Simulation:
     def _record(self, outcomes: list[SendResult]) -> None:
         for completed in outcomes:
             assert isinstance(completed.result, MessageId)
-            self.completed[completed.entry.value] += 1
+            self.completed[non_null(completed.entry.value)] += 1
 
     def change_layout(self) -> None:
         active = [segment.segment_id for segment in self.server.layout.active]
