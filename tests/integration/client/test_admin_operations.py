@@ -22,7 +22,7 @@ TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, '
-    b'"events": [], "segments": [], "nodes": [], "topics": [], "jobs": [], "namespaces": []}'
+    b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
 Call = Callable[[Any], Any]

@@ -43,7 +43,13 @@ from tests.support.topology import ACTOR, append_everywhere, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-KEPT = {"scalable_auditevent", "scalable_topicchange", "scalable_retiredcount", "scalable_topictombstone"}
+KEPT = {
+    "scalable_timelineend",
+    "scalable_auditevent",
+    "scalable_topicchange",
+    "scalable_retiredcount",
+    "scalable_topictombstone",
+}
 """Tables that outlive a topic: the audit log, retired counters, tombstones and the namespace change log."""
 
 
