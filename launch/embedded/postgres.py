@@ -63,11 +63,19 @@ def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -
     return EmbeddedService(url, spec, {"SCALABLE_DATABASE_VOLUME": str((home / "data").absolute())})
 
 
+def _wal_size_mib(home: Path) -> int:
+    return min(MAX_WAL_MIB, max(MIN_WAL_MIB, shutil.disk_usage(home).free // 10 // 2**20))
+
+
 def _wal_options(home: Path) -> tuple[str, ...]:
     """Limit the WAL to a tenth of the free space, and pace vacuum so that checkpoints can keep up."""
-    size_mib = min(MAX_WAL_MIB, max(MIN_WAL_MIB, shutil.disk_usage(home).free // 10 // 2**20))
+    size_mib = _wal_size_mib(home)
     options = (f"max_wal_size={size_mib}MB", f"min_wal_size={MIN_WAL_MIB}MB", "vacuum_cost_delay=1")
-    return options if size_mib == MAX_WAL_MIB else (*options, "checkpoint_completion_target=0")
+    return (
+        options
+        if size_mib == MAX_WAL_MIB
+        else (*options, "checkpoint_completion_target=0", "checkpoint_warning=0")
+    )
 
 
 def remove_postgres(*, directory: Path) -> None:
@@ -106,6 +114,8 @@ def _run_initdb(program: Path, *, staging: Path, password_file: Path, account: A
         ),
         *("-E", "UTF8", "--locale=C", "--locale-provider=builtin", "--builtin-locale=C.UTF-8"),
         *("--no-instructions", "--no-sync"),
+        # Each idle connection can keep one deleted WAL file open, which a small disk cannot afford at 16 MiB.
+        f"--wal-segsize={16 if _wal_size_mib(staging) == MAX_WAL_MIB else 1}",
     ]
     result = subprocess.run(
         command,

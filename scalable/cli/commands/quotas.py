@@ -75,7 +75,7 @@ def get_quota(session: Session, admin: Admin, target: Target) -> None:
 )
 @with_admin
 def set_quota(
-    session: Session, admin: Admin, target: Target, total_storage: int | None, **limits: Any
+    session: Session, admin: Admin, /, target: Target, total_storage: int | None, **limits: Any
 ) -> None:
     """Change limits of a topic or namespace.
 

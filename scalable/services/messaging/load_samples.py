@@ -74,6 +74,7 @@ def publish_samples(*, node_id: str, batch: bytes) -> None:
         segment_id=SAMPLES_SEGMENT,
         batches=[batch],
         producer=f"node-{node_id}",
+        admitted=True,  # Retention bounds this topic, and monitoring must continue on a full disk.
         expiry="close",
     )
 

@@ -44,7 +44,7 @@ class PostgresSegmentLifecycle(PostgresBase, SegmentLifecycle):
 
     def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete messages in steps, because one large deletion could fill the disk with WAL."""
-        sizes = dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
+        sizes: dict[int, int] = dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())
         for segment_id in sorted(filter(sizes.get, segment_ids)):
             key, previous = SegmentKey(incarnation, segment_id), -1
             with suppress(SegmentStoreMissing):

@@ -75,7 +75,7 @@ def test_full_disk_rejects_writes_and_recovers(volume: Path, instance: RunningSe
         assert shutil.disk_usage(volume).free > 40 * 2**20
 
         with StreamConsumer(url, "first", "reader", token, prefetch_messages=4) as consumer:
-            for _ in range(30):
+            for _ in range(50):
                 consumer.acknowledge(consumer.receive(timeout_seconds=60))
         with Producer(url, "second", token) as producer:
             send_when_possible(producer, 20)

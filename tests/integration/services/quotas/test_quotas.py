@@ -10,6 +10,7 @@ from django.db.models import F
 from scalable.domain.errors import QuotaExceeded
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.metadata.topics import namespaces
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.models import AuditEvent, Subscription
@@ -185,8 +186,11 @@ def test_idle_subscriptions_expire_and_release_their_backlog(rest: Rest, topic: 
     sweep()
     sweep()
     assert Subscription.objects.update(idle_since=F("idle_since") - timedelta(hours=1)) == len(KINDS)
+    bookmark = redrive_subscription(topic.name, "origin")
+    subscribe(topic, bookmark, holds_pruning=False)
+    Subscription.objects.filter(name=bookmark).update(idle_since=F("created_at") - timedelta(hours=1))
     sweep()
-    assert not Subscription.objects.exists()
+    assert Subscription.objects.get().name == bookmark
     assert rest.json(QUOTA)["usage"]["expiredSubscriptions"] == len(KINDS)
     events = AuditEvent.objects.filter(action="subscription.expire")
     assert list(events.values_list("before__backlogMessages", flat=True)) == [1] * len(KINDS)
