@@ -56,7 +56,7 @@ DROP_PRODUCERS = """
 ALTER TABLE segment_batch RENAME producer_id TO producer;
 ALTER TABLE segment_batch ALTER producer TYPE text;
 UPDATE segment_batch SET producer = (SELECT name FROM segment_producer WHERE producer_id = producer::bigint);
-DROP TABLE segment_sequence, segment_producer;
+DROP TABLE segment_sequence, segment_producer CASCADE;
 CREATE TABLE segment_sequence (
     log_id        bigint NOT NULL,
     producer      text NOT NULL,
