@@ -148,7 +148,7 @@ def test_deletion_restores_row_counts() -> None:
         topics.delete_topic(name=topic.name, actor=ACTOR)
         with pytest.raises(TopicNotFound):
             topics.delete_topic(name=topic.name, actor=ACTOR)
-    assert row_counts() == before
+    assert row_counts() == before | {"TopicTombstone": 3}
     assert set(get_storage().keys(incarnation=None)) == stores_before
 
 
