@@ -40,6 +40,9 @@ def test_migrations_match_models() -> None:
 def test_migrations_are_reversible() -> None:
     triggers = fetch_value(TRIGGERS)
     call_command("migrate", "scalable", "zero", verbosity=0)
+    call_command("migrate", "scalable", "0003", verbosity=0)
+    # The test never commits, and deferred checks of the initial data would block later schema changes.
+    connection.check_constraints()
     call_command("migrate", verbosity=0)
     assert fetch_value(TRIGGERS) == triggers
     assert str(Topic.objects.get()) == "system/load/samples"
