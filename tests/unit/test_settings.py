@@ -26,7 +26,7 @@ VALIDATORS = {
     "url_scheme": "server",
 }
 WITH_FILES = {"secret", "public_key"}
-UNVALIDATED = {"SCALABLE_DATA_DIR", "SPARK_MASTER"}
+UNVALIDATED = {"SCALABLE_DATABASE_VOLUME", "SCALABLE_DATA_DIR", "SPARK_MASTER"}
 INVALID_VALUES = {
     "bool": ("ture", "2", "-", "null"),
     "float": ("fast", "nan", "inf", "-1", "1s", "1e18"),
