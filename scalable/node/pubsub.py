@@ -22,6 +22,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from scalable import events
+from scalable.node import channel_layer
 from scalable.node.notifier import (
     access_key,
     activity_key,
@@ -35,7 +36,6 @@ from scalable.node.notifier import (
     topic_key,
     topology_key,
 )
-from scalable.node.watch import layer
 from scalable.utils.background_sender import BackgroundSender
 
 logger = logging.getLogger(__name__)
@@ -139,7 +139,7 @@ class Subscriber:
 
     async def listen(self) -> None:
         """Receive notifications until either connection fails."""
-        watches = layer.listen(origin=_layer_publisher.origin, subscribed=self._layer_subscribed)
+        watches = channel_layer.listen(origin=_layer_publisher.origin, subscribed=self._layer_subscribed)
         tasks = [asyncio.create_task(watches), asyncio.create_task(self._listen_directly())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -240,7 +240,7 @@ class LayerPublisher(Publisher):
         if self._loop is None:
             # asyncio's own loop resolves host names in a thread pool, which is unavailable at process exit.
             self._loop = uvloop.new_event_loop()
-        self._loop.run_until_complete(layer.send(keys, origin=self.origin))
+        self._loop.run_until_complete(channel_layer.send(keys, origin=self.origin))
 
 
 class DirectPublisher(Publisher):

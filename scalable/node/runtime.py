@@ -19,7 +19,7 @@ from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import SessionTracker
 from scalable.node.presence import RECONCILE_SECONDS, PresenceTracker
 from scalable.node.sampling.publisher import SamplePublisher
-from scalable.node.sampling.sampler import sampler
+from scalable.node.sampling.sampler import FINISH_SECONDS, sampler
 from scalable.services import timelines
 from scalable.services.controller import sessions as controller
 from scalable.services.subscriptions import balance, reconcile
@@ -113,6 +113,7 @@ class Node:
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
         )
         self._start_task("sampler", partial(sampler.run, publisher, self.call))
+        self._start_task("traffic", partial(sampler.traffic.run, self.call))
 
     async def stop(self) -> None:
         """Stop the background tasks and deregister the node, which releases its leaderships."""
@@ -152,6 +153,7 @@ class Node:
         try:
             if self._sample_publisher is not None:
                 await sampler.finish(self._sample_publisher, executor.call)
+                await asyncio.wait_for(sampler.traffic.report(executor.call), FINISH_SECONDS)
             await executor.call(controller.remove_node, node_id=self.id)
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)

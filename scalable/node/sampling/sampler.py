@@ -17,10 +17,12 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load.hot_keys import HotKeys
 from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
 from scalable.domain.names import TopicName
+from scalable.domain.stats import Traffic
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
 from scalable.node.sampling.hot_keys import HotKeySampler
 from scalable.node.sampling.publisher import KeyCounts, Sample, SamplePublisher
+from scalable.node.sampling.traffic import TrafficReporter
 from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import UNSAMPLED_TENANT, NewSegment, TopicSampling
 from scalable.wire.frames import PARTS, Publish
@@ -137,27 +139,20 @@ class SampledTopic:
         return min(max(now_ms - since_ms, MIN_SAMPLE_MS), MAX_SAMPLE_MS)
 
 
-@dataclass(slots=True)
-class Totals:
-    """Traffic since the process started."""
-
-    messages_in: int = 0
-    bytes_in: int = 0
-    messages_out: int = 0
-    bytes_out: int = 0
-
-
 class Sampler:
     """Collects the traffic counts of this process. Not thread-safe."""
 
     def __init__(self, *, clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
-        self.totals = Totals()
+        self.totals = Traffic()
+        """Traffic since the process started."""
         self._clock_ms = clock_ms
+        self.traffic = TrafficReporter(clock_ms)
         self._key_sampler = HotKeySampler()
         self.reset()
 
     def reset(self) -> None:
         """Discard everything known about topics and segments."""
+        self.traffic.counts.clear()
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
         self._topics: dict[int, SampledTopic] = {}
         self._topics_by_policy: dict[str, set[int]] = {}
@@ -170,8 +165,9 @@ class Sampler:
 
     def count_in(self, topic: TopicName, incarnation: int, publish: Publish, header: BatchHeader) -> None:
         """Count a batch that was stored."""
-        self.totals.messages_in += header.count
-        self.totals.bytes_in += len(publish.batch)
+        for traffic in (self.totals, self.traffic.counts[incarnation]):
+            traffic.messages_in += header.count
+            traffic.bytes_in += len(publish.batch)
         if topic.tenant != UNSAMPLED_TENANT:
             counts = self._get_counts(incarnation, publish.segment_id)
             span = (header.hash_min, header.hash_max)
@@ -182,8 +178,9 @@ class Sampler:
         self, topic: TopicName, incarnation: int, segment_id: int, *, messages: int, size: int
     ) -> None:
         """Count a batch that was delivered."""
-        self.totals.messages_out += messages
-        self.totals.bytes_out += size
+        for traffic in (self.totals, self.traffic.counts[incarnation]):
+            traffic.messages_out += messages
+            traffic.bytes_out += size
         if topic.tenant != UNSAMPLED_TENANT:
             self._get_counts(incarnation, segment_id).add_out(messages, size)
 
