@@ -95,6 +95,7 @@ nav:
       - design/access-control.md
       - design/retention.md
       - design/quotas.md
+      - design/stats.md
       - design/autoscaling.md
       - design/load-pipeline.md
       - design/console.md

@@ -15,6 +15,7 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.messaging import producers
 from scalable.services.operations import executor, recovery
 from scalable.services.quotas import sweep as quotas
+from scalable.services.stats import collector
 from scalable.services.topics import namespaces, watch
 from scalable.utils import log_context
 from tasks import spark_jobs
@@ -136,6 +137,14 @@ def trim_topic_changes() -> None:
 def expire_producers() -> None:
     """Delete the deduplication state of idle producers."""
     producers.expire_producers()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_running
+def collect_stats() -> None:
+    """Measure the topics that are due, and expire old stats history."""
+    collector.collect_stats()
 
 
 @shared_task

@@ -24,6 +24,7 @@ from scalable.cli.commands import (
     quotas,
     retention,
     segments,
+    stats,
     subscriptions,
     tenants,
     tokens,
@@ -140,6 +141,7 @@ command.add_command(jobs.jobs)
 command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
 command.add_command(nodes.nodes)
+command.add_command(stats.stats)
 command.add_command(producers.producers)
 command.add_command(operations.operations)
 command.add_command(permissions.permissions)

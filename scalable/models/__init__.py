@@ -12,6 +12,7 @@ from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadRollup, LoadWatermark, SegmentLoad
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.presence import ClientConnection
+from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, TopicTombstone
 
@@ -39,7 +40,11 @@ __all__ = [
     "ServiceToken",
     "SparkJob",
     "Subscription",
+    "SubscriptionDelta",
+    "SubscriptionStats",
     "Tenant",
     "Topic",
+    "TopicDelta",
+    "TopicStats",
     "TopicTombstone",
 ]

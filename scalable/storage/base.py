@@ -159,6 +159,20 @@ class CursorUsage(NamedTuple):
     claimed: int
 
 
+class SegmentLag(NamedTuple):
+    """A subscription's backlog in one segment. With entry buckets, it is that of the slowest cursor.
+
+    `oldest_at_ms` is when the first unacknowledged message was stored or, if delayed, became due.
+    """
+
+    incarnation: int
+    subscription: str
+    segment_id: int
+    end_offset: int
+    backlog: int
+    oldest_at_ms: int | None
+
+
 class ClaimedRange(NamedTuple):
     """A claimed offset range [first, end) and its delivery count.
 
@@ -435,6 +449,9 @@ class StorageStats(Protocol):
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
+
+    def lags(self, *, incarnations: Sequence[int]) -> Sequence[SegmentLag]:
+        """Return the lag of every subscription of these topics, in each segment."""
 
 
 class ProducerStore(Protocol):

@@ -19,6 +19,7 @@ from scalable.api.rest.views import (
     redrive,
     retention,
     segments,
+    stats,
     subscriptions,
     tenants,
     topics,
@@ -112,6 +113,14 @@ urlpatterns: list[URLPattern] = [
     path(f"{SUBSCRIPTION}/skip", subscriptions.SkipView.as_view(), name="skip"),
     path(f"{SUBSCRIPTION}/redrive", redrive.RedriveView.as_view(), name="redrive"),
     path(f"{SUBSCRIPTION}/peek", subscriptions.PeekView.as_view(), name="peek"),
+    # Stats
+    path(f"{TOPIC}/stats/summary", stats.StatsSummaryView.as_view(), name="stats-summary"),
+    path(f"{TOPIC}/stats/history", stats.StatsHistoryView.as_view(), name="stats-history"),
+    path("admin/v2/scalable-stats", stats.ClusterStatsView.as_view(), name="cluster-stats"),
+    path("admin/v2/scalable-stats/history", stats.ClusterHistoryView.as_view(), name="cluster-stats-history"),
+    path(
+        "admin/v2/scalable-subscriptions", stats.SubscriptionSearchView.as_view(), name="subscription-search"
+    ),
     # Messages
     path(f"{TOPIC}/messages", messages.MessagesView.as_view(), name="messages"),
     # Producers

@@ -15,6 +15,7 @@ from scalable.client.admin.layout import LayoutAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.quotas import QuotaAdmin
 from scalable.client.admin.segments import SegmentAdmin
+from scalable.client.admin.stats import StatsAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.domain.errors import OperationWaitLimit
@@ -50,7 +51,15 @@ class BatchPage:
 
 
 class Admin(
-    SubscriptionAdmin, AccessAdmin, LayoutAdmin, TenantAdmin, QuotaAdmin, SegmentAdmin, MessageAdmin, JobAdmin
+    SubscriptionAdmin,
+    AccessAdmin,
+    LayoutAdmin,
+    TenantAdmin,
+    QuotaAdmin,
+    StatsAdmin,
+    SegmentAdmin,
+    MessageAdmin,
+    JobAdmin,
 ):
     """A thread-safe, blocking client for the REST API.
 

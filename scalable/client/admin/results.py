@@ -590,6 +590,18 @@ class Namespace(TypedDict):
     createdAtMs: int
 
 
+class ListedStats(TypedDict):
+    """A topic's last measurement, with the total backlog and the largest lag of its subscriptions."""
+
+    measuredAtMs: int
+    msgRateIn: float
+    msgRateOut: float
+    msgBacklog: int
+    lagMs: int
+    lagging: bool
+    storageSize: int
+
+
 class TopicSummary(TypedDict):
     """A topic's state and key statistics."""
 
@@ -603,6 +615,7 @@ class TopicSummary(TypedDict):
     msgRateIn: float
     properties: dict[str, str]
     lastDecision: dict[str, Any] | None
+    stats: ListedStats | None
 
 
 class TopicSummaryPage(TypedDict):
@@ -770,3 +783,77 @@ class Identity(TypedDict):
     superuser: bool
     readOnly: bool
     grants: list[EffectiveGrant]
+
+
+class SubscriptionSummary(TypedDict):
+    """A subscription. `lagMs` is the age of its oldest unacknowledged message.
+
+    It is `lagging` from 30 seconds. The stats are None until the first measurement.
+    """
+
+    name: str
+    topic: str
+    type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
+    keyShared: bool
+    consumerCount: int
+    msgBacklog: int | None
+    lagMs: int | None
+    msgAckRate: float | None
+    lagging: bool
+
+
+class SubscriptionSummaryPage(TypedDict):
+    """A page of subscriptions, and the number of matches."""
+
+    subscriptions: list[SubscriptionSummary]
+    total: int
+    nextOffset: int | None
+
+
+class Measurement(TypedDict):
+    """Rates per second, the backlog of all subscriptions, and the size in bytes and segments."""
+
+    msgRateIn: float | None
+    byteRateIn: float | None
+    msgRateOut: float | None
+    byteRateOut: float | None
+    msgBacklog: int
+    storageSize: int
+    activeSegments: int
+
+
+class StatsSummary(Measurement):
+    """A topic's current stats, with up to 1,000 subscriptions. The rates cover 30 seconds."""
+
+    producerCount: int
+    subscriptions: list[SubscriptionSummary]
+
+
+class ClusterStats(Measurement):
+    """Sums over the caller's topics. `measuredAtMs` is the time of the newest measurement."""
+
+    topicCount: int
+    subscriptionCount: int
+    laggingCount: int
+    measuredAtMs: int | None
+
+
+class StatsPoint(Measurement):
+    """The step that ends at `timeMs`. Its rates are None until the nodes have reported them."""
+
+    timeMs: int
+
+
+class SubscriptionHistory(TypedDict):
+    """A subscription's backlog and lag at each point of the topic's history."""
+
+    msgBacklog: list[int]
+    lagMs: list[int]
+
+
+class StatsHistory(TypedDict):
+    """Points, oldest first. Only the history of a single topic has `subscriptions`."""
+
+    stepMs: int
+    points: list[StatsPoint]
+    subscriptions: dict[str, SubscriptionHistory]

@@ -12,7 +12,7 @@ TENANT_ROOT = "/admin/v2/tenants"
 NAMESPACE_ROOT = "/admin/v2/namespaces"
 NODE_ROOT = "/admin/v2/nodes"
 COLLECTION_ROOT = "/admin/v2/scalable-topics"
-Sort = Literal["name", "created", "segments", "rate"]
+Sort = Literal["name", "created", "segments", "rate", "published", "delivered", "backlog", "lag", "storage"]
 TopicState = Literal["STEADY", "RESHAPING"]
 
 

@@ -21,6 +21,7 @@ from scalable.domain.topics.segment import Segment as SegmentValue
 from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.stats.schedule import mark_active_on_commit
 from scalable.metadata.subscriptions import activity
 from scalable.metadata.topics.segments import read_segments
 from scalable.models import Assignment, ConsumerRegistration, Segment, Subscription, Topic
@@ -168,6 +169,10 @@ def list_for_topic(incarnation: int) -> list[SubscriptionRecord]:
     return [_to_record(row) for row in Subscription.objects.filter(topic_id=incarnation).order_by("name")]
 
 
+def list_for_topics(incarnations: Collection[int]) -> list[SubscriptionRecord]:
+    return [_to_record(row) for row in Subscription.objects.filter(topic_id__in=incarnations)]
+
+
 def insert(
     incarnation: int,
     name: str,
@@ -186,6 +191,7 @@ def insert(
         created_at=ClockTimestamp(),
     )
     row.refresh_from_db()
+    mark_active_on_commit(incarnation)
     return _to_record(row)
 
 
@@ -200,6 +206,7 @@ def delete(subscription_id: int) -> None:
     if row is not None:
         if row.holds_pruning:
             Topic.objects.filter(pk=row.topic_id).update(unsubscribed_at=ClockTimestamp())
+        mark_active_on_commit(row.topic_id)
         evaluations.schedule(row.topic_id)  # The topic's consumer count changed.
 
 

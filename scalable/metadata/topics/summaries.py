@@ -2,19 +2,38 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import Exists, F, OuterRef, QuerySet
 
 from scalable.metadata.autoscale import decisions
 from scalable.metadata.autoscale.decisions import DecisionRecord
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.topics.topics import namespace_id
-from scalable.models import Operation, Topic
+from scalable.models import Operation, Topic, TopicStats
 
 MAX_EXACT_COUNT = 10_000
 """Filtered lists stop counting matches at this number."""
 _COLUMNS = {"name": "name", "created": "created_at", "segments": "active_segments", "rate": "msg_rate_in"}
-SORTS = frozenset(_COLUMNS)
+_STATS_COLUMNS = {
+    "published": "msg_rate_in",
+    "delivered": "msg_rate_out",
+    "backlog": "backlog",
+    "lag": "lag_ms",
+    "storage": "storage_bytes",
+}
+SORTS = frozenset(_COLUMNS | _STATS_COLUMNS)
+
+
+class ListedStats(NamedTuple):
+    """The stats collector's last measurement of a topic."""
+
+    measured_at_ms: int
+    msg_rate_in: float
+    msg_rate_out: float
+    backlog: int
+    lag_ms: int
+    storage_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +50,7 @@ class TopicSummaryRecord:
     changing_layout: bool
     msg_rate_in: float
     properties: Mapping[str, str]
+    stats: ListedStats | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +86,9 @@ def page(*, tenant: str, namespace: str, criteria: TopicFilter, limit: int, offs
 def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offset: int) -> Page:
     """Return a page of the rows that match the criteria."""
     rows = _matching(rows, criteria)
-    ordered = _sorted(rows, criteria).select_related("namespace").annotate(changing_layout=_unfinished())
+    ordered = (
+        _sorted(rows, criteria).select_related("namespace", "stats").annotate(changing_layout=_unfinished())
+    )
     page_rows = list(ordered[offset : offset + limit])
     last_decisions = decisions.latest_by_topic([row.pk for row in page_rows])
     summaries = [_to_record(row, last_decisions.get(row.pk)) for row in page_rows]
@@ -91,6 +113,10 @@ def _unfinished() -> Exists:
 
 
 def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
+    if criteria.sort in _STATS_COLUMNS:
+        value = F(f"stats__{_STATS_COLUMNS[criteria.sort]}")
+        order = value.desc(nulls_last=True) if criteria.descending else value.asc(nulls_first=True)
+        return rows.order_by(order, "name", "namespace_id")
     columns = dict.fromkeys((_COLUMNS[criteria.sort], "name", "namespace_id"))
     sign = "-" if criteria.descending else ""
     return rows.order_by(*(f"{sign}{column}" for column in columns))
@@ -108,4 +134,11 @@ def _to_record(row: Topic, decision: DecisionRecord | None) -> TopicSummaryRecor
         changing_layout=row.changing_layout,  # type: ignore[attr-defined]
         msg_rate_in=row.msg_rate_in,
         properties=row.properties,
+        stats=_to_stats(getattr(row, "stats", None)),
     )
+
+
+def _to_stats(row: TopicStats | None) -> ListedStats | None:
+    if row is None or row.measured_at_ms is None:
+        return None
+    return ListedStats(*(getattr(row, name) for name in ListedStats._fields))

@@ -15,6 +15,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.stats.schedule import mark_active_on_commit
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
@@ -165,6 +166,7 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, preview: boo
             f"{name}/subscriptions/{subscription}",
             before={str(key): entry.position for key, entry in backlog.segments.items()},
         )
+        mark_active_on_commit(topic.incarnation)
         return _build_result(topic, backlog, plan, applied=True)
 
 

@@ -228,6 +228,22 @@ WHERE l.incarnation = %(incarnation)s
   AND (%(subscription)s::text IS NULL OR split_part(c.subscription, '/', 1) = %(subscription)s)
 ORDER BY l.segment_id, c.subscription
 """
+LAGS = """
+SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_end),
+       max(greatest(0, log_end - greatest(at.frontier, l.start_offset))
+           + CASE WHEN at.position >= l.start_offset THEN at.pending ELSE coalesce((
+               SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
+               WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0) END)::bigint,
+       min((SELECT greatest((extract(epoch FROM b.appended_at) * 1000)::bigint, b.deliver_at_ms)
+            FROM segment_batch b
+            WHERE at.position < log_end AND b.log_id = l.log_id
+              AND b.base_offset <= greatest(at.position, l.start_offset)
+            ORDER BY b.base_offset DESC LIMIT 1))
+FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
+CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
+CROSS JOIN LATERAL segment_end_offset(l) AS log_end
+WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
+"""
 # The byte count includes all of the batch that contains the position.
 USAGE = """
 SELECT l.segment_id, c.subscription, next.base_offset, next.bytes,

@@ -3,7 +3,14 @@
 from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, SegmentStats, StorageStats
+from scalable.storage.base import (
+    CursorBacklog,
+    CursorUsage,
+    SegmentKey,
+    SegmentLag,
+    SegmentStats,
+    StorageStats,
+)
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters
 
@@ -41,3 +48,7 @@ class PostgresStorageStats(PostgresBase, StorageStats):
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         parameters = {"incarnation": incarnation, "subscription": subscription}
         return [CursorUsage(*row) for row in self._execute(queries.USAGE, parameters).fetchall()]
+
+    def lags(self, *, incarnations: Sequence[int]) -> Sequence[SegmentLag]:
+        parameters = {"incarnations": list(incarnations)}
+        return [SegmentLag(*row) for row in self._execute(queries.LAGS, parameters).fetchall()]

@@ -39,12 +39,17 @@ class ListTopicsQuery(PageQuery):
 
 
 class ListSummariesQuery(PageQuery):
-    """`search` matches part of the name, ignoring case. `sort=rate` uses the incoming message rate."""
+    """`search` matches part of the name, ignoring case.
+
+    `sort=rate` uses the last load report. `published` and `delivered` use the rates in `stats`.
+    """
 
     search: Annotated[str, Meta(max_length=255, pattern=r"^[^\x00]*$")] = ""
     property: list[str] = []
     state: TopicState | None = None
-    sort: Literal["name", "created", "segments", "rate"] = "name"
+    sort: Literal[
+        "name", "created", "segments", "rate", "published", "delivered", "backlog", "lag", "storage"
+    ] = "name"
     descending: bool = False
     limit: PageSize = 50
 
@@ -91,6 +96,18 @@ class TopicBody(Body):
     created_at_ms: int
 
 
+class ListedStatsBody(Body):
+    """A topic's last measurement, with the total backlog and the largest lag of its subscriptions."""
+
+    measured_at_ms: int
+    msg_rate_in: float
+    msg_rate_out: float
+    msg_backlog: int
+    lag_ms: int
+    lagging: bool
+    storage_size: int
+
+
 class TopicSummary(Body):
     """A topic's state and key statistics."""
 
@@ -104,6 +121,7 @@ class TopicSummary(Body):
     msg_rate_in: float
     properties: dict[str, str]
     last_decision: dict[str, Any] | None
+    stats: ListedStatsBody | None
 
 
 class TopicSummaryPage(Page):

@@ -49,6 +49,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import key_hash
 from scalable.domain.names import validate_part
+from scalable.domain.stats import LAGGING_MS
+from scalable.metadata.topics.summaries import ListedStats
 from scalable.services.stats import key_lookup
 from scalable.services.topics import lifecycle as topics
 
@@ -225,6 +227,19 @@ def serialize_summary(summary: topics.TopicSummaryRecord) -> dict[str, Any]:
         "msgRateIn": round(summary.msg_rate_in, 3),
         "properties": dict(summary.properties),
         "lastDecision": summary.last_decision.to_json() if summary.last_decision else None,
+        "stats": _serialize_stats(summary.stats) if summary.stats else None,
+    }
+
+
+def _serialize_stats(stats: ListedStats) -> dict[str, Any]:
+    return {
+        "measuredAtMs": stats.measured_at_ms,
+        "msgRateIn": stats.msg_rate_in,
+        "msgRateOut": stats.msg_rate_out,
+        "msgBacklog": stats.backlog,
+        "lagMs": stats.lag_ms,
+        "lagging": stats.lag_ms >= LAGGING_MS,
+        "storageSize": stats.storage_bytes,
     }
 
 

@@ -20,6 +20,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.stats import measurements, schedule
 from scalable.metadata.topics import retention
 from scalable.models import Namespace, Topic
 from scalable.services import retention as pruning
@@ -30,6 +31,7 @@ from scalable.services.load import reports as load_reports
 from scalable.services.messaging import streams
 from scalable.services.operations import recovery
 from scalable.services.operations import requests as operation_requests
+from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
@@ -90,6 +92,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     consume_as_queue(topic, segment_id=1)
     change_layout(topic)
     report(topic)
+    measurements.store(measure(schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
     autoscaler.evaluate_topic(incarnation=topic.incarnation)
     operation_requests.request_split(
         name=topic.name, segment_id=read_layout(topic).active[-1].segment_id, actor=ACTOR

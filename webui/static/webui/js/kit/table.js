@@ -15,6 +15,7 @@
  * @property {() => Node} empty Returns the empty state.
  * @property {string} [sort] The default sort key. A leading "-" means descending.
  * @property {number} [pageSize]
+ * @property {boolean} [paged] False hides the pager.
  * @property {string[]} [dependsOn] URL parameters that filter the rows. A change returns to the first page.
  * @property {string} [prefix] Prefix of the `sort` and `offset` parameters, for pages with several tables.
  */
@@ -64,7 +65,7 @@ function compare(a, b) {
   return (a ?? -Infinity) - (b ?? -Infinity) || 0;
 }
 
-function createTable(element, { label, columns, key, empty, sort: defaultSort = "", pageSize = 25, dependsOn = [], prefix = "" }, reload) {
+function createTable(element, { label, columns, key, empty, sort: defaultSort = "", pageSize = 25, paged = true, dependsOn = [], prefix = "" }, reload) {
   const sortParam = `${prefix}sort`;
   const offsetParam = `${prefix}offset`;
   const goTo = (offset) => params.set({ [offsetParam]: offset > 0 ? offset : null });
@@ -108,7 +109,7 @@ function createTable(element, { label, columns, key, empty, sort: defaultSort = 
         h("table", { "aria-label": label },
           h("thead", {}, h("tr", {}, columns.map(heading))),
           h("tbody", {}, page.rows.map((row) => h("tr", { key: key(row) }, cells(row)))))),
-      pager(page));
+      paged && pager(page));
   }
 
   return { query, show };

@@ -4,6 +4,7 @@ import {
   api, bindFilters, button, byId, can, config, emptyState, encodeName, format, h, onAction, pageUrl, params, pill, propertyPills,
   remoteTable, render, timestamp, topicUrl,
 } from "../kit/index.js";
+import { lagLabel } from "../stats/subscriptions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
 
 const filters = bindFilters(byId("filters"));
@@ -15,7 +16,11 @@ const columns = [
   { label: "State", cell: (topic) => (topic.state === "STEADY" ? pill("Steady", "success") : pill("Scaling", "accent")) },
   { label: "Properties", cell: (topic) => h("div", { class: "row" }, propertyPills(topic.properties, 2)) },
   { label: "Active segments", sort: "segments", numeric: true, cell: (topic) => format.number(topic.activeSegments) },
-  { label: "Messages in", sort: "rate", numeric: true, cell: (topic) => format.rate(topic.msgRateIn) },
+  { label: "Messages in", sort: "published", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateIn) },
+  { label: "Messages out", sort: "delivered", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateOut) },
+  { label: "Backlog", sort: "backlog", numeric: true, cell: ({ stats }) => format.compact(stats?.msgBacklog) },
+  { label: "Lag", sort: "lag", numeric: true, cell: ({ stats }) => lagLabel(stats ?? {}) },
+  { label: "Storage", sort: "storage", numeric: true, cell: ({ stats }) => format.bytes(stats?.storageSize) },
   { label: "Created", sort: "created", numeric: true, cell: (topic) => timestamp(topic.createdAtMs) },
 ];
 

@@ -1,6 +1,7 @@
 /** Start the controls that every page shares. */
 
 import { TIME_RANGES, byId, h, live, params, render, timeRange } from "../kit/index.js";
+import { watchCounts } from "./counts.js";
 import { watchHealth } from "./health.js";
 import { openNamespaceSwitcher, openSearch } from "./search.js";
 
@@ -48,3 +49,4 @@ addEventListener("keydown", (event) => {
   if (!document.querySelector("dialog[open]")) openSearch();
 });
 watchHealth(byId("health"));
+watchCounts();

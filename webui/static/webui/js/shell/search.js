@@ -1,6 +1,7 @@
 /** The global search and the namespace switcher. */
 
 import { api, config, deniedReason, pageUrl, topicUrl } from "../kit/index.js";
+import { subscriptionUrl } from "../stats/subscriptions.js";
 import { openPicker } from "./picker.js";
 
 const MAX_RESULTS = 8;
@@ -13,15 +14,19 @@ export function openSearch() {
   }
   openPicker({
     title: "Search",
-    placeholder: "Topic, page or action",
+    placeholder: "Topic, subscription, page or action",
     shortcuts: [
       ...actions.map((action) => ({ ...action, icon: "zap", note: "Action" })),
       ...links("a[data-page]").map((link) => ({ label: link.dataset.page, href: link.href, icon: "arrow-right", note: "Page" })),
     ],
     async search(search) {
-      const { topics, nextOffset } = await api.get("scalable-topics", { search, limit: MAX_RESULTS });
-      const results = topics.map(({ name, namespace }) => ({ label: name, note: namespace, icon: "layers", href: topicUrl(`${namespace}/${name}`) }));
-      return { results, hasMore: nextOffset !== null };
+      const pages = await Promise.all(["scalable-topics", "scalable-subscriptions"].map((path) => api.get(path, { search, limit: MAX_RESULTS })));
+      const [{ topics }, { subscriptions }] = pages;
+      const results = [
+        ...topics.map(({ name, namespace }) => ({ label: name, note: namespace, icon: "layers", href: topicUrl(`${namespace}/${name}`) })),
+        ...subscriptions.map((each) => ({ label: each.name, note: each.topic, icon: "users", href: subscriptionUrl(each) })),
+      ];
+      return { results, hasMore: pages.some((page) => page.nextOffset !== null) };
     },
   });
 }

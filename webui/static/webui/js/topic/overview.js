@@ -1,1 +1,5 @@
 /** A topic's overview tab. */
+
+import { mountSummary } from "./summary.js";
+
+mountSummary();

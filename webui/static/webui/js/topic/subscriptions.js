@@ -1,1 +1,52 @@
-/** A topic's subscriptions tab. */
+/** A topic's subscriptions tab. The `subscription` parameter selects one. */
+
+import { api, button, byId, emptyState, h, localTable, onAction, params, poll, render } from "../kit/index.js";
+import { subscriptionColumns, subscriptionUrl } from "../stats/subscriptions.js";
+import { topic } from "./store.js";
+import { openCreateSubscription } from "./subscription_actions.js";
+import { showSubscription } from "./subscription_detail.js";
+
+let subscriptions = [];
+const find = (name) => subscriptions.find((each) => each.name === name);
+const create = () => openCreateSubscription(find);
+
+function selectionLink(row) {
+  function onclick(event) {
+    if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    params.set({ subscription: row.name });
+  }
+  return h("a", { href: subscriptionUrl(row), "aria-current": row.name === params.get("subscription"), onclick }, row.name);
+}
+
+const table = localTable(byId("subscriptions"), {
+  label: "Subscriptions", sort: "name", pageSize: 10, key: (row) => row.name,
+  columns: [
+    { ...subscriptionColumns.name, cell: selectionLink },
+    ...["type", "status", "consumers", "rate", "backlog", "lag"].map((name) => subscriptionColumns[name]),
+  ],
+  empty: () => emptyState({ icon: "users", title: "No subscriptions yet", text: "Create one to keep messages until a consumer has read them." }),
+});
+
+function show() {
+  table.update(subscriptions);
+  showSubscription(find(params.get("subscription")));
+}
+
+const { stop } = poll({
+  element: byId("subscriptions"),
+  load: () => api.get(topic.path("stats", "summary")),
+  show(stats) {
+    ({ subscriptions } = stats);
+    // Keep the default in the URL, so that the buttons do not switch to another subscription as backlogs change.
+    if (!params.get("subscription")) params.set({ subscription: subscriptions[0]?.name });
+    show();
+  },
+});
+params.subscribe(["subscription"], show);
+topic.gone.then(() => {
+  stop();
+  showSubscription();
+});
+render(byId("create-subscription"), button("Create subscription", { icon: "plus", variant: "primary", permission: "consume", onclick: create }));
+onAction("create", create);

@@ -1,0 +1,78 @@
+"""The `stats` commands."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, get_args
+
+import click
+
+from scalable.cli.pagination import fetch_all
+from scalable.cli.params import DURATION, NAMESPACE, TARGET, Target, limit_option
+from scalable.cli.session import Session, with_admin
+from scalable.client import Admin
+from scalable.client.admin import results
+from scalable.client.admin.stats import SubscriptionSort
+from scalable.domain.names import NamespaceName, TopicName
+
+HISTORY_COLUMNS = ("timeMs", "msgRateIn", "msgRateOut", "msgBacklog", "storageSize", "activeSegments")
+SUBSCRIPTION_COLUMNS = ("name", "topic", "type", "consumerCount", "msgAckRate", "msgBacklog", "lagMs")
+optional_target = click.argument("target", type=TARGET, required=False)
+
+
+@click.group()
+def stats() -> None:
+    """Show throughput, backlog and lag."""
+
+
+@stats.command()
+@optional_target
+@with_admin
+def summary(session: Session, admin: Admin, target: Target | None) -> None:
+    """Show the totals of a topic, a namespace or all topics."""
+    if isinstance(target, TopicName):
+        session.output.document(admin.get_stats_summary(target))
+    else:
+        session.output.document(admin.get_cluster_stats(str(target or "")))
+
+
+@stats.command()
+@optional_target
+@click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
+@with_admin
+def history(session: Session, admin: Admin, target: Target | None, window: float) -> None:
+    """Show the history of a topic, a namespace or all topics."""
+    if isinstance(target, TopicName):
+        found = admin.get_stats_history(target, window_seconds=math.ceil(window))
+    else:
+        found = admin.get_cluster_stats_history(str(target or ""), window_seconds=math.ceil(window))
+    if session.output.as_json:
+        session.output.document(found)
+    else:
+        session.output.rows(found["points"], HISTORY_COLUMNS, empty="No history yet.")
+
+
+@stats.command()
+@click.argument("namespace", type=NAMESPACE, required=False)
+@click.option("--search", default="", help="Text that the name must contain.")
+@click.option("--lagging", is_flag=True, help="Only subscriptions that are at least 30 seconds behind.")
+@click.option(
+    "--sort",
+    type=click.Choice(get_args(SubscriptionSort)),
+    default="name",
+    show_default=True,
+    help="Sort field.",
+)
+@click.option("--descending", is_flag=True, help="Reverse the sort order.")
+@limit_option
+@with_admin
+def subscriptions(
+    session: Session, admin: Admin, namespace: NamespaceName | None, limit: int | None, **criteria: Any
+) -> None:
+    """List subscriptions across topics, with their backlog and lag."""
+
+    def fetch_page(size: int, offset: int) -> list[results.SubscriptionSummary]:
+        page = admin.search_subscriptions(str(namespace or ""), limit=size, offset=offset, **criteria)
+        return page["subscriptions"]
+
+    session.output.rows(fetch_all(fetch_page, limit), SUBSCRIPTION_COLUMNS, empty="No subscriptions.")

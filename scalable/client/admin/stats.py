@@ -1,0 +1,92 @@
+"""Admin operations for stats summaries and their history."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from scalable.client.admin import results
+from scalable.client.admin.http import Json, RestClient, topic_path
+from scalable.domain.names import TopicName
+
+STATS_ROOT = "/admin/v2/scalable-stats"
+SUBSCRIPTIONS_ROOT = "/admin/v2/scalable-subscriptions"
+SubscriptionSort = Literal["name", "rate", "backlog", "lag"]
+
+
+class StatsAdmin(RestClient):
+    """Stats methods of `Admin`."""
+
+    def get_stats_summary(self, topic: TopicName | str) -> results.StatsSummary:
+        """Return a topic's current rates, size and lag, without the per-segment detail of `get_stats`."""
+        return self._result(results.StatsSummary, "GET", topic_path(topic, "stats", "summary"))
+
+    def get_stats_history(
+        self, topic: TopicName | str, *, window_seconds: int = 3_600, subscription: str | None = None
+    ) -> results.StatsHistory:
+        """Return a topic's throughput, backlog, storage and segment count over time.
+
+        Args:
+            topic: The topic name.
+            window_seconds: How far to look back, up to 7 days.
+            subscription: The subscription to include. Defaults to the six with the largest backlogs.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
+        params: Json = {"windowSeconds": window_seconds}
+        if subscription is not None:
+            params["subscription"] = subscription
+        return self._result(results.StatsHistory, "GET", topic_path(topic, "stats", "history"), params=params)
+
+    def get_cluster_stats(self, namespace: str | None = None) -> results.ClusterStats:
+        """Return the totals of the topics that the caller can look up.
+
+        Args:
+            namespace: Include only this namespace, as `tenant/namespace`.
+        """
+        return self._result(results.ClusterStats, "GET", STATS_ROOT, params={"namespace": namespace or ""})
+
+    def get_cluster_stats_history(
+        self, namespace: str | None = None, *, window_seconds: int = 3_600
+    ) -> results.StatsHistory:
+        """Return the summed history of the topics that the caller can look up.
+
+        Args:
+            namespace: Include only this namespace, as `tenant/namespace`.
+            window_seconds: How far to look back, up to 7 days.
+        """
+        params = {"namespace": namespace or "", "windowSeconds": window_seconds}
+        return self._result(results.StatsHistory, "GET", f"{STATS_ROOT}/history", params=params)
+
+    def search_subscriptions(
+        self,
+        namespace: str | None = None,
+        *,
+        search: str = "",
+        lagging: bool = False,
+        sort: SubscriptionSort = "name",
+        descending: bool = False,
+        limit: int = 100,
+        offset: int = 0,
+    ) -> results.SubscriptionSummaryPage:
+        """Search the subscriptions of the topics that the caller can look up.
+
+        Args:
+            namespace: Include only this namespace, as `tenant/namespace`.
+            search: Include only subscriptions whose name contains this text.
+            lagging: Include only subscriptions that are at least 30 seconds behind.
+            sort: The field to sort by. `rate` is the acknowledgement rate.
+            descending: Whether to reverse the order.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {
+            "namespace": namespace or "",
+            "search": search,
+            "lagging": str(lagging).lower(),
+            "sort": sort,
+            "descending": str(descending).lower(),
+            "limit": limit,
+            "offset": offset,
+        }
+        return self._result(results.SubscriptionSummaryPage, "GET", SUBSCRIPTIONS_ROOT, params=params)

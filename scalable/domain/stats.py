@@ -1,0 +1,95 @@
+"""Topic stats and the arithmetic of their history. See docs/design/stats.md."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+STEP_MS = 10_000
+"""Nodes report their traffic at multiples of this interval."""
+REPORT_DELAY_MS = 2_000
+RATE_WINDOW_MS = 30_000
+LAGGING_MS = 30_000
+"""A subscription is lagging if its oldest unacknowledged message is at least this old."""
+HOUR_MS = 3_600_000
+RETENTION_BY_STEP_MS = {STEP_MS: HOUR_MS, 300_000: 24 * HOUR_MS, HOUR_MS: 7 * 24 * HOUR_MS}
+MAX_WINDOW_MS = max(RETENTION_BY_STEP_MS.values())
+
+
+class Rates(NamedTuple):
+    """Messages and bytes per second."""
+
+    msg_rate_in: float = 0
+    byte_rate_in: float = 0
+    msg_rate_out: float = 0
+    byte_rate_out: float = 0
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Counts of stored and delivered messages."""
+
+    messages_in: int = 0
+    bytes_in: int = 0
+    messages_out: int = 0
+    bytes_out: int = 0
+
+    def rates(self, duration_ms: int) -> Rates:
+        counts = (self.messages_in, self.bytes_in, self.messages_out, self.bytes_out)
+        return Rates(*(round(count * 1000 / duration_ms, 3) for count in counts))
+
+
+class Levels(NamedTuple):
+    """The size of one or more topics. `backlog` is the sum over their subscriptions."""
+
+    backlog: int
+    storage_bytes: int
+    active_segments: int
+
+
+class Progress(NamedTuple):
+    """A subscription's backlog and lag, and its count of acknowledged messages by segment id."""
+
+    backlog: int
+    lag_ms: int
+    acknowledged: Mapping[str, int]
+
+    def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
+        """Compare by segment, so that pruning a segment does not hide the progress in others."""
+        return sum(max(0, count - earlier.get(key, 0)) for key, count in self.acknowledged.items())
+
+
+class Measurement(NamedTuple):
+    """A topic's current stats. `subscriptions` is keyed by subscription id."""
+
+    rates: Rates
+    levels: Levels
+    subscriptions: Mapping[int, Progress]
+
+    @property
+    def lag_ms(self) -> int:
+        return max((progress.lag_ms for progress in self.subscriptions.values()), default=0)
+
+
+def step_start(time_ms: int, step_ms: int = STEP_MS) -> int:
+    return time_ms - time_ms % step_ms
+
+
+def reported_until_ms(now_ms: int) -> int:
+    """Return the end of the last step whose traffic the nodes have had time to report."""
+    return step_start(now_ms - REPORT_DELAY_MS)
+
+
+def history_steps(now_ms: int, window_ms: int) -> range:
+    """Return the start of each step in a window that ends now, at the finest retained resolution."""
+    step_ms = min(step for step, retention_ms in RETENTION_BY_STEP_MS.items() if retention_ms >= window_ms)
+    return range(step_start(now_ms - window_ms, step_ms), now_ms + 1, step_ms)
+
+
+def rewind(current: Sequence[int], changes: Mapping[int, Sequence[int]], steps: range) -> list[Sequence[int]]:
+    """Return the values at the end of each step, given the current values and the change in each step."""
+    values = {}
+    for start_ms in sorted({*steps, *changes}, reverse=True):
+        values[start_ms] = current
+        if start_ms in changes:
+            current = [value - change for value, change in zip(current, changes[start_ms], strict=True)]
+    return [values[start_ms] for start_ms in steps]

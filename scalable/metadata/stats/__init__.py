@@ -1,0 +1,1 @@
+"""Stored topic and subscription stats, and their history."""

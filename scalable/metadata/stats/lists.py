@@ -1,0 +1,119 @@
+"""List subscriptions and sum topics by their last measurement."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from django.db.models import Count, F, Max, QuerySet, Sum
+
+from scalable.domain.stats import LAGGING_MS, Levels, Rates
+from scalable.metadata import presence
+from scalable.metadata.stats.history import Topics
+from scalable.models import ConsumerRegistration, Subscription, SubscriptionStats, Topic
+
+_COLUMNS = {"name": "name", "rate": "stats__ack_rate", "backlog": "stats__backlog", "lag": "stats__lag_ms"}
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionFilter:
+    """Filters and sort order. `search` is a case-insensitive substring of the subscription's name."""
+
+    search: str = ""
+    lagging: bool = False
+    sort: str = "name"
+    descending: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionSummary:
+    """One entry in a subscription list. The stats are None until the first measurement."""
+
+    subscription_id: int
+    name: str
+    topic: str
+    type: str
+    key_shared: bool
+    consumers: int
+    backlog: int | None
+    lag_ms: int | None
+    ack_rate: float | None
+
+    @property
+    def is_lagging(self) -> bool:
+        return (self.lag_ms or 0) >= LAGGING_MS
+
+
+@dataclass(frozen=True, slots=True)
+class Totals:
+    """Sums over a set of topics. `measured_at_ms` is the time of the newest measurement."""
+
+    topics: int
+    subscriptions: int
+    lagging_subscriptions: int
+    rates: Rates
+    levels: Levels
+    measured_at_ms: int | None
+
+
+def list_subscriptions(
+    topics: Topics, criteria: SubscriptionFilter, *, limit: int, offset: int = 0
+) -> list[SubscriptionSummary]:
+    """Return a page of the topics' subscriptions, with a constant number of queries."""
+    column = F(_COLUMNS[criteria.sort])
+    order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
+    rows = (
+        _matching(topics, criteria).select_related("topic__namespace", "stats").order_by(order, "name", "pk")
+    )
+    page = list(rows.defer("stats__acknowledged")[offset : offset + limit])
+    consumers = _count_consumers(page)
+    return [_to_summary(row, consumers.get(row.pk, 0)) for row in page]
+
+
+def count_subscriptions(topics: Topics, criteria: SubscriptionFilter) -> int:
+    return _matching(topics, criteria).count()
+
+
+def sum_topics(topics: QuerySet[Topic]) -> Totals:
+    sums = topics.aggregate(
+        count=Count("pk"),
+        newest=Max("stats__measured_at_ms"),
+        **{f"total_{name}": Sum(f"stats__{name}") for name in (*Rates._fields, *Levels._fields)},
+    )
+    return Totals(
+        topics=sums["count"],
+        subscriptions=count_subscriptions(topics, SubscriptionFilter()),
+        lagging_subscriptions=count_subscriptions(topics, SubscriptionFilter(lagging=True)),
+        rates=Rates(*(round(sums[f"total_{name}"] or 0, 3) for name in Rates._fields)),
+        levels=Levels(*(sums[f"total_{name}"] or 0 for name in Levels._fields)),
+        measured_at_ms=sums["newest"],
+    )
+
+
+def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscription]:
+    rows = Subscription.objects.filter(topic__in=topics)
+    if criteria.search:
+        rows = rows.filter(name__icontains=criteria.search)
+    return rows.filter(stats__lag_ms__gte=LAGGING_MS) if criteria.lagging else rows
+
+
+def _count_consumers(page: Sequence[Subscription]) -> dict[int | None, int]:
+    registered = ConsumerRegistration.objects.filter(subscription__in=page)
+    connected = presence.live_connections().filter(incarnation__in={row.topic_id for row in page})
+    counts: dict[int | None, int] = {}
+    for rows in (registered, connected):
+        counts.update(rows.values_list("subscription_id").annotate(count=Count("name", distinct=True)))
+    return counts
+
+
+def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
+    stats: SubscriptionStats | None = getattr(row, "stats", None)
+    return SubscriptionSummary(
+        subscription_id=row.pk,
+        name=row.name,
+        topic=str(row.topic),
+        type=row.type,
+        key_shared=row.key_shared,
+        consumers=consumers,
+        backlog=stats.backlog if stats else None,
+        lag_ms=stats.lag_ms if stats else None,
+        ack_rate=stats.ack_rate if stats else None,
+    )

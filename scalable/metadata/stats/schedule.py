@@ -1,0 +1,57 @@
+"""Decide when the collector measures each topic. The longer a topic is idle, the less often it is due."""
+
+from collections.abc import Collection
+
+from django.db import connection, transaction
+
+MAX_INTERVAL_MS = 1_800_000
+MAX_DISCOVERED = 5_000
+
+# The key share lock conflicts only with the deletion of the topic.
+_MARK_ACTIVE = """
+INSERT INTO scalable_topicstats AS stats (topic_id, due_at_ms, active_at_ms)
+SELECT id, now_ms, now_ms
+FROM scalable_topic, (SELECT floor(extract(epoch FROM statement_timestamp()) * 1000) AS now_ms) AS clock
+WHERE id = ANY(%s::bigint[]) ORDER BY id FOR KEY SHARE OF scalable_topic SKIP LOCKED
+ON CONFLICT (topic_id) DO UPDATE
+SET due_at_ms = least(stats.due_at_ms, excluded.due_at_ms), active_at_ms = excluded.active_at_ms
+RETURNING topic_id
+"""
+_DISCOVER = """
+SELECT topic.id FROM scalable_topic topic LEFT JOIN scalable_topicstats stats ON stats.topic_id = topic.id
+WHERE stats.active_segments IS DISTINCT FROM topic.active_segments LIMIT %s
+"""
+_CLAIM = """
+UPDATE scalable_topicstats
+SET due_at_ms = %(now_ms)s + least(greatest((%(now_ms)s - active_at_ms) / 4, 1), %(max_ms)s)
+WHERE topic_id = ANY(ARRAY(
+    SELECT topic_id FROM scalable_topicstats WHERE due_at_ms <= %(now_ms)s
+    ORDER BY due_at_ms LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+RETURNING topic_id
+"""
+
+
+def mark_active(incarnations: Collection[int]) -> list[int]:
+    """Make topics due and lock their stats. Return the topics that still exist."""
+    with connection.cursor() as cursor:
+        cursor.execute(_MARK_ACTIVE, [list(incarnations)])
+        return [key for (key,) in cursor.fetchall()]
+
+
+def mark_active_on_commit(incarnation: int) -> None:
+    """Make a topic due after the commit, so that the caller never waits for the collector under a lock."""
+    transaction.on_commit(lambda: mark_active([incarnation]), robust=True)
+
+
+def discover() -> None:
+    """Make topics due if they are new or their segment count has changed."""
+    with connection.cursor() as cursor:
+        cursor.execute(_DISCOVER, [MAX_DISCOVERED])
+        mark_active([key for (key,) in cursor.fetchall()])
+
+
+def claim(*, now_ms: int, limit: int) -> list[int]:
+    """Return the most overdue topics, and postpone each by a quarter of the time that it has been idle."""
+    with connection.cursor() as cursor:
+        cursor.execute(_CLAIM, {"now_ms": now_ms, "limit": limit, "max_ms": MAX_INTERVAL_MS})
+        return [key for (key,) in cursor.fetchall()]

@@ -1,0 +1,80 @@
+"""The last measured stats of topics and subscriptions, and their history."""
+
+from django.db import models
+
+from scalable.models.subscriptions import Subscription
+from scalable.models.topics import Topic
+
+
+class TopicStats(models.Model):
+    """A topic's last measurement. The collector measures the topic again at `due_at_ms`."""
+
+    topic = models.OneToOneField(Topic, on_delete=models.CASCADE, primary_key=True, related_name="stats")
+    due_at_ms = models.BigIntegerField(db_index=True)
+    active_at_ms = models.BigIntegerField()
+    measured_at_ms = models.BigIntegerField(null=True)
+    msg_rate_in = models.FloatField(db_default=0)
+    byte_rate_in = models.FloatField(db_default=0)
+    msg_rate_out = models.FloatField(db_default=0)
+    byte_rate_out = models.FloatField(db_default=0)
+    backlog = models.PositiveBigIntegerField(db_default=0)
+    storage_bytes = models.PositiveBigIntegerField(db_default=0)
+    active_segments = models.PositiveIntegerField(db_default=0)
+    lag_ms = models.PositiveBigIntegerField(db_default=0)
+
+    def __str__(self) -> str:
+        return f"Stats of topic #{self.pk}"
+
+
+class SubscriptionStats(models.Model):
+    """A subscription's last measurement. `acknowledged` counts messages by segment id."""
+
+    subscription = models.OneToOneField(
+        Subscription, on_delete=models.CASCADE, primary_key=True, related_name="stats"
+    )
+    backlog = models.PositiveBigIntegerField(default=0)
+    lag_ms = models.PositiveBigIntegerField(default=0)
+    ack_rate = models.FloatField(default=0)
+    acknowledged = models.JSONField(default=dict)
+
+    def __str__(self) -> str:
+        return f"Stats of subscription #{self.pk}"
+
+
+class TopicDelta(models.Model):
+    """A topic's traffic during one step, and the change in its levels. Idle steps have no row."""
+
+    pk = models.CompositePrimaryKey("topic_id", "step_ms", "start_ms")
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, db_index=False)
+    step_ms = models.IntegerField()
+    start_ms = models.BigIntegerField()
+    messages_in = models.PositiveBigIntegerField(db_default=0)
+    bytes_in = models.PositiveBigIntegerField(db_default=0)
+    messages_out = models.PositiveBigIntegerField(db_default=0)
+    bytes_out = models.PositiveBigIntegerField(db_default=0)
+    backlog = models.BigIntegerField(db_default=0)
+    storage_bytes = models.BigIntegerField(db_default=0)
+    active_segments = models.IntegerField(db_default=0)
+
+    class Meta:
+        indexes = [models.Index(fields=["step_ms", "start_ms"], name="topic_delta_by_age")]
+
+    def __str__(self) -> str:
+        return f"Topic #{self.topic_id} at {self.start_ms}"
+
+
+class SubscriptionDelta(models.Model):
+    """The change in a subscription's backlog and lag during one step."""
+
+    pk = models.CompositePrimaryKey("subscription_id", "step_ms", "start_ms")
+    subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, db_index=False)
+    step_ms = models.IntegerField()
+    start_ms = models.BigIntegerField()
+    backlog = models.BigIntegerField()
+    lag_ms = models.BigIntegerField()
+
+    class Meta:
+        indexes = [models.Index(fields=["step_ms", "start_ms"], name="subscription_delta_by_age")]
+
+    def __str__(self) -> str:
+        return f"Subscription #{self.subscription_id} at {self.start_ms}"

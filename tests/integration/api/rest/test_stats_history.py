@@ -1,0 +1,138 @@
+"""Stats collection, history and the lists that are sorted by it."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from scalable.domain.stats import Traffic
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.models import Topic, TopicDelta
+from scalable.services.stats import collector, history
+from scalable.services.stats.collector import collect_stats, record_traffic
+from tests.support.rest.client import NAMESPACE, Rest, complete_operation
+
+ORDERS = f"{NAMESPACE}/orders"
+Advance = Callable[[int], int]
+
+
+@pytest.fixture
+def advance(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> Advance:
+    """Stop the stats clock at a future hour. The result advances it by seconds and returns Unix ms."""
+    times = [database_now().replace(minute=0, second=0, microsecond=0) + timedelta(hours=2)]
+    for module in (collector, history):
+        monkeypatch.setattr(module, "database_now", lambda: times[-1])
+
+    def move(seconds: int) -> int:
+        times.append(times[-1] + timedelta(seconds=seconds))
+        return milliseconds(times[-1])
+
+    return move
+
+
+def fill(rest: Rest, topic: str, count: int, query: str = "") -> int:
+    """Create a topic whose subscription `billing` has a backlog. Return the incarnation."""
+    rest.call("PUT", f"{NAMESPACE}/{topic}")
+    rest.call("PUT", f"{NAMESPACE}/{topic}/subscriptions/billing?{query}")
+    if count:
+        rest.call(
+            "POST", f"{NAMESPACE}/{topic}/messages", [{"key": str(n), "value": "v"} for n in range(count)]
+        )
+    return Topic.objects.get(name=topic).pk
+
+
+def column(rows: list[dict[str, Any]], field: str) -> list[Any]:
+    return [row[field] for row in rows]
+
+
+@pytest.mark.parametrize("query", ["type=STREAM", "type=QUEUE", "keyShared=true"])
+def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance, query: str) -> None:
+    key = fill(rest, "orders", 40, query)
+    for _node in range(2):
+        record_traffic(traffic={key: Traffic(150, 3_000, 30, 600), key + 99: Traffic(1)}, at_ms=advance(0))
+    collect_stats()
+    advance(20)
+    rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=30")
+    complete_operation(rest, f"{ORDERS}/split/0")
+    collect_stats()
+    advance(15)
+
+    found = rest.json(f"{ORDERS}/stats/history")
+    points = found["points"]
+    assert column(points, "msgRateIn") == [30, 0, 0, None]
+    assert column(points, "byteRateOut") == [120, 0, 0, None]
+    assert column(points, "activeSegments") == [1, 1, 2, 2]
+    assert column(points, "msgBacklog") == found["subscriptions"]["billing"]["msgBacklog"] == [40, 40, 10, 10]
+    assert points[-1]["storageSize"] == rest.json(f"{ORDERS}/stats")["storageSize"] > 0
+    assert rest.json("/admin/v2/scalable-stats/history")["points"] == points
+    (hourly,) = rest.json(f"{ORDERS}/stats/history?windowSeconds=604800")["points"]
+    assert (hourly["msgRateIn"], hourly["msgBacklog"]) == (10, 10)
+    (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+    assert (billing["msgAckRate"], billing["lagging"]) == (1.5, True)
+
+
+def test_idle_topics_cost_no_history_and_no_queries_of_their_own(rest: Rest, advance: Advance) -> None:
+    query_counts = []
+    for names in ("a", "bcde"):
+        for name in names:
+            fill(rest, name, 0)
+        advance(3_600)
+        with CaptureQueriesContext(connection) as queries:
+            assert collect_stats() == Topic.objects.count()
+        query_counts.append(len(queries))
+    assert query_counts[0] == query_counts[1]
+    advance(8 * 86_400)
+    collect_stats()
+    assert not TopicDelta.objects.exists()
+    assert set(column(rest.json("/admin/v2/scalable-stats/history")["points"], "activeSegments")) == {5}
+    now_ms = advance(600)
+    assert collect_stats() == 0
+    record_traffic(traffic={Topic.objects.get(name="a").pk: Traffic(1)}, at_ms=now_ms)
+    assert collect_stats() == 1
+
+
+def test_clearing_an_idle_backlog_is_measured_at_once(
+    rest: Rest, advance: Advance, django_capture_on_commit_callbacks: Any
+) -> None:
+    fill(rest, "orders", 3)
+    for seconds in (3_600, 10):
+        collect_stats()
+        advance(seconds)
+    assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == 1
+    with django_capture_on_commit_callbacks(execute=True):
+        rest.call("POST", f"{ORDERS}/subscriptions/billing/skip-all")
+    collect_stats()
+    assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == 0
+
+
+def test_lists_are_sorted_paged_and_filtered_by_permission(rest: Rest, advance: Advance) -> None:
+    fill(rest, "old", 1)
+    key = fill(rest, "large", 5)
+    record_traffic(traffic={key: Traffic(30)}, at_ms=advance(0) - 20_000)
+    collect_stats()
+    fill(rest, "unmeasured", 0)
+    for sort, names in (("lag", ["old", "large"]), ("backlog", ["large", "old"])):
+        query = f"sort={sort}&descending=true&limit=2"
+        assert column(rest.json(f"/admin/v2/scalable-topics?{query}")["topics"], "name") == names
+        page = rest.json(f"/admin/v2/scalable-subscriptions?{query}")
+        assert column(page["subscriptions"], "topic") == [f"public/default/{name}" for name in names]
+        assert (page["total"], page["nextOffset"]) == (3, 2)
+    assert rest.json("/admin/v2/scalable-topics?sort=published")["topics"][-1]["stats"]["msgRateIn"] == 1
+
+    vera = Rest("vera")
+    for backlogs in ([], [1]):
+        assert (
+            column(vera.json("/admin/v2/scalable-subscriptions")["subscriptions"], "msgBacklog") == backlogs
+        )
+        assert column(vera.json("/admin/v2/scalable-stats/history")["points"], "msgBacklog") == backlogs
+        assert vera.json("/admin/v2/scalable-stats")["msgBacklog"] == sum(backlogs)
+        rest.call("POST", f"{NAMESPACE}/old/permissions/vera", ["consume"])
+
+
+def test_invalid_history_requests_are_rejected(rest: Rest) -> None:
+    fill(rest, "orders", 0)
+    assert rest.error("GET", f"{ORDERS}/stats/history?subscription=other")[1] == "subscription_not_found"
+    assert rest.error("GET", f"{ORDERS}/stats/history?windowSeconds=604801")[1] == "invalid_parameter"

@@ -1,0 +1,120 @@
+"""The cluster and topic overviews."""
+
+import asyncio
+import math
+import re
+import time
+
+import pytest
+from django.db import connection, transaction
+from playwright.async_api import expect
+
+from scalable.domain.stats import Levels, Measurement, Progress, Rates, Traffic
+from scalable.metadata.stats import measurements
+from scalable.models import Subscription
+from scalable.services.stats.collector import collect_stats, record_traffic
+from tests.system.browser.conftest import Console
+
+pytestmark = pytest.mark.slow
+ORDERS = "scalable/public/default/orders"
+
+
+def record_history() -> None:
+    """Record five minutes in which `billing` falls behind, then measure the real backlog."""
+    billing = Subscription.objects.get(name="billing")
+    now_ms = round(time.time() * 1000)
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '5 minutes'")
+        for step in range(1, 30):
+            at_ms, count = (
+                now_ms - (30 - step) * 10_000,
+                round(90_000 + 1_500 * step + 9_000 * math.sin(step / 2)),
+            )
+            record_traffic(
+                traffic={billing.topic_id: Traffic(count, count * 400, count * 2, count * 800)}, at_ms=at_ms
+            )
+            progress = {billing.pk: Progress(step**2, step * 10_000, {})}
+            measurements.store(
+                {billing.topic_id: Measurement(Rates(), Levels(step**2, step * 400, 1), progress)},
+                at_ms=at_ms,
+            )
+    collect_stats()
+    connection.close()
+
+
+async def test_chart_history_and_find_lagging_subscription(console: Console) -> None:
+    page = console.page
+    for path in (ORDERS, f"{ORDERS}/subscriptions/billing", "scalable/public/default/carts"):
+        console.call("PUT", path)
+    console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 900)
+    console.call("PUT", f"{ORDERS}/subscriptions/audit?initialPosition=latest")
+    await asyncio.to_thread(record_history)
+
+    await console.open("/overview")
+    await expect(page.locator("#sidebar")).to_contain_text("1 lagging")
+    await expect(page.get_by_role("img", name="Backlog. Total: 900")).to_be_visible()
+    await page.get_by_role("button", name="Bytes").click()
+    await expect(page.get_by_role("img", name=re.compile("Throughput. In: .*B.s"))).to_be_visible()
+    await console.screenshot("overview")
+    await console.check_accessibility()
+
+    await page.get_by_role("link", name="View lagging subscriptions").click()
+    await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("billing.*Lagging.*900")])
+    await console.check_accessibility()
+    await page.keyboard.press("Control+k")
+    await page.keyboard.type("bill")
+    await page.get_by_role("dialog").get_by_text("billing").click()
+    await expect(page.get_by_role("img", name=re.compile("Lag. billing: .* min"))).to_be_visible()
+    await console.screenshot("topic-subscriptions")
+
+    await console.open("/topics?sort=-lag")
+    await expect(page.locator("tbody tr")).to_have_text(
+        [re.compile("orders.*900.* min"), re.compile("carts")]
+    )
+    await console.screenshot("topics-by-lag")
+    await console.open_topic("orders")
+    await expect(page.locator("#diagnosis")).to_contain_text("900 unacknowledged messages and no consumers")
+    await expect(page.get_by_role("img", name="Backlog. audit: 0. billing: 900")).to_be_visible()
+    await console.screenshot("topic-overview")
+    await console.check_accessibility()
+
+
+async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> None:
+    page, banner = console.page, console.page.locator("#diagnosis")
+    requests: list[str] = []
+    page.on("request", lambda request: requests.append(request.url))
+    policy = {"enabled": False, "maxSegments": 1, "splitMsgRateInThreshold": 10_000}
+    console.call("PUT", ORDERS)
+    console.call("POST", f"{ORDERS}/autoScalePolicy", policy)
+    await console.open_topic("orders")
+    await expect(banner).to_contain_text("This topic has no messages.")
+    console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 30)
+    load = {
+        "topic": "topic://public/default/orders",
+        "incarnation": console.topic("orders")["incarnation"],
+        "segmentId": 0,
+        "msgRateIn": 13_400,
+        **dict.fromkeys(("bytesRateIn", "msgRateOut", "bytesRateOut"), 0),
+    }
+    report = {"reporter": "test", "watermarkMs": round(time.time() * 1000), "loads": [load]}
+    console.call("POST", "scalable-load/reports", report, role="system")
+
+    await expect(banner).to_contain_text(
+        "13,400 msg/s (split threshold: 10,000 msg/s), and autoscaling is off"
+    )
+    await banner.get_by_role("button", name="Turn on autoscaling").click()
+    await page.locator("dialog [type=submit]").click()
+    await expect(banner).to_contain_text("reached its limit of 1 segment.")
+    await banner.get_by_role("button", name="Raise limit").click()
+    await page.get_by_label("Maximum segments").fill("4")
+    await page.keyboard.press("Enter")
+    await expect(banner).to_contain_text("waiting to be split")
+    assert console.call("GET", f"{ORDERS}/autoScalePolicy") == policy | {"enabled": True, "maxSegments": 4}
+    assert not any(url.endswith(f"{ORDERS}/stats") for url in requests)
+
+    # The node reports throughput itself, so this needs no worker.
+    async with asyncio.timeout(60):
+        while not any(
+            point["msgRateIn"] == 3 for point in console.call("GET", f"{ORDERS}/stats/history")["points"]
+        ):
+            await page.wait_for_timeout(500)

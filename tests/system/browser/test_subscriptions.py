@@ -1,0 +1,77 @@
+"""A topic's Subscriptions tab."""
+
+import asyncio
+import re
+
+import pytest
+from django.db import connection
+from playwright.async_api import expect
+
+from scalable.client import AsyncKeySharedConsumer, AsyncQueueConsumer, AsyncStreamConsumer
+from tests.support.rest.client import drive
+from tests.system.browser.conftest import Console
+
+pytestmark = pytest.mark.slow
+ORDERS = "scalable/public/default/orders"
+
+
+def split(console: Console) -> None:
+    drive(console.call("POST", f"{ORDERS}/split/0", prefer="respond-async")["operationId"])
+    connection.close()
+
+
+async def test_backlog_and_blocked_segments_update(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    console.call("PUT", ORDERS)
+    console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 40)
+    await asyncio.to_thread(split, console)
+    await console.open_topic("orders", "subscriptions?action=create")
+    await dialog.get_by_label("Name").fill("a/b")
+    await page.keyboard.press("Enter")
+    await expect(dialog.get_by_label("Name")).to_have_attribute("aria-invalid", "true")
+    await dialog.get_by_label("Name").fill("billing")
+    await page.keyboard.press("Enter")
+    await expect(page.locator("#leader")).to_have_text("No leader is needed until a consumer connects")
+    await console.check_accessibility()
+
+    for action, before, after, state in (
+        ("Skip…", 40, 39, "Blocked until segment 0 drains (39 messages)"),
+        ("Clear backlog…", 39, 0, "Drained"),
+        ("Reset…", 0, 40, "Blocked until segment 0 drains (40 messages)"),
+    ):
+        await page.get_by_role("button", name=action).press("Enter")
+        await expect(dialog).to_contain_text(f"The backlog goes from {before} to {after} messages.")
+        assert console.call("GET", f"{ORDERS}/subscriptions/billing")["msgBacklog"] == before
+        await dialog.locator("[type=submit]").press("Enter")
+        await expect(dialog).to_be_hidden()
+        await expect(page.locator("#drain-state")).to_contain_text(state)
+
+    await page.get_by_role("button", name="Delete…").click()
+    await dialog.get_by_label("to confirm").fill("billing")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_text("No subscriptions yet")).to_be_visible()
+
+
+async def test_consumers_are_shown_with_assignments(console: Console) -> None:
+    page, url, token = console.page, console.node.url, console.node.admin_token
+    rows = page.locator("#consumers tbody tr")
+    console.call("PUT", ORDERS)
+    console.call("PUT", f"{ORDERS}/subscriptions/jobs?type=QUEUE")
+    await console.open_topic("orders", "subscriptions")
+    await expect(page.get_by_text("No consumers connected")).to_be_visible()
+    async with (
+        AsyncQueueConsumer(url, "orders", "jobs", token, name="worker"),
+        AsyncStreamConsumer(url, "orders", "billing", token, name="anna"),
+        AsyncStreamConsumer(url, "orders", "billing", token, name="ben"),
+        AsyncKeySharedConsumer(url, "orders", "shared", token, name="carl"),
+    ):
+        await console.refresh()
+        await expect(page.locator("#subscriptions td:nth-child(4)")).to_have_text(["2", "1", "1"])
+        for name, patterns in {
+            "jobs": ["workerConnectedAll"],
+            "billing": ["annaConnected#0", "benConnectedStanding by"],
+            "shared": ["carlConnected#0 .buckets 0000-"],
+        }.items():
+            await page.get_by_role("link", name=name, exact=True).click()
+            await expect(rows).to_have_text([re.compile(pattern) for pattern in patterns])
+        await expect(page.locator("#leader")).to_contain_text(f"Leader: {url}")

@@ -1,0 +1,92 @@
+/** The selected subscription's history, consumers and drain state. */
+
+import { api, button, byId, emptyState, format, h, localTable, pill, poll, render, timeChart } from "../kit/index.js";
+import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
+import { typeLabel } from "../stats/subscriptions.js";
+import { topic } from "./store.js";
+import { subscriptionButtons } from "./subscription_actions.js";
+
+const PAGE_SIZE = 10;
+const MAX_LISTED = 6;
+const SESSIONS = { CONNECTED: ["Connected", "success"], GRACE: ["Reconnecting", "warning"], UNKNOWN: ["Unknown"] };
+
+const shortList = (items) => items.slice(0, MAX_LISTED).join(", ") + (items.length > MAX_LISTED ? ` and ${items.length - MAX_LISTED} more` : "");
+const lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
+const backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
+const consumers = localTable(byId("consumers"), {
+  label: "Consumers", prefix: "consumers-", pageSize: PAGE_SIZE, sort: "-backlog", key: (row) => row.consumerName,
+  columns: [
+    { label: "Consumer", sort: "consumerName", cell: (row) => row.consumerName },
+    { label: "Status", cell: (row) => pill(...SESSIONS[row.session]) },
+    { label: "Segments", cell: (row) => row.assignment },
+    { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
+  ],
+  empty: () => emptyState({ icon: "unplug", title: "No consumers connected", actions: button("View code samples", { href: topic.url("connect") }) }),
+});
+const segments = localTable(byId("drain-state"), {
+  label: "Drain state", prefix: "segments-", pageSize: PAGE_SIZE, sort: "-msgBacklog", key: (row) => row.id,
+  columns: [
+    { label: "Segment", sort: "id", cell: ({ id }) => h("a", { href: topic.url("topology", { segment: id }) }, `#${id}`) },
+    { label: "State", cell: drainState },
+    { label: "Backlog", sort: "msgBacklog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
+  ],
+  empty: () => emptyState({ title: "No segments" }),
+});
+let shownKey;
+let polls = [];
+
+function drainState({ id, msgBacklog, waitsFor, consumerCount }) {
+  if (waitsFor.length > 0) {
+    const ids = shortList(waitsFor.map((each) => each.segmentId));
+    const messages = format.count(waitsFor.reduce((sum, each) => sum + each.unackedMessages, 0), "message");
+    return [pill("Blocked", "warning"), ` until ${waitsFor.length > 1 ? `segments ${ids} drain` : `segment ${ids} drains`} (${messages})`];
+  }
+  const isSealed = topic.state?.segments.get(id)?.state === "SEALED";
+  if (msgBacklog === 0) return isSealed ? pill("Drained") : pill("Caught up", "success");
+  return consumerCount > 0 ? pill(isSealed ? "Draining" : "Reading", "accent") : pill("Waiting for a consumer");
+}
+
+function describeConsumer({ standby, segmentIds, entryBuckets }, stats) {
+  if (stats.type === "QUEUE") return { assignment: "All, shared" };
+  if (segmentIds.length === 0) return { assignment: standby ? "Standing by" : "Waiting for a handover" };
+  const label = (id) => (entryBuckets?.[id] ? `#${id} (buckets ${shortList(entryBuckets[id])})` : `#${id}`);
+  return { assignment: shortList(segmentIds.map(label)), backlog: segmentIds.reduce((sum, id) => sum + (stats.segments[id]?.msgBacklog ?? 0), 0) };
+}
+
+function describeLeader(stats) {
+  if (stats.type === "QUEUE") return `${format.count(stats.unackedMessages, "message")} in flight`;
+  if (topic.state?.leaderUrl) return `Leader: ${topic.state.leaderUrl} (term ${topic.state.term})`;
+  return stats.consumers.length > 0 ? "Electing a leader" : "No leader is needed until a consumer connects";
+}
+
+function showStats(stats) {
+  render(byId("leader"), describeLeader(stats));
+  consumers.update(stats.consumers.map((each) => ({ ...each, ...describeConsumer(each, stats) })));
+  segments.update(Object.entries(stats.segments).map(([id, each]) => ({ id: Number(id), ...each })));
+}
+
+function showHistory(history) {
+  const [[label, { lagMs, msgBacklog }]] = Object.entries(history.subscriptions);
+  lagChart.update([{ label, points: withTimes(history, lagMs), color: "load-high" }], timeAxis(history));
+  backlogChart.update([{ label, points: withTimes(history, msgBacklog) }], timeAxis(history));
+}
+
+/** Show the subscription with this summary and keep it up to date. Without a summary, hide the detail. */
+export function showSubscription(summary) {
+  const key = summary && `${typeLabel(summary)} ${summary.name}`;
+  if (key === shownKey) return;
+  shownKey = key;
+  for (const { stop } of polls.splice(0)) stop();
+  byId("selection").hidden = !summary;
+  if (!summary) return;
+  const { name } = summary;
+  render(byId("subscription-header"),
+    h("h2", { class: "truncate" }, name), pill(typeLabel(summary)), h("span", { class: "grow" }), h("div", { class: "row" }, subscriptionButtons(summary)));
+  polls = [
+    poll({ element: byId("subscription-detail"), load: () => api.get(topic.path("subscriptions", name)), show: showStats }),
+    poll({
+      element: byId("subscription-charts"), load: () => loadHistory(topic.path("stats", "history"), { subscription: name }),
+      show: showHistory, dependsOn: ["range"], intervalMs: HISTORY_INTERVAL_MS,
+    }),
+  ];
+}

@@ -1,0 +1,61 @@
+/** The overview's diagnosis, tiles and charts. None of their requests grows with the number of segments. */
+
+import { api, banner, byId, format, poll, render } from "../kit/index.js";
+import { mountHistoryCharts, statsTiles } from "../stats/history.js";
+import { diagnose } from "./diagnosis.js";
+import { topic } from "./store.js";
+
+const SETTINGS_INTERVAL_MS = 30_000;
+
+export function mountSummary() {
+  const data = {};
+  const update = (name) => (value) => {
+    data[name] = value;
+    if (!data.stats) return;
+    const problem = data.state && diagnose(data);
+    render(byId("diagnosis"), problem && banner(problem));
+    render(byId("totals"), tiles(data));
+  };
+  const pollSetting = (name) => poll({
+    load: () => api.get(topic.path(name)), show: update(name), onError: () => update(name)(undefined), intervalMs: SETTINGS_INTERVAL_MS,
+  });
+  const polls = [
+    poll({ element: byId("totals"), load: () => api.get(topic.path("stats", "summary")), show: update("stats") }),
+    mountHistoryCharts(topic.path("stats", "history"), {}, update("history")),
+    pollSetting("quota"),
+    pollSetting("retentionPolicy"),
+  ];
+  topic.subscribe(update("state"));
+  topic.gone.then(() => polls.forEach(({ stop }) => stop()));
+}
+
+function tiles({ state, stats, history, retentionPolicy }) {
+  const consumers = stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0);
+  return statsTiles(stats, history, {
+    msgRateIn: { note: `${format.byteRate(stats.byteRateIn)} · ${format.count(stats.producerCount, "producer")}` },
+    msgRateOut: { note: `${format.count(stats.subscriptions.length, "subscription")} · ${format.count(consumers, "consumer")}` },
+    msgBacklog: { label: "Largest backlog", ...largestBacklog(stats, history) },
+    activeSegments: state && segmentCount(state),
+    storageSize: { note: retentionPolicy && `Retention: ${describeRetention(retentionPolicy.effective.value)}` },
+  });
+}
+
+function largestBacklog({ subscriptions }, history) {
+  const [largest] = subscriptions.toSorted((a, b) => b.msgBacklog - a.msgBacklog);
+  if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
+  const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
+  const growing = largest.lagging && largest.msgBacklog > trend.at(-3) ? ", growing" : "";
+  const note = `${largest.name} · ${format.duration(largest.lagMs)} behind${growing}`;
+  return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
+}
+
+function segmentCount({ active, segments, epoch, detail }) {
+  const policy = detail.policy?.policy;
+  const limit = policy?.enabled ? ` of ${format.compact(policy.maxSegments)}` : "";
+  return { value: format.number(active.length) + limit, note: `${format.number(segments.size - active.length)} sealed · ${format.count(epoch, "layout change")}` };
+}
+
+function describeRetention(seconds) {
+  if (seconds < 0) return "forever";
+  return seconds === 0 ? "until acknowledged" : format.duration(seconds * 1000);
+}
