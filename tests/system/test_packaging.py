@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 from dataclasses import replace
 from pathlib import Path
@@ -50,11 +51,20 @@ def build_wheel(project: Path, directory: Path) -> Path:
     return wheel
 
 
-def install(directory: Path, *wheels: Path) -> Path:
-    """Install the wheels into a new environment, with the pinned dependencies. Return its `bin` directory."""
+def pinned_versions() -> str:
+    return (ROOT / "requirements.txt").read_text() + (ROOT / "constraints.txt").read_text()
+
+
+def oldest_client_versions() -> str:
+    """Pin each client dependency to its lower bound. All other tests use the pinned versions."""
+    ranges = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    return "\n".join(ranges).replace(">=", "==")
+
+
+def install(directory: Path, *wheels: Path, pins: str) -> Path:
+    """Install the wheels into a new environment, constrained by `pins`. Return its `bin` directory."""
     run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=directory)
     python = directory / "venv" / "bin" / "python"
-    pins = (ROOT / "requirements.txt").read_text() + (ROOT / "constraints.txt").read_text()
     (directory / "pins.txt").write_text(re.sub(r"\[.*?\]", "", pins))  # constraints cannot have extras
     if UV:
         run(
@@ -113,7 +123,7 @@ def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wh
 
 
 def test_client_wheel_is_small_and_works(client_wheel: Path, live_node: LiveNode, tmp_path: Path) -> None:
-    programs = install(tmp_path, client_wheel)
+    programs = install(tmp_path, client_wheel, pins=oldest_client_versions())
     url, admin_token = live_node.url, live_node.admin_token
 
     run(
@@ -136,7 +146,7 @@ def test_server_wheel_runs_a_node_and_a_worker(
     service_environment: dict[str, str],
     tmp_path: Path,
 ) -> None:
-    programs = install(tmp_path, client_wheel, server_wheel)
+    programs = install(tmp_path, client_wheel, server_wheel, pins=pinned_versions())
     run(programs / "scalable-topics-server", "migrate", cwd=tmp_path, **service_environment)
     environment = {**service_environment, "PYTHONPATH": ""}
     port = free_port()
