@@ -11,10 +11,12 @@ from pathlib import Path
 from random import Random
 from urllib.parse import urlsplit
 
+import psutil
 import pytest
 from pyspark.sql import SparkSession
 
 from launch.services import web_spec
+from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.load.rates import SegmentRates, is_material
 from scalable.services.autoscale import evaluate as autoscaler
@@ -22,7 +24,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
 from tests.system.spark.cluster import Cluster
-from tests.system.spark.recorded import DAY, minute, record
+from tests.system.spark.recorded import DAY, minute, record, slow_replay_rows
 from tests.system.spark.streaming.oracle import (
     Message,
     Oracle,
@@ -187,11 +189,19 @@ def test_job_with_invalid_token_exits_with_error(reporter: Reporter, tmp_path: P
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 def test_streaming_and_batch_jobs_share_a_cluster(
-    reporter: Reporter, topic: TopicRecord, cluster: Cluster, java: dict[str, str], tmp_path: Path
+    reporter: Reporter,
+    topic: TopicRecord,
+    cluster: Cluster,
+    processes: ProcessFactory,
+    java: dict[str, str],
+    tmp_path: Path,
 ) -> None:
-    """The load report and the policy replay are the two jobs that run Python code on executors."""
+    """The load report and the policy replay are the two jobs that run Python code on executors.
+
+    Cancellation and executor loss are checked here too, because starting a cluster is slow.
+    """
     messages = recent_messages(topic, seed=6)
     reporter.publish(messages)
     job = reporter.start(master=cluster.master)
@@ -212,6 +222,47 @@ def test_streaming_and_batch_jobs_share_a_cluster(
     job.send_signal(signal.SIGTERM)
     assert job.wait(WAIT_SECONDS) == 0
     wait_for(lambda: len(cluster.status()["completedapps"]) == 2, "both jobs to release the cluster")
+
+    check_cancellation(cluster, reporter.node, processes, java, tmp_path / "cancellation")
+    check_executor_loss(cluster, java, tmp_path / "executor-loss")
+
+
+def check_cancellation(
+    cluster: Cluster, node: LiveNode, processes: ProcessFactory, java: dict[str, str], data: Path
+) -> None:
+    """Assert that cancelling a worker's batch job stops its driver and frees the cluster."""
+    record(data / "spark" / "load-report" / "history", slow_replay_rows())
+    processes.worker(
+        SCALABLE_DATA_DIR=str(data),
+        SPARK_MASTER=cluster.master,
+        JAVA_HOME=java["JAVA_HOME"],
+        REAL_JAVA_HOME=java.get("REAL_JAVA_HOME", ""),
+    )
+    with Admin(node.url, node.admin_token) as admin:
+        job_id = admin.start_job("policy_replay", {"day": str(DAY)})["jobId"]
+        wait_for(lambda: admin.get_job(job_id)["tasks"]["total"] > 0, "the job to submit tasks")
+        assert len(cluster.status()["activeapps"]) == 1
+        pid = json.loads((data / "spark" / "jobs" / "policy_replay.json").read_text())["pid"]
+        admin.cancel_job(job_id)
+        wait_for(lambda: admin.get_job(job_id)["endedAtMs"] is not None, "the job to end")
+        job = admin.get_job(job_id)
+    assert (job["state"], job["cancelRequested"], job["result"]) == ("CANCELLED", True, None)
+    assert job["tasks"]["done"] < job["tasks"]["total"]
+    assert not psutil.pid_exists(pid)
+    wait_for(lambda: cluster.status().get("activeapps") == [], "the cancelled job to release the cluster")
+
+
+def check_executor_loss(cluster: Cluster, java: dict[str, str], directory: Path) -> None:
+    """Assert that progress counts a rerun task once, although Spark counts it twice."""
+    output = subprocess.check_output(
+        [sys.executable, "-m", "tests.system.spark.executor_loss", cluster.master, str(directory)],
+        env={**os.environ, **java},
+        timeout=2 * WAIT_SECONDS,
+    )
+    report = json.loads(output)
+    assert any(done > total for done, total in report["spark"]), report
+    for counts in report["counts"].values():
+        assert counts["done"] == counts["total"] > 0, report
 
 
 def cores_used(cluster: Cluster) -> int:
