@@ -148,7 +148,7 @@ class CoalescedServices:
             raise error
 
     async def release(self, leader: Leader, subscription_id: int, release: Release) -> ReleaseError | None:
-        """Release a segment and return the rejection, if any.
+        """End a consumer's ownership of a segment. Return the error if the controller rejects the release.
 
         Raises TermSuperseded or SubscriptionNotFound.
         """

@@ -19,7 +19,7 @@ from scalable.utils import log_context
 logger = logging.getLogger(__name__)
 
 DONE = "done"
-ANONYMOUS_ACTOR = "nobody"
+ANONYMOUS_ACTOR = "anonymous"
 DELETE_BATCH_SIZE = 10_000
 MIN_RETENTION = timedelta(days=30)
 """The database rejects the deletion of newer events."""

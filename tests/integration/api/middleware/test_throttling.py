@@ -158,7 +158,7 @@ def throttled_logins() -> list[tuple[str, str, str]]:
 def test_only_first_throttled_login_is_audited(ada: User) -> None:
     for _ in range(6):
         log_in("ada", "wrong")
-    assert throttled_logins() == [("nobody", "login", "users/ada")]
+    assert throttled_logins() == [("anonymous", "login", "users/ada")]
     for number in range(6):
         log_in(f"name-{number}", "wrong")
     assert [target for *_, target in throttled_logins()] == ["users/ada", "users/name-2"]
