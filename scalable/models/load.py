@@ -40,7 +40,10 @@ class LoadWatermark(models.Model):
 
 
 class LoadRollup(models.Model):
-    """Incoming messages per second for each 1/32 of a segment's range, over `span_minutes` from `minute`."""
+    """Incoming messages per second for each 1/32 of a segment's range, over `span_minutes` from `minute`.
+
+    The other three rates are means for the whole segment.
+    """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
     segment_id = models.BigIntegerField()
@@ -49,6 +52,9 @@ class LoadRollup(models.Model):
     peak = ArrayField(models.FloatField())
     span_minutes = models.SmallIntegerField(db_default=1)
     observed_ms = models.IntegerField(db_default=60_000)
+    bytes_rate_in = models.FloatField(db_default=0.0)
+    msg_rate_out = models.FloatField(db_default=0.0)
+    bytes_rate_out = models.FloatField(db_default=0.0)
 
     class Meta:
         constraints = [

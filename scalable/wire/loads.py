@@ -47,7 +47,7 @@ class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
 class ReportedRollup(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
     """A segment's mean and peak inbound message rate during one minute, for each 1/32 of its range.
 
-    The mean covers only the observed part of the minute, `observed_ms`.
+    The other three rates are means for the whole segment. All means cover only `observed_ms`.
     """
 
     topic: str
@@ -57,6 +57,9 @@ class ReportedRollup(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
     mean: Parts
     max: Parts
     observed_ms: Annotated[int, Meta(ge=1, le=60_000)] = 60_000
+    bytes_rate_in: Rate = 0.0
+    msg_rate_out: Rate = 0.0
+    bytes_rate_out: Rate = 0.0
 
 
 def parse_loads(loads: object) -> list[ReportedLoad]:

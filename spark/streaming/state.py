@@ -119,7 +119,7 @@ class LoadState(msgspec.Struct, kw_only=True):
             series.advance(watermark_ms)
         update.loads = list(self._loads(watermark_ms, change_threshold))
         for each in self._tiles(watermark_ms):
-            update.tiles.append({**_tile(*each), "observedMs": each[0].observed_ms(each[1])})
+            update.tiles.append(_rollup(*each))
             if each[1] < minute_of(each[0].complete_ms):
                 update.minutes.append(_minute(*each))
         self._forget(watermark_ms)
@@ -266,6 +266,17 @@ def _load(series: Series, rates: SegmentRates) -> dict[str, Any]:
 
 def _tile(series: Series, minute_ms: int, tile: Tile) -> dict[str, Any]:
     return {**_names(series), "minuteMs": minute_ms, "mean": tile[0], "max": tile[1]}
+
+
+def _rollup(series: Series, minute_ms: int, tile: Tile) -> dict[str, Any]:
+    rates, _ = series.minute_rates(minute_ms)
+    return {
+        **_tile(series, minute_ms, tile),
+        "observedMs": series.observed_ms(minute_ms),
+        "bytesRateIn": rates.bytes_rate_in,
+        "msgRateOut": rates.msg_rate_out,
+        "bytesRateOut": rates.bytes_rate_out,
+    }
 
 
 def _minute(series: Series, minute_ms: int, tile: Tile) -> dict[str, Any]:

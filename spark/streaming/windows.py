@@ -121,7 +121,7 @@ class Series(msgspec.Struct, kw_only=True):
         return self._mean_rates(start_ms, self.complete_ms)
 
     def minute_rates(self, minute_ms: int) -> tuple[SegmentRates, int]:
-        """Rates per second over an ended minute, and for how many ms of it the segment was observed.
+        """Rates per second over a minute, and for how many ms of it the segment was observed.
 
         The rates are over that part of the minute.
         """

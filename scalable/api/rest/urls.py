@@ -6,6 +6,7 @@ from scalable.api.rest.views import (
     access,
     audit,
     autoscale,
+    cluster,
     discovery,
     docs,
     jobs,
@@ -23,6 +24,8 @@ from scalable.api.rest.views import (
     subscriptions,
     tenants,
     topics,
+    topology,
+    users,
 )
 from scalable.api.rest.views.base import EndpointView
 
@@ -32,6 +35,8 @@ SUBSCRIPTION = f"{TOPIC}/subscriptions/<str:subscription>"
 SUMMARIES = "admin/v2/scalable-topics"
 TENANT = "admin/v2/tenants/<str:tenant>"
 NAMESPACE = "admin/v2/namespaces/<str:tenant>/<str:namespace>"
+HEALTH = "admin/v2/scalable-cluster/health"
+SCHEDULE = "admin/v2/schedules/<str:schedule>"
 LOAD = "admin/v2/scalable-load"
 SEGMENT = "admin/v2/segments/<str:tenant>/<str:namespace>/<str:topic>/<str:descriptor>"
 SEGMENT_SUBSCRIPTION = f"{SEGMENT}/subscription/<str:subscription>"
@@ -74,7 +79,15 @@ urlpatterns: list[URLPattern] = [
     path(f"{TOPIC}/operations/<str:operation_id>", operations.OperationView.as_view(), name="operation"),
     path(f"{TOPIC}/operations/<str:operation_id>/abort", operations.AbortView.as_view(), name="abort"),
     path(f"{TOPIC}/operations/<str:operation_id>/retry", operations.RetryView.as_view(), name="retry"),
+    path("admin/v2/scalable-operations", operations.OperationSearchView.as_view(), name="operation-search"),
     # Policies
+    path("admin/v2/scalable-decisions", autoscale.DecisionSearchView.as_view(), name="decision-search"),
+    path(f"{TOPIC}/autoScalePolicy/simulate", autoscale.SimulationView.as_view(), name="policy-simulation"),
+    path(
+        f"{NAMESPACE}/scalableTopicAutoScalePolicy/preview",
+        autoscale.NamespacePolicyPreviewView.as_view(),
+        name="namespace-policy-preview",
+    ),
     path(f"{TOPIC}/decisions", autoscale.DecisionsView.as_view(), name="decisions"),
     path(f"{TOPIC}/decisions/preview", autoscale.DecisionPreviewView.as_view(), name="decision-preview"),
     path(f"{TOPIC}/autoScalePolicy", autoscale.PolicyView.as_view(), name="policy"),
@@ -140,6 +153,13 @@ urlpatterns: list[URLPattern] = [
     path(f"{SEGMENT_SUBSCRIPTION}/seek", segments.SegmentSeekView.as_view(), name="segment-seek"),
     path(f"{SEGMENT_SUBSCRIPTION}/skip-all", segments.SegmentSkipAllView.as_view(), name="segment-skip-all"),
     # Load
+    path(f"{TOPIC}/backlogs", topology.BacklogsView.as_view(), name="backlogs"),
+    path(f"{TOPIC}/loadMap", topology.LoadMapView.as_view(), name="load-map"),
+    path(
+        f"{TOPIC}/segments/<str:segment_id>/splitPoints",
+        topology.SplitPointsView.as_view(),
+        name="split-points",
+    ),
     path(f"{TOPIC}/loads", load.LoadsView.as_view(), name="loads"),
     path(f"{TOPIC}/loadHistory", load.LoadHistoryView.as_view(), name="load-history"),
     path(f"{LOAD}/reports", load.LoadReportView.as_view(), name="load-reports"),
@@ -159,10 +179,18 @@ urlpatterns: list[URLPattern] = [
         "namespace", NAMESPACE, access.NamespacePermissionsView, access.NamespaceRolePermissionsView
     ),
     *_permissions("topic", TOPIC, access.TopicPermissionsView, access.TopicRolePermissionsView),
+    path("admin/v2/grants", access.GrantSearchView.as_view(), name="grant-search"),
+    path("admin/v2/users", users.UsersView.as_view(), name="users"),
+    path("admin/v2/users/<str:username>", users.UserView.as_view(), name="user"),
     path("admin/v2/tokens", access.TokensView.as_view(), name="tokens"),
     path("admin/v2/tokens/<str:token_id>", access.TokenView.as_view(), name="token"),
     path("admin/v2/audit", audit.AuditView.as_view(), name="audit"),
     # Cluster
+    path(HEALTH, cluster.HealthView.as_view(), name="health"),
+    path("admin/v2/schedules", cluster.SchedulesView.as_view(), name="schedules"),
+    path(f"{SCHEDULE}/pause", cluster.PauseScheduleView.as_view(), name="pause-schedule"),
+    path(f"{SCHEDULE}/resume", cluster.ResumeScheduleView.as_view(), name="resume-schedule"),
+    path(f"{SCHEDULE}/run", cluster.RunScheduleView.as_view(), name="run-schedule"),
     path("admin/v2/nodes", nodes.NodesView.as_view(), name="nodes"),
     path("admin/v2/nodes/<str:node_id>/topics", nodes.LedTopicsView.as_view(), name="led-topics"),
     path("metrics", nodes.MetricsView.as_view(), name="metrics"),
@@ -172,14 +200,13 @@ urlpatterns: list[URLPattern] = [
     path("admin/v2/jobs/<str:job_id>/files/<str:file>", jobs.JobFileView.as_view(), name="job-file"),
     # API documentation
     path("openapi.json", docs.SchemaView.as_view(), name="openapi"),
-    path("docs", docs.SwaggerView.as_view(), name="docs"),
 ]
 
 
 def is_topic_route(entry: URLPattern) -> bool:
     """Return whether SCALABLE_TOPICS_ENABLED=false disables this route."""
     route = str(entry.pattern)
-    has_topic_prefix = route.startswith((TOPICS, SUMMARIES, LOAD, "admin/v2/segments"))
+    has_topic_prefix = route != HEALTH and route.startswith((TOPICS, SUMMARIES, LOAD, "admin/v2/segments"))
     return (
         has_topic_prefix
         or "scalableTopic" in route

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import copy
+from math import ceil
 from typing import Any
 
 import click
@@ -12,6 +13,7 @@ from rich.console import Console
 from scalable.cli.output import format_range, lineage_row
 from scalable.cli.pagination import fetch_all
 from scalable.cli.params import (
+    DURATION,
     TOPIC_OR_SEGMENT,
     epoch_option,
     limit_option,
@@ -28,6 +30,7 @@ from scalable.domain.names import SegmentName, TopicName
 Submit = Callable[[bool], results.Operation | None]
 CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
 MOVE_COLUMNS = ("subscription", "segmentId", "bucket", "from", "to")
+BACKLOG_COLUMNS = ("segmentId", "msgBacklog", "storageSize", "blocked", "consumerCount")
 PRUNED_COLUMNS = ("segment", "range", "created epoch", "sealed", "pruned", "end offset")
 
 
@@ -46,6 +49,9 @@ def segments() -> None:
     multiple=True,
     help="Hash at which a new child starts. Repeatable. Defaults to the midpoint.",
 )
+@click.option(
+    "--by-load", type=click.IntRange(2), metavar="PARTS", help="Split into parts with equal recent load."
+)
 @epoch_option
 @wait_option
 @preview_option
@@ -56,6 +62,7 @@ def split_segment(
     topic: TopicName,
     segment_id: int,
     boundaries: tuple[int, ...],
+    by_load: int | None,
     expected_epoch: int | None,
     wait: bool,
     preview: bool,
@@ -64,7 +71,11 @@ def split_segment(
 
     Also available under Pulsar's name, split-segment.
     """
+    if boundaries and by_load:
+        raise click.UsageError("Pass either --boundary or --by-load.")
     split_points = sorted(boundaries) or None
+    if by_load:
+        split_points = admin.get_split_points(topic, segment_id, parts=by_load)["boundaries"]
     if preview:
         _show_preview(
             session,
@@ -176,6 +187,31 @@ def segment_stats(
     if body["name"] != str(target):
         raise SegmentNotFound(segment_id=target.segment_id)
     session.output.document(body)
+
+
+@segments.command()
+@topic_argument
+@with_admin
+def backlogs(session: Session, admin: Admin, topic: TopicName) -> None:
+    """List each segment's largest backlog, size and consumers."""
+    session.output.rows(admin.get_backlogs(topic)["segments"], BACKLOG_COLUMNS, empty="No segments.")
+
+
+@segments.command()
+@topic_argument
+@click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
+@with_admin
+def load_map(session: Session, admin: Admin, topic: TopicName, window: float) -> None:
+    """Show each hash range's peak load, as a share of the split threshold."""
+    body = admin.get_load_map(topic, window_seconds=ceil(window))
+    if session.output.as_json:
+        session.output.document(body)
+        return
+    rows = [
+        {"range": format_range(row), "peak": f"{max(ratio or 0 for ratio in row['ratios']):.0%}"}
+        for row in body["rows"]
+    ]
+    session.output.rows(rows, ("range", "peak"), empty="No load reported.")
 
 
 @segments.command("list-pruned")

@@ -9,15 +9,19 @@ from typing import Any
 
 from scalable.client.admin import results
 from scalable.client.admin.access import AccessAdmin
+from scalable.client.admin.cluster import ClusterAdmin
 from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_path, page_items, topic_path
 from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.layout import LayoutAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.quotas import QuotaAdmin
+from scalable.client.admin.scaling import ScalingAdmin
 from scalable.client.admin.segments import SegmentAdmin
 from scalable.client.admin.stats import StatsAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
+from scalable.client.admin.topology import TopologyAdmin
+from scalable.client.admin.users import UserAdmin
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -53,13 +57,17 @@ class BatchPage:
 class Admin(
     SubscriptionAdmin,
     AccessAdmin,
+    UserAdmin,
     LayoutAdmin,
     TenantAdmin,
     QuotaAdmin,
+    ScalingAdmin,
     StatsAdmin,
+    TopologyAdmin,
     SegmentAdmin,
     MessageAdmin,
     JobAdmin,
+    ClusterAdmin,
 ):
     """A thread-safe, blocking client for the REST API.
 
@@ -493,7 +501,7 @@ class Admin(
         return self._result(results.Loads, "GET", topic_path(topic, "loads"))
 
     def get_load_history(
-        self, topic: TopicName | str, *, from_ms: int, to_ms: int
+        self, topic: TopicName | str, *, from_ms: int, to_ms: int, segment_id: int | None = None
     ) -> list[results.LoadRollup]:
         """Return load rollups. Their resolution falls with age from 1 minute to 10 minutes to 1 hour.
 
@@ -501,8 +509,11 @@ class Admin(
             topic: The topic name.
             from_ms: The start of the period, as Unix time in milliseconds.
             to_ms: The end of the period, as Unix time in milliseconds.
+            segment_id: Include only this segment.
         """
         params = {"fromMs": from_ms, "toMs": to_ms}
+        if segment_id is not None:
+            params["segmentId"] = segment_id
         return page_items(self._json("GET", topic_path(topic, "loadHistory"), params=params), "rollups")
 
     # Messages

@@ -103,6 +103,36 @@ class Decision(TypedDict):
     operationId: str | None
 
 
+class TopicDecision(Decision):
+    """A logged autoscale decision and its topic."""
+
+    topic: str
+
+
+class PolicyRun(TypedDict):
+    """A policy's segment count and busiest segment at each step. Rates are in messages per second.
+
+    `overloadedMs` is the time for which a segment was above this policy's `splitThreshold`.
+    """
+
+    segments: list[int]
+    busiestMsgRateIn: list[float]
+    splitThreshold: float
+    overloadedMs: int
+    splits: int
+    merges: int
+
+
+class Simulation(TypedDict):
+    """Two policies on the recorded load. Each list has one value for every `stepMs` since `fromMs`."""
+
+    fromMs: int
+    stepMs: int
+    msgRateIn: list[float]
+    current: PolicyRun
+    proposed: PolicyRun
+
+
 class DecisionPreview(TypedDict):
     """The decision that the autoscaler would make now, and the policy that it used."""
 
@@ -122,6 +152,7 @@ class LoadRollup(TypedDict):
     """Mean and peak incoming messages per second, for each 1/32 of a segment's hash range.
 
     The rollup covers `spanMs` from `minuteMs`. The mean is taken over the `observedMs` that have data.
+    The four rates are means for the whole segment.
     """
 
     segmentId: int
@@ -130,6 +161,10 @@ class LoadRollup(TypedDict):
     observedMs: int
     mean: list[float]
     max: list[float]
+    msgRateIn: float
+    bytesRateIn: float
+    msgRateOut: float
+    bytesRateOut: float
 
 
 class SegmentPosition(TypedDict):
@@ -176,6 +211,25 @@ class IssuedToken(TypedDict):
     role: str
     token: str
     expiresAtMs: int | None
+
+
+class User(TypedDict):
+    """A console user. Grants refer to `role`. Only an active user can log in."""
+
+    username: str
+    role: str
+    superuser: bool
+    active: bool
+    createdAtMs: int
+    lastLoginAtMs: int | None
+
+
+class RoleGrant(TypedDict):
+    """A role's direct grant. `scope` is `tenant`, `tenant/namespace` or `tenant/namespace/topic`."""
+
+    role: str
+    scope: str
+    actions: list[Literal["produce", "consume", "lookup", "admin"]]
 
 
 class TokenInfo(TypedDict):
@@ -857,3 +911,103 @@ class StatsHistory(TypedDict):
     stepMs: int
     points: list[StatsPoint]
     subscriptions: dict[str, SubscriptionHistory]
+
+
+class LoadMapRow(TypedDict):
+    """The highest ratio of a rate to its split threshold in each step, or None without recorded traffic."""
+
+    hashRange: HashRange
+    fromMs: int
+    toMs: int
+    ratios: list[float | None]
+
+
+class LoadMap(TypedDict):
+    """Load in steps of `stepMs` from `fromMs`. Narrow segments share a row, which shows the hottest."""
+
+    fromMs: int
+    toMs: int
+    stepMs: int
+    watermarkMs: int | None
+    rows: list[LoadMapRow]
+
+
+class SplitPoints(TypedDict):
+    """Boundaries that divide a segment's recent incoming messages equally, or its width if it had none."""
+
+    boundaries: list[int]
+    basis: Literal["history", "width"]
+
+
+class SegmentBacklogSummary(TypedDict):
+    """A segment's largest backlog and first three consumers. It is `blocked` if any subscription waits."""
+
+    segmentId: int
+    msgBacklog: int
+    storageSize: int
+    blocked: bool
+    consumers: list[str]
+    consumerCount: int
+
+
+class SubscriptionBacklog(TypedDict):
+    """A subscription's backlog in one segment, and in the oldest 20 ancestors that must drain first."""
+
+    name: str
+    msgBacklog: int
+    consumers: list[str]
+    waitsFor: list[int]
+    ancestorBacklog: int
+
+
+class Backlogs(TypedDict):
+    """One summary per segment, and the subscriptions of the selected segment."""
+
+    segments: list[SegmentBacklogSummary]
+    subscriptions: list[SubscriptionBacklog]
+
+
+class Component(TypedDict):
+    """A component's state. If it is unhealthy, `detail` gives the effect and the remedy."""
+
+    kind: Literal["node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "disk"]
+    name: str
+    status: Literal["healthy", "stalled", "down", "paused", "failing", "full"]
+    lastSeenAtMs: int | None
+    detail: str
+
+
+class Disk(TypedDict):
+    """The database's volume. `availableBytes` is the space left for messages."""
+
+    availableBytes: int
+    freeBytes: int
+    reusableBytes: int
+    walBytes: int
+
+
+class Health(TypedDict):
+    """The cluster's health. Only superusers and the system role receive `components` and `disk`."""
+
+    status: Literal["healthy", "degraded"]
+    autoscalerLastRunMs: int | None
+    components: list[Component]
+    disk: Disk | None
+
+
+class Schedule(TypedDict):
+    """A periodic task. It has no next run while it is paused or Celery beat is down."""
+
+    name: str
+    description: str
+    intervalSeconds: float
+    nextRunAtMs: int | None
+    paused: bool
+    runRequested: bool
+    lastRunAtMs: int | None
+    lastDurationMs: int | None
+    runs: int
+    failures: int
+    consecutiveFailures: int
+    lastFailureAtMs: int | None
+    lastError: str

@@ -54,6 +54,14 @@ class RollupRecord:
     peak: tuple[float, ...]
     span_minutes: int = 1
     observed_ms: int = 60_000
+    bytes_rate_in: float = 0.0
+    msg_rate_out: float = 0.0
+    bytes_rate_out: float = 0.0
+
+    @property
+    def rates(self) -> tuple[float, float, float, float]:
+        """The whole segment's mean rates, in the order of METRICS."""
+        return sum(self.mean), self.bytes_rate_in, self.msg_rate_out, self.bytes_rate_out
 
 
 def find_topic(name: TopicName) -> TopicPolicies | None:
@@ -172,7 +180,7 @@ def write_rollups(rollups: Iterable[tuple[int, RollupRecord]]) -> None:
         [_rollup_row(topic_id, rollup) for topic_id, rollup in rollups],
         update_conflicts=True,
         unique_fields=["topic", "span_minutes", "minute", "segment_id"],
-        update_fields=["mean", "peak", "observed_ms"],
+        update_fields=["mean", "peak", "observed_ms", "bytes_rate_in", "msg_rate_out", "bytes_rate_out"],
     )
 
 
@@ -239,4 +247,7 @@ def _rollup_row(topic_id: int, rollup: RollupRecord) -> LoadRollup:
         peak=list(rollup.peak),
         span_minutes=rollup.span_minutes,
         observed_ms=rollup.observed_ms,
+        bytes_rate_in=rollup.bytes_rate_in,
+        msg_rate_out=rollup.msg_rate_out,
+        bytes_rate_out=rollup.bytes_rate_out,
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from django.db import connection
 from django.db.models import Q
@@ -14,12 +14,16 @@ from scalable.models import LoadRollup
 
 # Means are weighted by observed time, so aggregation preserves the total number of messages.
 _ROLL_UP = """
-INSERT INTO scalable_loadrollup (topic_id, segment_id, span_minutes, minute, mean, peak, observed_ms)
+INSERT INTO scalable_loadrollup (topic_id, segment_id, span_minutes, minute, mean, peak, observed_ms,
+                                 bytes_rate_in, msg_rate_out, bytes_rate_out)
 SELECT topic_id, segment_id, %(span)s, block, array_agg(mean ORDER BY part), array_agg(peak ORDER BY part),
-       max(observed)
+       max(observed), max(bytes_rate_in), max(msg_rate_out), max(bytes_rate_out)
 FROM (
     SELECT r.topic_id, r.segment_id, target.block, parts.part,
            sum(parts.mean * r.observed_ms) / sum(r.observed_ms) AS mean,
+           sum(r.bytes_rate_in * r.observed_ms) / sum(r.observed_ms) AS bytes_rate_in,
+           sum(r.msg_rate_out * r.observed_ms) / sum(r.observed_ms) AS msg_rate_out,
+           sum(r.bytes_rate_out * r.observed_ms) / sum(r.observed_ms) AS bytes_rate_out,
            max(parts.peak) AS peak, sum(r.observed_ms) AS observed
     FROM unnest(%(topics)s::bigint[], %(segments)s::bigint[], %(blocks)s::timestamptz[])
          AS target(topic_id, segment_id, block)
@@ -31,7 +35,22 @@ FROM (
 ) AS rolled
 GROUP BY topic_id, segment_id, block
 ON CONFLICT (topic_id, span_minutes, minute, segment_id)
-DO UPDATE SET mean = excluded.mean, peak = excluded.peak, observed_ms = excluded.observed_ms
+DO UPDATE SET mean = excluded.mean, peak = excluded.peak, observed_ms = excluded.observed_ms,
+              bytes_rate_in = excluded.bytes_rate_in,
+              msg_rate_out = excluded.msg_rate_out,
+              bytes_rate_out = excluded.bytes_rate_out
+"""
+
+_TOTALS = """
+SELECT segment_id, minute,
+       CASE WHEN segment_id = ANY(%(with_parts)s::bigint[]) THEN mean
+            ELSE ARRAY[(SELECT sum(part) FROM unnest(mean) AS part)] END,
+       CASE WHEN segment_id = ANY(%(with_parts)s::bigint[]) THEN peak
+            ELSE ARRAY[(SELECT sum(part) FROM unnest(peak) AS part)] END,
+       span_minutes, observed_ms, bytes_rate_in, msg_rate_out, bytes_rate_out
+FROM scalable_loadrollup
+WHERE topic_id = %(topic)s AND span_minutes = %(span)s AND minute >= %(since)s
+ORDER BY minute DESC LIMIT %(limit)s
 """
 
 # Locked rows are left for the next run. ARRAY(...) is evaluated once, whereas an IN subquery may be re-
@@ -73,7 +92,13 @@ def trim(*, now_ms: int, limit: int) -> None:
 
 
 def read_layers(
-    topic_id: int, layers: Iterable[Layer], *, from_ms: int, to_ms: int, limit: int
+    topic_id: int,
+    layers: Iterable[Layer],
+    *,
+    from_ms: int,
+    to_ms: int,
+    limit: int,
+    segment_id: int | None = None,
 ) -> Sequence[RollupRecord]:
     """Return the newest `limit` rollups that start in [from_ms, to_ms], sorted by time and segment.
 
@@ -86,6 +111,8 @@ def read_layers(
     span = LoadRollup.objects.filter(
         topic_id=topic_id, minute__gte=to_datetime(from_ms), minute__lte=to_datetime(to_ms)
     )
+    if segment_id is not None:
+        condition &= Q(segment_id=segment_id)
     rows = span.filter(condition).order_by("-minute", "-segment_id")[:limit]
     return [
         RollupRecord(
@@ -95,6 +122,28 @@ def read_layers(
             tuple(row.peak),
             row.span_minutes,
             row.observed_ms,
+            row.bytes_rate_in,
+            row.msg_rate_out,
+            row.bytes_rate_out,
         )
         for row in reversed(rows)
     ]
+
+
+def read_totals(
+    topic_id: int, tier: RollupTier, *, from_ms: int, with_parts: list[int], limit: int
+) -> Iterator[RollupRecord]:
+    """Yield a tier's newest `limit` rollups. The 32 parts are summed, except for segments in `with_parts`."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            _TOTALS,
+            {
+                "topic": topic_id,
+                "span": tier.minutes,
+                "since": to_datetime(from_ms),
+                "with_parts": with_parts,
+                "limit": limit,
+            },
+        )
+        for segment_id, minute, mean, peak, *rest in cursor:
+            yield RollupRecord(segment_id, milliseconds(minute), tuple(mean), tuple(peak), *rest)

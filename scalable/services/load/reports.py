@@ -160,7 +160,7 @@ def topic_loads(*, name: TopicName) -> TopicLoads:
 
     Raises TopicNotFound.
     """
-    found = _find(name)
+    found = find_policies(name)
     policy = resolve(topic=found.topic, namespace=found.namespace).policy
     return loads_for_decision(
         incarnation=found.incarnation,
@@ -169,7 +169,9 @@ def topic_loads(*, name: TopicName) -> TopicLoads:
     )
 
 
-def get_load_history(*, name: TopicName, from_ms: int, to_ms: int) -> Sequence[RollupRecord]:
+def get_load_history(
+    *, name: TopicName, from_ms: int, to_ms: int, segment_id: int | None = None
+) -> Sequence[RollupRecord]:
     """Return up to the newest 20,000 rollups that start in [from_ms, to_ms], oldest first.
 
     Each period comes from the finest tier that still covers it. A sealed segment's mean excludes the time
@@ -182,18 +184,20 @@ def get_load_history(*, name: TopicName, from_ms: int, to_ms: int) -> Sequence[R
             raise InvalidParameter(
                 parameter=parameter, value=value, problem="it must be a Unix timestamp in milliseconds"
             )
-    incarnation = _find(name).incarnation
+    incarnation = find_policies(name).incarnation
     tiers = layers(milliseconds(database_now()))
-    found = rollups.read_layers(incarnation, tiers, from_ms=from_ms, to_ms=to_ms, limit=MAX_ROLLUPS_READ)
+    found = rollups.read_layers(
+        incarnation, tiers, from_ms=from_ms, to_ms=to_ms, limit=MAX_ROLLUPS_READ, segment_id=segment_id
+    )
     lifespans = metadata.read_active_periods(incarnation, {rollup.segment_id for rollup in found})
     return [
-        _until_sealed(rollup, *lifespans[rollup.segment_id]) if rollup.segment_id in lifespans else rollup
+        until_sealed(rollup, *lifespans[rollup.segment_id]) if rollup.segment_id in lifespans else rollup
         for rollup in found
     ]
 
 
-def _until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> RollupRecord:
-    """Rescale the means to the time before the seal, without raising them above the peaks."""
+def until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> RollupRecord:
+    """Rescale the inbound means to the time before the seal, without raising them above the peaks."""
     duration_ms = active_duration_ms(
         rollup.observed_ms,
         start_ms=rollup.minute_ms,
@@ -210,10 +214,16 @@ def _until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> Roll
     )
     over_ms = min(rollup.observed_ms, max(duration_ms, ceil(rollup.observed_ms * max_ratio), 1))
     factor = rollup.observed_ms / over_ms
-    return replace(rollup, mean=tuple(mean * factor for mean in rollup.mean), observed_ms=over_ms)
+    return replace(
+        rollup,
+        mean=tuple(mean * factor for mean in rollup.mean),
+        bytes_rate_in=rollup.bytes_rate_in * factor,
+        observed_ms=over_ms,
+    )
 
 
-def _find(name: TopicName) -> TopicPolicies:
+def find_policies(name: TopicName) -> TopicPolicies:
+    """Return a topic's incarnation and policy overrides. Raises TopicNotFound."""
     found = metadata.find_topic(name)
     if found is None:
         raise TopicNotFound(topic=str(name))
@@ -271,4 +281,13 @@ def _publish_changes(incarnations: set[int]) -> None:
 
 def _to_rollup(rollup: ReportedRollup) -> RollupRecord:
     mean, peak = tuple(rollup.mean), tuple(rollup.max)
-    return RollupRecord(rollup.segment_id, rollup.minute_ms, mean, peak, observed_ms=rollup.observed_ms)
+    return RollupRecord(
+        rollup.segment_id,
+        rollup.minute_ms,
+        mean,
+        peak,
+        observed_ms=rollup.observed_ms,
+        bytes_rate_in=rollup.bytes_rate_in,
+        msg_rate_out=rollup.msg_rate_out,
+        bytes_rate_out=rollup.bytes_rate_out,
+    )

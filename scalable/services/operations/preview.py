@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from scalable.domain.autoscale.split_points import balanced_cuts
 from scalable.domain.errors import SegmentsProtected
 from scalable.domain.load.projection import (
     Reassignment,
@@ -83,6 +84,18 @@ def preview_rebucket(
 ) -> Preview:
     """Preview a rebucket. Raises the errors of `request_rebucket`, except SegmentClaimed."""
     return _preview(name, rebucket_planner(segment_id, bucket_count), expected_epoch)
+
+
+def find_split_points(*, name: TopicName, segment_id: int, parts: int) -> tuple[tuple[int, ...], str]:
+    """Return boundaries that divide a segment's incoming messages equally, and their basis: history or width.
+
+    Raises TopicNotFound, SegmentNotFound, SegmentNotActive or SegmentTooNarrow.
+    """
+    topic = topics.read(name)
+    split_planner(segment_id, None)(topic.layout)  # Rejects a segment that cannot be split.
+    segment = topic.layout.segments[segment_id]
+    heat = _measured(topic, [segment], milliseconds(database_now())).get(segment_id)
+    return balanced_cuts(segment.hash_range, heat or [1.0], parts), "history" if heat else "width"
 
 
 def _preview(name: TopicName, planner: Planner, expected_epoch: int | None) -> Preview:

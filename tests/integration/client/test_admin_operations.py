@@ -21,7 +21,8 @@ NODE = "00000000-0000-4000-8000-000000000001"
 TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
-    b'"redriven": 0, "skipped": 0, "remaining": 0, '
+    b'"users": [], "grants": [], '
+    b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
@@ -49,6 +50,10 @@ CALLS: dict[str, Call] = {
     "abortOperation": lambda admin: admin.abort_operation(TOPIC, NODE),
     "retryOperation": lambda admin: admin.retry_operation(TOPIC, NODE),
     "listDecisions": lambda admin: admin.list_decisions(TOPIC, before_id=1),
+    "searchDecisions": lambda admin: admin.search_decisions(NAMESPACE, kind="BLOCKED", latest=True),
+    "searchOperations": lambda admin: admin.search_operations(NAMESPACE, status="FAILED"),
+    "simulatePolicy": lambda admin: admin.simulate_policy(TOPIC, {"maxSegments": 2}),
+    "previewNamespacePolicy": lambda admin: admin.preview_namespace_policy(NAMESPACE, {"maxSegments": 2}),
     "previewDecision": lambda admin: admin.preview_decision(TOPIC, {"enabled": True}),
     "locate": lambda admin: admin.locate(TOPIC, "k", at_ms=1),
     "getLineage": lambda admin: admin.get_lineage(TOPIC),
@@ -75,6 +80,9 @@ CALLS: dict[str, Call] = {
     "getNamespaceSessionGrace": lambda admin: admin.get_namespace_session_grace(NAMESPACE),
     "setNamespaceSessionGrace": lambda admin: admin.set_namespace_session_grace(NAMESPACE, 1),
     "removeNamespaceSessionGrace": lambda admin: admin.remove_namespace_session_grace(NAMESPACE),
+    "getLoadMap": lambda admin: admin.get_load_map(TOPIC),
+    "getSplitPoints": lambda admin: admin.get_split_points(TOPIC, 0),
+    "getBacklogs": lambda admin: admin.get_backlogs(TOPIC),
     "getLoads": lambda admin: admin.get_loads(TOPIC),
     "getLoadHistory": lambda admin: admin.get_load_history(TOPIC, from_ms=0, to_ms=1),
     "verifyCheckpoint": lambda admin: admin.verify_checkpoint(TOPIC, Checkpoint(1, {0: 1}, timeline=1)),
@@ -125,12 +133,22 @@ CALLS: dict[str, Call] = {
     "getTopicPermissions": lambda admin: admin.get_topic_permissions(TOPIC),
     "grantOnTopic": lambda admin: admin.grant_on_topic(TOPIC, "r", ["lookup"]),
     "revokeOnTopic": lambda admin: admin.revoke_on_topic(TOPIC, "r"),
+    "searchGrants": lambda admin: admin.search_grants("r"),
+    "listUsers": lambda admin: admin.list_users("u"),
+    "createUser": lambda admin: admin.create_user("u", "password"),
+    "updateUser": lambda admin: admin.update_user("u", active=False),
+    "deleteUser": lambda admin: admin.delete_user("u"),
     "listTokens": lambda admin: admin.list_tokens(),
     "mintToken": lambda admin: admin.mint_token("r"),
     "revokeToken": lambda admin: admin.revoke_token(NODE),
     "listAuditEvents": lambda admin: admin.list_audit_events(actor="a"),
     "listNodes": lambda admin: admin.list_nodes(),
     "listLedTopics": lambda admin: admin.list_led_topics(NODE),
+    "getHealth": lambda admin: admin.get_health(),
+    "listSchedules": lambda admin: admin.list_schedules(),
+    "pauseSchedule": lambda admin: admin.pause_schedule("autoscale-tick"),
+    "resumeSchedule": lambda admin: admin.resume_schedule("autoscale-tick"),
+    "runSchedule": lambda admin: admin.run_schedule("autoscale-tick"),
     "listJobs": lambda admin: admin.list_jobs(kind="compact"),
     "startJob": lambda admin: admin.start_job("compact", {"before": TODAY}),
     "getJob": lambda admin: admin.get_job(NODE),

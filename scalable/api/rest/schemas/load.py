@@ -7,10 +7,11 @@ from scalable.api.rest.schemas.common import MAX_TIME_MS, Identifier, TimeMs
 
 
 class LoadHistoryQuery(Query):
-    """A time range, inclusive at both ends."""
+    """A time range, inclusive at both ends. `segmentId` selects one segment."""
 
     from_ms: TimeMs = 0
     to_ms: TimeMs = MAX_TIME_MS
+    segment_id: Identifier | None = None
 
 
 class LoadReportBody(Body):
@@ -39,6 +40,7 @@ class LoadRollupBody(Body):
     """Mean and peak incoming messages per second, for each 1/32 of a segment's hash range.
 
     The rollup covers `spanMs` from `minuteMs`. The mean is taken over the `observedMs` that have data.
+    The four rates are means for the whole segment.
     """
 
     segment_id: Identifier
@@ -47,6 +49,10 @@ class LoadRollupBody(Body):
     observed_ms: int
     mean: list[float]
     max: list[float]
+    msg_rate_in: float
+    bytes_rate_in: float
+    msg_rate_out: float
+    bytes_rate_out: float
 
 
 class LoadHistoryBody(Body):

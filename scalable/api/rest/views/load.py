@@ -15,6 +15,7 @@ from scalable.api.rest.schemas.load import (
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_topic
 from scalable.domain.access import Permission
 from scalable.domain.errors import MalformedLoadReport, TopicNotFound
+from scalable.domain.load.rates import METRICS
 from scalable.metadata.load.reports import RollupRecord
 from scalable.services.load import reports as load_reports
 
@@ -51,7 +52,7 @@ class LoadHistoryView(EndpointView):
     def get(self, request: Request, **path: str) -> Response:
         query = self.query(LoadHistoryQuery)
         rollups = load_reports.get_load_history(
-            name=parse_topic(path), from_ms=query.from_ms, to_ms=query.to_ms
+            name=parse_topic(path), from_ms=query.from_ms, to_ms=query.to_ms, segment_id=query.segment_id
         )
         return Response({"rollups": [_serialize_rollup(rollup) for rollup in rollups]})
 
@@ -105,4 +106,5 @@ def _serialize_rollup(rollup: RollupRecord) -> dict[str, object]:
         "observedMs": rollup.observed_ms,
         "mean": rollup.mean,
         "max": rollup.peak,
+        **dict(zip(METRICS, rollup.rates, strict=True)),
     }

@@ -158,10 +158,11 @@ def test_report_and_read_load(rest: Rest, orders: Orders) -> None:
 
     minute_ms = int(time.time() // 60) * 60_000
     rollup = {"minuteMs": minute_ms, "mean": [1.0] * 32, "max": [2.0] * 32, "observedMs": 60_000}
+    rollup |= {"bytesRateIn": 3.0, "msgRateOut": 4.0, "bytesRateOut": 5.0}
     written = system.call("POST", "/admin/v2/scalable-load/loadHistory", {"rollups": [{**segment, **rollup}]})
     assert written.json()["written"] == 1
     tiles = rest.json(f"{orders.path}/loadHistory?fromMs={minute_ms}&toMs={minute_ms}")["rollups"]
-    assert tiles == [{"segmentId": orders.free, **rollup, "spanMs": 60_000}]
+    assert tiles == [{"segmentId": orders.free, **rollup, "spanMs": 60_000, "msgRateIn": 32.0}]
     assert rest.json(f"{orders.path}/loadHistory?toMs=1700000000000") == {"rollups": []}
 
 
