@@ -62,6 +62,7 @@ nav:
       - how-to/pgbouncer.md
       - how-to/access-control.md
       - how-to/audit.md
+      - how-to/cluster-health.md
   - Concepts:
       - concepts/topics.md
       - concepts/subscriptions.md
@@ -99,6 +100,7 @@ nav:
       - design/autoscaling.md
       - design/load-pipeline.md
       - design/console.md
+      - design/health.md
       - design/launcher.md
       - design/testing.md
   - Development:

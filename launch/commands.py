@@ -12,10 +12,10 @@ from typing import NoReturn, TextIO
 
 from launch import check, demo, soak, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
-from launch.data_directory import DataDirectory, RunningServices
+from launch.data_directory import DataDirectory
 from launch.instance import Instance
 from launch.ports import HOST
-from launch.prepare import PASSWORD_FILE, SUPERUSER
+from launch.prepare import LOGIN_LINK_SECONDS, PASSWORD_FILE, SUPERUSER
 from launch.processes.process import ROOT, LaunchError
 from launch.supervisor import Report
 from launch.tls import Tls
@@ -93,7 +93,7 @@ def up(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--workers", type=_process_count, metavar="N", default=1, help="number of Celery workers (default: 1)"
     )
-    parser.add_argument("--no-demo", action="store_true", help="do not run the demo")
+    parser.add_argument("--no-demo", action="store_true", help="do not run the demo or the sample traffic")
     parser.add_argument(
         "--no-spark", action="store_true", help="do not start the Spark load reporter; implies --no-demo"
     )
@@ -165,21 +165,29 @@ def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) ->
 
 
 def _serve(instance: Instance, *, with_demo: bool) -> NoReturn:
-    _print_banner(instance.running, new_password=instance.new_password)
+    _print_banner(instance, new_password=instance.new_password)
     if with_demo:
-        demo.main([], instance.running)
-        _print_banner(instance.running, new_password=None)
+        if demo.main([], instance.running) == 0:
+            instance.start_traffic()
+        _print_banner(instance, new_password=None)
     while True:
         signal.pause()
 
 
-def _print_banner(services: RunningServices, *, new_password: str | None) -> None:
+def _print_banner(instance: Instance, *, new_password: str | None) -> None:
+    services = instance.running
     directory = services.data_directory
     password = new_password or f"(in {directory / PASSWORD_FILE}, unless you changed it)"
     url, *more = services.display_urls
     others = "".join(f"              {each}/\n" for each in more)
+    link = (
+        f"  Sign in     {url}/login#token={instance.login_token}\n"
+        f"              (works once, within {LOGIN_LINK_SECONDS // 60} minutes of startup)\n"
+        if instance.login_token
+        else ""
+    )
     print(
-        f"\n  Dashboard   {url}/\n{others}"
+        f"\n  Dashboard   {url}/\n{others}{link}"
         f"  Login       {SUPERUSER}   password {password}\n"
         f"  REST        {url}/docs   token in {directory / 'admin-token'}\n"
         f"  Logs        {directory / 'logs'}\n"

@@ -15,7 +15,7 @@ from launch.embedded import embedded_postgres, embedded_valkey
 from launch.java import java_environment
 from launch.ports import PortReservations, free_port
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
-from launch.services import SETTINGS, beat_spec, reporter_spec, web_spec, worker_spec
+from launch.services import SETTINGS, beat_spec, reporter_spec, traffic_spec, web_spec, worker_spec
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
 
@@ -72,6 +72,7 @@ class Instance:
         self._echo = echo
         self._services: RunningServices | None = None
         self.new_password: str | None = None
+        self.login_token: str | None = None
         self.can_change_topics: bool = (
             configured["SCALABLE_TOPICS_ENABLED"] and not configured["SCALABLE_READ_ONLY"]
         )
@@ -91,6 +92,11 @@ class Instance:
     def workers(self) -> list[str]:
         """The process names of the Celery workers."""
         return _numbered("worker", self._workers)
+
+    def start_traffic(self) -> None:
+        """Run the sample traffic until the instance stops."""
+        self._supervisor.launch(traffic_spec(url=self.running.url, directory=self._directory.path))
+        self._report("sample traffic started in the namespace public/demo")
 
     def kill(self, name: str) -> bool:
         """Kill a process, which the supervisor then restarts. Return False if it is not running."""
@@ -236,14 +242,20 @@ class Instance:
     def _prepare(self, environment: dict[str, str]) -> None:
         password_file = self._directory.path / prepare.PASSWORD_FILE
         had_password = password_file.exists()
+        # The output of a shared instance often ends up in a log that other people can read.
+        options = ["--login-link"] if self._addresses == LOCAL_ONLY else []
         spec = ProcessSpec(
             name="prepare",
-            argv=(sys.executable, "-m", "launch.prepare", str(self._directory.path)),
+            argv=(sys.executable, "-m", "launch.prepare", str(self._directory.path), *options),
             environment={**SETTINGS, **environment},
         )
         self._supervisor.run(spec, label="migration")
         if password_file.exists() and not had_password:
             self.new_password = password_file.read_text().strip()
+        token_file = self._directory.path / prepare.LOGIN_TOKEN_FILE
+        if token_file.exists():
+            self.login_token = token_file.read_text()
+            token_file.unlink()
 
     def _start_reporter(self, urls: Sequence[str]) -> None:
         java = java_environment()

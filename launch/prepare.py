@@ -1,6 +1,6 @@
 """Apply migrations, write the service tokens and create the first superuser.
 
-Usage: python -m launch.prepare DATA_DIR
+Usage: python -m launch.prepare DATA_DIR [--login-link]
 """
 
 import secrets
@@ -16,6 +16,8 @@ from scalable.storage.postgres import disk
 
 SUPERUSER = "admin"
 PASSWORD_FILE = "admin-password"
+LOGIN_TOKEN_FILE = "login-token"
+LOGIN_LINK_SECONDS = 600
 ACTOR = "./run"
 
 
@@ -42,7 +44,16 @@ def ensure_superuser(directory: Path) -> None:
     write_private_file(directory / PASSWORD_FILE, password + "\n")
 
 
-def main(directory: Path) -> None:
+def write_login_token(directory: Path) -> None:
+    """Pass the token of a login link to the launcher in a file, because this process's output is logged."""
+    from scalable.services.access import login_links
+
+    if user := get_user_model()._default_manager.filter(username=SUPERUSER, is_active=True).first():
+        token = login_links.issue(user=user, ttl_seconds=LOGIN_LINK_SECONDS)
+        write_private_file(directory / LOGIN_TOKEN_FILE, token)
+
+
+def main(directory: Path, *, with_login_link: bool = False) -> None:
     django.setup()
     try:
         call_command("migrate", interactive=False, verbosity=1)
@@ -52,7 +63,9 @@ def main(directory: Path) -> None:
         disk.install_extension()
     write_tokens(directory)
     ensure_superuser(directory)
+    if with_login_link:
+        write_login_token(directory)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), with_login_link="--login-link" in sys.argv[2:])

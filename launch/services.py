@@ -130,6 +130,16 @@ def reporter_spec(
     )
 
 
+def traffic_spec(*, url: str, directory: Path) -> ProcessSpec:
+    """Describe the sample producers and consumers. They use the admin token in `directory`."""
+    return ProcessSpec(
+        name="traffic",
+        argv=(sys.executable, "-m", "launch.traffic", url, str(directory / "admin-token")),
+        environment={"PYTHONUNBUFFERED": "1"},
+        excluded_env=tuple(WITHHELD),
+    )
+
+
 def is_healthy(url: str, tls: Tls | None = None) -> bool:
     """Return whether a GET request returns status 200."""
     try:

@@ -114,6 +114,13 @@ class JobRequested(Event):
     job_id: str
 
 
+@dataclass(frozen=True, slots=True)
+class ScheduleRunRequested(Event):
+    """An operator requested an extra run of a periodic task."""
+
+    name: str
+
+
 Listener = Callable[[Event], None]
 _listeners: list[Listener] = []
 

@@ -205,6 +205,7 @@ ROOT_URLCONF = "scalable.urls"
 ASGI_APPLICATION = "scalable.asgi.application"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = [
+    "unfold.apps.BasicAppConfig",  # Must precede the admin, whose templates it overrides.
     "django.contrib.admin.apps.SimpleAdminConfig",  # scalable.admin defines the site.
     "django.contrib.auth",
     "django.contrib.contenttypes",
@@ -212,14 +213,12 @@ INSTALLED_APPS = [
     "django.contrib.messages",
     "django.contrib.staticfiles",
     "django.contrib.postgres",
-    "unfold.apps.BasicAppConfig",  # Provides Chart.js and Inter to the console.
     "django_cotton",
     "lucide",
     "channels",
     "corsheaders",
     "rest_framework",
     "drf_spectacular",
-    "drf_spectacular_sidecar",
     "scalable",
     "tasks",
     "webui",
@@ -273,9 +272,25 @@ STATIC_URL = f"{_node.path}/static/"
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_MAX_AGE = 60
 
+UNFOLD = {
+    "SITE_TITLE": "Scalable Topics",
+    "SITE_HEADER": "Scalable Topics",
+    "SITE_SUBHEADER": "Django admin",
+    "SITE_URL": f"{_node.path}/",
+    "SITE_ICON": f"{STATIC_URL}webui/icon.svg",
+    "SITE_FAVICONS": [{"rel": "icon", "href": f"{STATIC_URL}webui/icon.svg"}],
+    "STYLES": [f"{STATIC_URL}webui/css/django_admin.css"],
+    "SCRIPTS": [f"{STATIC_URL}webui/js/shell/django_admin.js"],
+    "SIDEBAR": {"navigation": "scalable.admin.navigation.sidebar"},
+}
+
 LOGIN_URL = f"{_node.path}/login"
 LOGIN_REDIRECT_URL = f"{_node.path}/"
 LOGOUT_REDIRECT_URL = f"{_node.path}/login"
+AUTHENTICATION_BACKENDS = [
+    "django.contrib.auth.backends.ModelBackend",
+    "scalable.api.core.login_links.LoginLinkBackend",
+]
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.MinimumLengthValidator", "OPTIONS": {"min_length": 12}},
     {"NAME": "django.contrib.auth.password_validation.CommonPasswordValidator"},
@@ -372,13 +387,10 @@ SPECTACULAR_SETTINGS = {
     "SERVE_INCLUDE_SCHEMA": False,
     "ENABLE_DJANGO_DEPLOY_CHECK": False,  # The schema is static and covered by tests.
     "POSTPROCESSING_HOOKS": [],  # The default hook would rename shared enums.
-    "SWAGGER_UI_DIST": "SIDECAR",
-    "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
-    "REDOC_DIST": "SIDECAR",
 }
 
 
-# Each node subscribes once for all its watchers (scalable.node.watch.layer). There is no "default" layer,
+# Each node subscribes once for all its watchers (scalable.node.channel_layer). There is no "default" layer,
 # because Channels would subscribe every socket to it and reject connections while Redis is down.
 CHANNEL_LAYERS = {
     "topology": {

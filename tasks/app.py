@@ -33,6 +33,7 @@ install_patched_transport()
 app = Celery("scalable")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.conf.imports = ["tasks.jobs"]
+app.conf.beat_scheduler = "tasks.scheduler:ReportingScheduler"
 
 
 @worker_init.connect

@@ -3,7 +3,7 @@
 from django.apps import AppConfig
 
 from scalable import events
-from scalable.events import ConsumersChanged, Event, JobRequested, OperationRequested
+from scalable.events import ConsumersChanged, Event, JobRequested, OperationRequested, ScheduleRunRequested
 from tasks.app import app
 from tasks.enqueue import task_sender
 
@@ -25,5 +25,7 @@ def enqueue(event: Event) -> None:
             task_sender.offer([("tasks.jobs.run_spark_job", job_id)])
         case ConsumersChanged(incarnation):
             task_sender.offer([("tasks.jobs.evaluate", incarnation)])
+        case ScheduleRunRequested(name):
+            task_sender.offer([("tasks.jobs.run_requested", name)])
         case _:
             pass

@@ -12,6 +12,7 @@ from scalable.services import retention
 from scalable.services.audit import idempotency
 from scalable.services.audit import log as audit_log
 from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.cluster import schedules
 from scalable.services.messaging import producers
 from scalable.services.operations import executor, recovery
 from scalable.services.quotas import sweep as quotas
@@ -19,7 +20,8 @@ from scalable.services.stats import collector
 from scalable.services.topics import namespaces, watch
 from scalable.utils import log_context
 from tasks import spark_jobs
-from tasks.app import RETENTION_WORK_SECONDS
+from tasks.app import RETENTION_WORK_SECONDS, app
+from tasks.monitoring import periodic
 from tasks.runner import runner_name
 
 P = ParamSpec("P")
@@ -73,6 +75,7 @@ def drive(operation_id: str) -> None:
 @shared_task
 @skip_if_topics_disabled
 @skip_if_running
+@periodic
 def sweep_operations() -> None:
     """Enqueue unfinished operations that have no worker."""
     recovery.sweep_operations()
@@ -81,6 +84,7 @@ def sweep_operations() -> None:
 @shared_task
 @skip_if_topics_disabled
 @skip_if_running
+@periodic
 def sweep_stores() -> None:
     """Delete orphaned segment logs and create missing ones."""
     recovery.sweep_stores()
@@ -90,6 +94,7 @@ def sweep_stores() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+@periodic
 def sweep_retention() -> None:
     """Apply retention to the topics that are due, within the time budget of one tick."""
     retention.sweep_due_topics(seconds=RETENTION_WORK_SECONDS)
@@ -99,6 +104,7 @@ def sweep_retention() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+@periodic
 def sweep_quotas() -> None:
     """Enforce quotas, message TTL and subscription expiry."""
     quotas.sweep_quotas(seconds=RETENTION_WORK_SECONDS)
@@ -108,6 +114,7 @@ def sweep_quotas() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+@periodic
 def reclaim_disk_space() -> None:
     """Free space if the embedded database's disk is nearly full."""
     quotas.reclaim_disk_space()
@@ -117,6 +124,7 @@ def reclaim_disk_space() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+@periodic
 def finish_namespace_deletions() -> None:
     """Resume interrupted namespace deletions."""
     namespaces.finish_deletions()
@@ -125,6 +133,7 @@ def finish_namespace_deletions() -> None:
 @shared_task
 @skip_if_topics_disabled
 @skip_if_running
+@periodic
 def trim_topic_changes() -> None:
     """Delete old entries from the change log that namespace watches read."""
     watch.trim_changes()
@@ -134,6 +143,7 @@ def trim_topic_changes() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+@periodic
 def expire_producers() -> None:
     """Delete the deduplication state of idle producers."""
     producers.expire_producers()
@@ -142,6 +152,7 @@ def expire_producers() -> None:
 @shared_task
 @skip_if_topics_disabled
 @skip_if_running
+@periodic
 def collect_stats() -> None:
     """Measure the topics that are due, and expire old stats history."""
     collector.collect_stats()
@@ -149,13 +160,17 @@ def collect_stats() -> None:
 
 @shared_task
 @skip_if_running
+@periodic
 def delete_expired_audit_events() -> None:
+    """Delete audit events that are past their retention period."""
     audit_log.delete_expired()
 
 
 @shared_task
 @skip_if_running
+@periodic
 def delete_expired_idempotency_keys() -> None:
+    """Delete expired idempotency keys and their stored responses."""
     idempotency.delete_expired_keys()
 
 
@@ -163,6 +178,7 @@ def delete_expired_idempotency_keys() -> None:
 @skip_if_topics_disabled
 @skip_if_read_only
 @skip_if_running
+@periodic
 def autoscale_tick() -> None:
     """Run the autoscaler for the topics that are due."""
     autoscaler.evaluate_due_topics()
@@ -184,6 +200,7 @@ def run_spark_job(job_id: str) -> None:
 
 @shared_task
 @skip_if_running
+@periodic
 def sweep_spark_jobs() -> None:
     """Recover Spark jobs from dead workers and enqueue the next queued job."""
     spark_jobs.sweep()
@@ -192,6 +209,14 @@ def sweep_spark_jobs() -> None:
 @shared_task
 @skip_if_read_only
 @skip_if_running
+@periodic
 def daily_load_report() -> None:
     """Queue history compaction and the report for yesterday."""
     spark_jobs.start_daily()
+
+
+@shared_task
+def run_requested(name: str) -> None:
+    """Run a periodic task at an operator's request. A redelivery does nothing."""
+    if schedules.claim_requested_run(name=name):
+        app.tasks[app.conf.beat_schedule[name]["task"]]()

@@ -1,26 +1,25 @@
 """The console's routes."""
 
-from django.contrib.auth.views import LoginView, LogoutView
+from django.contrib.auth.views import LogoutView
 from django.urls import path
 
 from webui import pages, views
+from webui.login import LoginView
 
 TOPIC = "topics/<str:tenant>/<str:namespace>/<str:topic>"
 
 app_name = "webui"
 urlpatterns = [
     path("", views.home, name="home"),
-    path("login", views.console_csp(LoginView.as_view(template_name="webui/login.html")), name="login"),
+    path("login", views.console_csp(LoginView.as_view()), name="login"),
     path("logout", LogoutView.as_view(), name="logout"),
     path("favicon.ico", views.favicon, name="favicon"),
     path("icons/<slug:name>.svg", views.icon, name="icon"),
-    path("api", views.api_reference, name="api"),
     path("namespaces/<str:tenant>/<str:namespace>", views.page_view(pages.NAMESPACE), name="namespace"),
     *(
         path(page.slug, views.page_view(page), name=page.slug)
         for group in pages.SIDEBAR.values()
         for page in group
-        if page is not pages.API_REFERENCE
     ),
     *(
         path(

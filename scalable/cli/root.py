@@ -12,6 +12,7 @@ import click
 from scalable.cli.commands import (
     audit,
     autoscale,
+    cluster,
     consume,
     jobs,
     messages,
@@ -23,12 +24,14 @@ from scalable.cli.commands import (
     producers,
     quotas,
     retention,
+    schedules,
     segments,
     stats,
     subscriptions,
     tenants,
     tokens,
     topics,
+    users,
 )
 from scalable.cli.exit_codes import INTERRUPTED
 from scalable.cli.output import Output, report_click_error, report_error
@@ -137,6 +140,8 @@ def command(
 command.add_command(audit.audit)
 command.add_command(autoscale.autoscale)
 command.add_command(consume.consume)
+command.add_command(cluster.cluster)
+command.add_command(schedules.schedules)
 command.add_command(jobs.jobs)
 command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
@@ -153,6 +158,7 @@ command.add_command(segments.segments)
 command.add_command(subscriptions.subscriptions)
 command.add_command(tenants.tenants)
 command.add_command(tokens.tokens)
+command.add_command(users.users)
 command.add_command(topics.topics)
 
 

@@ -72,6 +72,7 @@ from scalable.domain.errors import (
     QuotaExceeded,
     ReadOnly,
     ScalableError,
+    ScheduleNotFound,
     SegmentClaimed,
     SegmentNotActive,
     SegmentNotFound,
@@ -102,6 +103,10 @@ from scalable.domain.errors import (
     Unauthenticated,
     Unavailable,
     UnknownField,
+    UserExists,
+    UserNotFound,
+    UserProtected,
+    WeakPassword,
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
@@ -182,6 +187,7 @@ __all__ = [
     "QuotaExceeded",
     "ReadOnly",
     "ScalableError",
+    "ScheduleNotFound",
     "SegmentClaimed",
     "SegmentNotActive",
     "SegmentNotFound",
@@ -222,6 +228,10 @@ __all__ = [
     "Unavailable",
     "UnknownField",
     "UsedAfterFork",
+    "UserExists",
+    "UserNotFound",
+    "UserProtected",
+    "WeakPassword",
     "checkpoint_from_text",
     "merge_checkpoints",
 ]

@@ -7,9 +7,11 @@ are triggers, defined in `sql/triggers.sql`. Business logic is in `scalable.doma
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
+from scalable.models.cluster import Heartbeat, Schedule
 from scalable.models.controller import ControllerLease, Node
 from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadRollup, LoadWatermark, SegmentLoad
+from scalable.models.login_links import LoginLink
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.presence import ClientConnection
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
@@ -26,15 +28,18 @@ __all__ = [
     "Decision",
     "Evaluation",
     "Grant",
+    "Heartbeat",
     "IdempotentRequest",
     "LoadRollup",
     "LoadWatermark",
+    "LoginLink",
     "Namespace",
     "Node",
     "Operation",
     "OperationClaim",
     "PrunedSegment",
     "RetiredCount",
+    "Schedule",
     "Segment",
     "SegmentLoad",
     "ServiceToken",

@@ -26,7 +26,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import pubsub, storage_metrics
+from scalable.node import health_metrics, pubsub, storage_metrics
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.stats.cluster import (
@@ -132,7 +132,11 @@ class ClusterCollector(Collector):
 
     def _read(self) -> None:
         try:
-            self._metrics = [*_metrics(read_metrics()), *storage_metrics.cluster_metrics()]
+            self._metrics = [
+                *_metrics(read_metrics()),
+                *storage_metrics.cluster_metrics(),
+                *health_metrics.cluster_metrics(),
+            ]
         except DatabaseError:
             logger.warning("Could not read the cluster metrics", exc_info=True)
             self._metrics = []

@@ -8,7 +8,7 @@ from scalable.domain.errors.base import (
     UnrecognisedError,
     error_from_json,
 )
-from scalable.domain.errors.jobs import JobBusy, JobEnded, JobFileNotFound, JobNotFound
+from scalable.domain.errors.jobs import JobBusy, JobEnded, JobFileNotFound, JobNotFound, ScheduleNotFound
 from scalable.domain.errors.leadership import LeaseLost, NodeNotFound, NoLeader, NotLeader, TermSuperseded
 from scalable.domain.errors.messaging import (
     BatchInvalid,
@@ -102,6 +102,7 @@ from scalable.domain.errors.topics import (
     TopicsDisabled,
     UnknownField,
 )
+from scalable.domain.errors.users import UserExists, UserNotFound, UserProtected, WeakPassword
 
 __all__ = [
     "BY_CODE",
@@ -170,6 +171,7 @@ __all__ = [
     "ReadOnly",
     "ReaderTooSlow",
     "ScalableError",
+    "ScheduleNotFound",
     "SegmentClaimed",
     "SegmentNotActive",
     "SegmentNotFound",
@@ -205,5 +207,9 @@ __all__ = [
     "UnknownField",
     "UnknownPath",
     "UnrecognisedError",
+    "UserExists",
+    "UserNotFound",
+    "UserProtected",
+    "WeakPassword",
     "error_from_json",
 ]

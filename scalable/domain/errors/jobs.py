@@ -1,4 +1,4 @@
-"""Errors for Spark batch jobs."""
+"""Errors for Spark batch jobs and periodic tasks."""
 
 from __future__ import annotations
 
@@ -38,3 +38,11 @@ class JobFileNotFound(ScalableError):
     hint_template = "Check the file list in the job's result. Files are deleted together with their job."
     job_id: str
     file: str
+
+
+class ScheduleNotFound(ScalableError):
+    """Periodic task {schedule} does not exist."""
+
+    code = "schedule_not_found"
+    hint_template = "List the schedules to check the name. Celery beat registers them when it starts."
+    schedule: str

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import httpx
 import psutil
 import pytest
 
@@ -133,6 +134,18 @@ def test_instance_starts_and_stops_cleanly_on_sigterm(launched: Launched) -> Non
     assert not {"DATABASE_URL", "REDIS_URL"} & set(reporter)
     assert launched.signal(signal.SIGTERM) == 0
     assert marked(launched.mark) == []
+
+
+def test_printed_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
+    launched.start()
+    token = launched.output.read_text().partition(f"{launched.url}/login#token=")[2].split()[0]
+    for expected_status in (200, 401):
+        with httpx.Client(base_url=launched.url, trust_env=False, timeout=60) as client:
+            csrf_token = client.get("/login").cookies["csrftoken"]
+            client.post("/login", data={"link_token": token, "csrfmiddlewaretoken": csrf_token})
+            assert client.get("/admin/v2/scalable-cluster/health").status_code == expected_status
+    assert not (launched.data / "login-token").exists()
+    assert all(token not in log.read_text() for log in (launched.data / "logs").iterdir())
 
 
 def test_second_ctrl_c_does_not_interrupt_shutdown(launched: Launched) -> None:

@@ -10,7 +10,12 @@ from scalable.node.notifier import RECHECK_SECONDS, Notifier
 from scalable.node.pubsub import direct_keys, watch_keys
 
 SOON_SECONDS = 5.0
-FOR_WORKERS = {events.OperationRequested, events.ConsumersChanged, events.JobRequested}
+FOR_WORKERS = {
+    events.OperationRequested,
+    events.ConsumersChanged,
+    events.JobRequested,
+    events.ScheduleRunRequested,
+}
 
 
 async def test_notifications_between_waits_are_merged() -> None:

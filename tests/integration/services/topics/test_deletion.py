@@ -169,6 +169,7 @@ def test_populate_covers_every_topic_table() -> None:
     """When you add a table, extend `populate` or list the table here."""
     shared_tables = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
+    unrelated_tables |= {"scalable_heartbeat", "scalable_schedule", "scalable_loginlink"}
     unrelated_tables.add("scalable_clientconnection")  # A node deletes these rows when the sockets close.
     before = {table for table, count in counts().items() if table.startswith("scalable_") and count}
     populate(make("full"), new_node())

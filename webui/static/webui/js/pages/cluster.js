@@ -1,1 +1,138 @@
-/** The cluster page. */
+/** The cluster page: component health, the database's disk, and nodes with the topics that they lead. */
+
+import {
+  api, badge, banner, button, byId, emptyState, equivalents, facts, format, h, kpi, localTable, openDialog, pageUrl, params, pill, poll,
+  remoteTable, render, timestamp, topicUrl,
+} from "../kit/index.js";
+import { loadHealth } from "../shell/health.js";
+
+const KINDS = {
+  postgres: { icon: "database", label: "Metadata and messages" },
+  valkey: { icon: "zap", label: "Tasks and notifications" },
+  node: { icon: "server", label: "Web node" },
+  worker: { icon: "cog", label: "Celery worker" },
+  beat: { icon: "calendar-clock", label: "Celery scheduler" },
+  spark: { icon: "activity", label: "Load reporter" },
+  autoscaler: { icon: "gauge", label: "Periodic task" },
+  task: { icon: "timer", label: "Periodic task" },
+  disk: { icon: "hard-drive", label: "Database volume" },
+};
+
+const isHealthy = (component) => component.status === "healthy";
+const tone = (status) => ({ healthy: "success", paused: "warning" })[status] ?? "danger";
+const statusPill = (status) => pill(status[0].toUpperCase() + status.slice(1), tone(status));
+
+function componentName({ kind, name, status }) {
+  return h("div", { class: "row nowrap" },
+    badge(KINDS[kind].icon, status === "healthy" ? "accent" : tone(status)),
+    h("div", {}, h("b", {}, name), h("p", { class: "muted small" }, KINDS[kind].label)));
+}
+
+function diagnosis([first, ...others]) {
+  if (!first) return banner({ tone: "success", title: "All services are healthy." });
+  const subject = { node: `Node ${first.name}`, worker: "A Celery worker", beat: "Celery beat" }[first.kind] ?? first.name;
+  const more = others.length ? `, and ${format.count(others.length, "other component needs", "other components need")} attention` : "";
+  const actions = ["autoscaler", "task"].includes(first.kind) && button("View schedules", { href: pageUrl("schedules") });
+  return banner({ tone: tone(first.status), title: `${subject} is ${first.status}${more}.`, text: first.detail, actions });
+}
+
+function tiles({ components, autoscalerLastRunMs }) {
+  function healthyCount(kind) {
+    const known = components.filter((component) => component.kind === kind && component.lastSeenAtMs);
+    return known.length ? `${known.filter(isHealthy).length} of ${known.length}` : "–";
+  }
+  const spark = components.find((component) => component.kind === "spark");
+  return h("div", { class: "kpis" },
+    kpi({ label: "Nodes", value: healthyCount("node"), note: "Sending heartbeats" }),
+    kpi({ label: "Workers", value: healthyCount("worker"), note: "Sending heartbeats" }),
+    kpi({ label: "Autoscaler", value: format.relative(autoscalerLastRunMs), note: "Last run" }),
+    kpi({ label: "Spark", value: format.relative(spark?.lastSeenAtMs), note: "Last load report" }));
+}
+
+function diskState(disk) {
+  if (!disk) return emptyState({ icon: "hard-drive", title: "No measurement", text: "The server measures only the embedded PostgreSQL's disk. Monitor an external database with its own tools." });
+  return [
+    facts({
+      State: disk.availableBytes ? pill("Accepting messages", "success") : pill("Full", "danger"),
+      "Left for messages": h("b", {}, format.bytes(disk.availableBytes)),
+      "Free on the volume": format.bytes(disk.freeBytes),
+      "Reusable in tables": format.bytes(disk.reusableBytes),
+      "Write-ahead log": format.bytes(disk.walBytes),
+    }),
+    h("p", { class: "muted small" }, "When no space is left for messages, the server rejects producers. It keeps a reserve so that consumers can continue."),
+  ];
+}
+
+const componentTable = localTable(byId("components"), {
+  label: "Components",
+  prefix: "components-",
+  key: ({ kind, name }) => `${kind}:${name}`,
+  columns: [
+    { label: "Component", cell: componentName },
+    { label: "Status", cell: ({ status }) => statusPill(status) },
+    { label: "Last seen", cell: ({ lastSeenAtMs }) => timestamp(lastSeenAtMs) },
+    { label: "Detail", cell: ({ detail }) => h("p", { class: "muted", style: { "min-width": "240px" } }, detail) },
+  ],
+  empty: () => emptyState({ icon: "lock", title: "Only superusers can see the components" }),
+});
+
+poll({
+  element: byId("components"),
+  load: loadHealth,
+  show(health) {
+    const problems = health.components.filter((component) => !isHealthy(component));
+    render(byId("summary"), diagnosis(problems), tiles(health));
+    render(byId("disk"), diskState(health.disk));
+    componentTable.update([...problems, ...health.components.filter(isHealthy)]);
+  },
+});
+
+function nodeButton({ nodeId, url }) {
+  const isSelected = params.get("node") === nodeId;
+  const onclick = () => params.set({ node: isSelected ? null : nodeId });
+  return button(url, { icon: isSelected ? "chevron-down" : "chevron-right", variant: "quiet", "aria-expanded": isSelected, onclick });
+}
+
+const nodeTable = remoteTable(byId("nodes"), {
+  label: "Nodes",
+  prefix: "nodes-",
+  intervalMs: 5000,
+  key: (node) => node.nodeId,
+  load: (page) => api.get("nodes", page).then((body) => ({ ...body, rows: body.nodes })),
+  columns: [
+    { label: "Node", cell: nodeButton },
+    { label: "Status", cell: (node) => statusPill(node.alive ? "healthy" : "stalled") },
+    { label: "Heartbeat", cell: (node) => timestamp(Date.now() - node.heartbeatAgeMs) },
+    { label: "Started", cell: (node) => timestamp(node.startedAtMs) },
+    { label: "Led topics", numeric: true, cell: (node) => format.number(node.topicsLed) },
+  ],
+  empty: () => emptyState({ icon: "server", title: "No nodes", text: "A node appears after its first heartbeat." }),
+});
+params.subscribe(["node"], nodeTable.refresh);
+
+remoteTable(byId("led-topics"), {
+  label: "Led topics",
+  prefix: "led-",
+  dependsOn: ["node"],
+  key: (led) => led.topic,
+  async load(page) {
+    const nodeId = params.get("node");
+    byId("led-card").hidden = !nodeId;
+    if (!nodeId) return { rows: [] };
+    const body = await api.get(api.path("nodes", nodeId, "topics"), page);
+    return { ...body, rows: body.topics };
+  },
+  columns: [
+    { label: "Topic", cell: ({ topic }) => h("a", { href: topicUrl(topic) }, topic.replace("topic://", "")) },
+    { label: "Elected", cell: (led) => timestamp(led.sinceMs) },
+    { label: "Term", numeric: true, cell: (led) => format.number(led.term) },
+  ],
+  empty: () => emptyState({ title: "This node leads no topics", text: "A topic gets a leader when a consumer connects." }),
+});
+
+function showCommands() {
+  const content = h("div", { class: "stack" }, equivalents({ path: "scalable-cluster/health" }, ["cluster", "health"]));
+  openDialog({ title: "Check health from a script", content });
+}
+
+render(byId("actions"), button("CLI", { icon: "terminal", onclick: showCommands }));

@@ -1,8 +1,29 @@
 /** The cluster health indicator in the sidebar. */
 
-import { api, format, h, poll, render } from "../kit/index.js";
+import { api, format, h, pageUrl, poll, render } from "../kit/index.js";
 
 const MAX_NAMES = 2;
+const TIMEOUT_MS = 6000;
+
+/** Return the cluster's health. The API needs the database, so the readiness probe identifies a database outage. */
+export async function loadHealth() {
+  try {
+    return await api.send({ path: "scalable-cluster/health", timeoutMs: TIMEOUT_MS });
+  } catch (error) {
+    if (!error.isTransient || !(await isDatabaseDown())) throw error;
+    const detail = "This node cannot write to the database, so it cannot serve clients or check other components. Check the server at DATABASE_URL.";
+    return { status: "degraded", components: [{ kind: "postgres", name: "PostgreSQL", status: "down", detail }] };
+  }
+}
+
+async function isDatabaseDown() {
+  try {
+    const response = await fetch(pageUrl("readyz"), { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    return /^database: (?!ok$)/m.test(await response.text());
+  } catch {
+    return false;
+  }
+}
 
 export function watchHealth(element) {
   function display(tone, title, ...lines) {
@@ -10,7 +31,7 @@ export function watchHealth(element) {
   }
 
   function show({ status, components, autoscalerLastRunMs }) {
-    const autoscaler = autoscalerLastRunMs ? `Autoscaler ran ${format.relative(autoscalerLastRunMs)}` : "Autoscaler has not run";
+    const autoscaler = autoscalerLastRunMs ? `Autoscaler ran ${format.relative(autoscalerLastRunMs)}` : autoscalerLastRunMs === null && "Autoscaler has not run";
     const isHealthy = (component) => component.status === "healthy";
     if (status === "healthy") {
       const count = (kind) => format.count(components.filter((component) => component.kind === kind && isHealthy(component)).length, kind);
@@ -22,5 +43,5 @@ export function watchHealth(element) {
     }
   }
 
-  poll({ load: () => api.get("scalable-cluster/health"), show, onError: () => display("", "Health unknown") });
+  poll({ load: loadHealth, show, onError: () => display("", "Health unknown") });
 }

@@ -1,0 +1,77 @@
+"""Name a rejected request as the services name the same change, so that one audit filter finds both."""
+
+from collections.abc import Mapping
+
+from scalable.domain.names import TOPIC_SCHEME
+
+_OPERATIONS_BY_ACTION = {
+    "grant.remove": ("revokeOnTenant", "revokeOnNamespace", "revokeOnTopic"),
+    "grant.set": ("grantOnTenant", "grantOnNamespace", "grantOnTopic"),
+    "job.cancel": ("cancelJob",),
+    "schedule.pause": ("pauseSchedule",),
+    "schedule.resume": ("resumeSchedule",),
+    "schedule.run": ("runSchedule",),
+    "job.start": ("startJob",),
+    "namespace.create": ("createNamespace",),
+    "namespace.delete": ("deleteNamespace",),
+    "namespace.policy": ("setNamespacePolicy", "removeNamespacePolicy"),
+    "namespace.quota": ("setNamespaceQuota", "removeNamespaceQuota"),
+    "namespace.retention": ("setNamespaceRetention", "removeNamespaceRetention"),
+    "namespace.session_grace": ("setNamespaceSessionGrace", "removeNamespaceSessionGrace"),
+    "operation.abort": ("abortOperation",),
+    "operation.merge": ("merge", "mergePair"),
+    "operation.rebucket": ("rebucket",),
+    "operation.retry": ("retryOperation",),
+    "operation.split": ("split",),
+    "producer.delete": ("deleteProducer",),
+    "segment.create": ("ensureSegment",),
+    "segment.cursor.create": ("ensureSegmentCursor",),
+    "segment.cursor.delete": ("deleteSegmentCursor",),
+    "segment.delete": ("deleteSegment",),
+    "segment.terminate": ("terminateSegment",),
+    "subscription.clear_backlog": ("clearBacklog", "clearSegmentBacklog"),
+    "subscription.create": ("createSubscription",),
+    "subscription.delete": ("deleteSubscription",),
+    "subscription.redrive": ("redrive",),
+    "subscription.seek": ("seek", "seekSegment"),
+    "subscription.skip": ("skip",),
+    "tenant.create": ("createTenant",),
+    "tenant.delete": ("deleteTenant",),
+    "tenant.update": ("updateTenant",),
+    "token.issue": ("mintToken",),
+    "token.revoke": ("revokeToken",),
+    "topic.create": ("createTopic",),
+    "topic.delete": ("deleteTopic",),
+    "topic.migrate": ("migrate",),
+    "topic.policy": ("setPolicy", "removePolicy"),
+    "topic.properties": ("setProperties",),
+    "topic.publish": ("publishMessages",),
+    "topic.quota": ("setQuota", "removeQuota"),
+    "topic.retention": ("setRetention", "removeRetention"),
+    "topic.session_grace": ("setSessionGrace", "removeSessionGrace"),
+    "user.change": ("updateUser",),
+    "user.create": ("createUser",),
+    "user.delete": ("deleteUser",),
+}
+_ACTIONS = {
+    operation: action for action, operations in _OPERATIONS_BY_ACTION.items() for operation in operations
+}
+
+
+def audit_action(operation_id: str) -> str:
+    return _ACTIONS.get(operation_id, operation_id)
+
+
+def audit_target(action: str, path: str, parameters: Mapping[str, str]) -> str:
+    """Return the resource that a request addresses. The path parameters may be invalid names."""
+    scope = "/".join(parameters[part] for part in ("tenant", "namespace", "topic") if part in parameters)
+    if "role" in parameters:
+        return f"{scope}/permissions/{parameters['role']}"
+    if "topic" not in parameters:
+        return scope or path.removeprefix("/admin/v2/")
+    target = TOPIC_SCHEME + scope
+    if action.startswith("segment."):
+        target += f"/segments/{parameters['descriptor']}"
+    if "subscription" in parameters:
+        target += f"/subscriptions/{parameters['subscription']}"
+    return target

@@ -1,0 +1,99 @@
+"""Cluster health and periodic tasks."""
+
+from rest_framework.request import Request
+from rest_framework.response import Response
+
+from scalable.api.core.authentication import get_actor, get_subject
+from scalable.api.core.endpoint import Endpoint
+from scalable.api.rest.schemas.cluster import HealthBody, SchedulePage, serialize_health, serialize_schedule
+from scalable.api.rest.schemas.common import PageQuery
+from scalable.api.rest.views.base import EndpointView
+from scalable.domain.access import Permission
+from scalable.domain.errors import ScheduleNotFound
+from scalable.services.access import authorization
+from scalable.services.cluster import health, schedules
+
+
+class HealthView(EndpointView):
+    tag = "Nodes"
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="getHealth",
+            summary="Get the health of the cluster's components",
+            permission=Permission.AUTHENTICATED,
+            responses={200: HealthBody},
+        ),
+    }
+
+    def get(self, request: Request) -> Response:
+        detailed = authorization.has_permission(subject=get_subject(request), permission=Permission.OBSERVE)
+        return Response(serialize_health(health.check_health(), detailed=detailed))
+
+
+class SchedulesView(EndpointView):
+    tag = "Jobs"
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="listSchedules",
+            summary="List periodic tasks with their last run, next run and failures",
+            permission=Permission.SUPERUSER,
+            query=PageQuery,
+            responses={200: SchedulePage},
+        ),
+    }
+
+    def get(self, request: Request) -> Response:
+        query = self.query(PageQuery)
+        page = schedules.list_schedules()[query.offset : query.offset + query.fetch_limit]
+        return Response(query.paginate("schedules", [serialize_schedule(task) for task in page]))
+
+
+class PauseScheduleView(EndpointView):
+    tag = "Jobs"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="pauseSchedule",
+            summary="Pause a periodic task",
+            permission=Permission.SUPERUSER,
+            responses={204: None},
+            errors=(ScheduleNotFound,),
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        schedules.set_paused(name=path["schedule"], paused=True, actor=get_actor(request))
+        return Response(status=204)
+
+
+class ResumeScheduleView(EndpointView):
+    tag = "Jobs"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="resumeSchedule",
+            summary="Resume a periodic task",
+            permission=Permission.SUPERUSER,
+            responses={204: None},
+            errors=(ScheduleNotFound,),
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        schedules.set_paused(name=path["schedule"], paused=False, actor=get_actor(request))
+        return Response(status=204)
+
+
+class RunScheduleView(EndpointView):
+    tag = "Jobs"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="runSchedule",
+            summary="Queue one run of a periodic task, even if it is paused",
+            permission=Permission.SUPERUSER,
+            responses={204: None},
+            errors=(ScheduleNotFound,),
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        schedules.request_run(name=path["schedule"], actor=get_actor(request))
+        return Response(status=204)

@@ -1,0 +1,29 @@
+"""The `cluster` commands."""
+
+import click
+
+from scalable.cli.exit_codes import FAILED
+from scalable.cli.session import Session, with_admin
+from scalable.client import Admin
+
+COLUMNS = ("kind", "name", "status", "detail")
+
+
+@click.group()
+def cluster() -> None:
+    """Inspect the cluster."""
+
+
+@cluster.command()
+@with_admin
+def health(session: Session, admin: Admin) -> int:
+    """Show the health of each component.
+
+    Exits with 0 only if the cluster is healthy.
+    """
+    result = admin.get_health()
+    if session.output.as_json:
+        session.output.document(result)
+    else:
+        session.output.rows(result["components"], COLUMNS, empty=f"The cluster is {result['status']}.")
+    return 0 if result["status"] == "healthy" else FAILED

@@ -1,0 +1,57 @@
+"""Admin operations for cluster health and periodic tasks."""
+
+from __future__ import annotations
+
+from scalable.client.admin import results
+from scalable.client.admin.http import RestClient, join_path, page_items
+
+SCHEDULE_ROOT = "/admin/v2/schedules"
+
+
+class ClusterAdmin(RestClient):
+    """Health and schedule methods of `Admin`."""
+
+    def get_health(self) -> results.Health:
+        """Return the cluster's health. Only superusers and the system role receive the components.
+
+        Raises:
+            Unavailable: The node cannot reach PostgreSQL.
+        """
+        return self._result(results.Health, "GET", "/admin/v2/scalable-cluster/health")
+
+    def list_schedules(self) -> list[results.Schedule]:
+        """Return the periodic tasks, ordered by name. Requires a superuser."""
+        return page_items(self._json("GET", SCHEDULE_ROOT), "schedules")
+
+    def pause_schedule(self, name: str) -> None:
+        """Pause a periodic task. Requires a superuser.
+
+        Args:
+            name: The task's name, such as `autoscale-tick`.
+
+        Raises:
+            ScheduleNotFound: No task has this name.
+        """
+        self._call("POST", f"{SCHEDULE_ROOT}/{join_path(name)}/pause")
+
+    def resume_schedule(self, name: str) -> None:
+        """Resume a periodic task. Requires a superuser.
+
+        Args:
+            name: The task's name, such as `autoscale-tick`.
+
+        Raises:
+            ScheduleNotFound: No task has this name.
+        """
+        self._call("POST", f"{SCHEDULE_ROOT}/{join_path(name)}/resume")
+
+    def run_schedule(self, name: str) -> None:
+        """Queue one run of a periodic task, even if it is paused. Requires a superuser.
+
+        Args:
+            name: The task's name, such as `autoscale-tick`.
+
+        Raises:
+            ScheduleNotFound: No task has this name.
+        """
+        self._call("POST", f"{SCHEDULE_ROOT}/{join_path(name)}/run")

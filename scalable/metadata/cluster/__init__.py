@@ -1,0 +1,1 @@
+"""Queries for heartbeats and periodic tasks."""

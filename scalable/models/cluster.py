@@ -1,0 +1,51 @@
+"""The state of Celery's processes and periodic tasks."""
+
+from django.db import models
+from django.db.models import F, Q
+
+
+class Heartbeat(models.Model):
+    """The latest heartbeat of a Celery worker or of beat."""
+
+    pk = models.CompositePrimaryKey("kind", "name")
+    kind = models.CharField(max_length=16)
+    name = models.TextField()
+    seen_at = models.DateTimeField()
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(condition=Q(kind__in=["worker", "beat"]), name="heartbeat_kind")
+        ]
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class Schedule(models.Model):
+    """A periodic task. Beat publishes its timing, workers record its runs, and operators can pause it."""
+
+    name = models.CharField(max_length=255, primary_key=True)
+    description = models.TextField()
+    interval_seconds = models.FloatField()
+    next_run_at = models.DateTimeField()
+    paused = models.BooleanField(default=False)
+    run_requested = models.BooleanField(default=False)
+    last_run_at = models.DateTimeField(null=True)
+    last_duration_ms = models.PositiveBigIntegerField(null=True)
+    runs = models.PositiveBigIntegerField(default=0)
+    failures = models.PositiveBigIntegerField(default=0)
+    consecutive_failures = models.PositiveBigIntegerField(default=0)
+    last_failure_at = models.DateTimeField(null=True)
+    last_error = models.TextField(default="", blank=True)
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(condition=Q(interval_seconds__gt=0), name="schedule_interval"),
+            models.CheckConstraint(
+                condition=Q(consecutive_failures__lte=F("failures"), failures__lte=F("runs")),
+                name="schedule_counts",
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.name

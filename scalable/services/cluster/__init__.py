@@ -1,0 +1,1 @@
+"""Cluster health and periodic tasks."""

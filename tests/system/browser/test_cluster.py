@@ -1,0 +1,166 @@
+"""Cluster health, periodic tasks, Spark jobs and the login link."""
+
+import signal
+import time
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import User
+from django.db.models import F
+from playwright.async_api import Page, expect
+
+from scalable.client import AsyncStreamConsumer
+from scalable.domain.jobs import Counts, JobKind, JobState
+from scalable.models import Heartbeat, Schedule
+from scalable.services import jobs
+from scalable.services.access import login_links
+from scalable.services.cluster import schedules
+from tests.support.processes import ProcessFactory
+from tests.support.ws.peers import run_sync
+from tests.system.browser.conftest import Console
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+
+RUNNER = "test"
+HOSTILE = "<img src=x onerror=alert(1)>"
+
+
+async def click(page: Page, name: str) -> None:
+    await page.get_by_role("button", name=name, exact=True).last.click()
+
+
+def age_heartbeats() -> None:
+    elapsed = timedelta(seconds=25)
+    Heartbeat.objects.update(seen_at=F("seen_at") - elapsed)
+    Schedule.objects.update(last_run_at=F("last_run_at") - elapsed)
+
+
+async def test_see_autoscale_schedule_and_stalled_components(
+    console: Console, processes: ProcessFactory
+) -> None:
+    page, celery = console.page, [processes.beat(), processes.worker(concurrency=2)]
+    await console.open("/schedules")
+    autoscale = page.locator("tr[data-key=autoscale-tick]")
+    await expect(autoscale).to_contain_text("Run the autoscaler")
+    await expect(autoscale.locator("td").nth(3)).not_to_have_text("–")
+    await expect(autoscale).to_contain_text("in 1 s")
+
+    name = "delete-expired-audit-events"
+    row = page.locator(f"tr[data-key={name}]")
+    await click(page, f"Pause: {name}")
+    await expect(page.get_by_role("dialog")).to_contain_text(f"scalable-topics schedules pause {name}")
+    await click(page, "Pause")
+    await expect(row).to_contain_text("Paused")
+    await click(page, f"Run now: {name}")
+    await click(page, "Run now")
+    await expect(row.locator("td").nth(3)).not_to_have_text("–")
+    await run_sync(schedules.record_run, name=name, duration_ms=12, error=HOSTILE)
+    await click(page, "1 failure")
+    await expect(page.get_by_role("dialog")).to_contain_text(HOSTILE)
+    await page.keyboard.press("Escape")
+    await console.check_accessibility()
+    await console.screenshot("schedules")
+
+    await console.open("/cluster")
+    report = {"reporter": "spark", "watermarkMs": int(time.time() * 1000), "loads": []}
+    console.call("POST", "scalable-load/reports", report, role="system")
+    await console.refresh()
+    await expect(page.locator("#health")).to_contain_text("All services healthy")
+    try:
+        for process in celery:
+            process.send_signal(signal.SIGSTOP)
+        await run_sync(age_heartbeats)
+        await console.refresh()
+        for kind in ("worker", "beat", "autoscaler"):
+            await expect(page.locator(f"#components tr[data-key^={kind}]")).to_contain_text("Stalled")
+        await expect(page.locator("#health")).to_contain_text("beat: stalled")
+        await console.check_accessibility()
+        await console.screenshot("cluster")
+    finally:
+        for process in celery:
+            process.send_signal(signal.SIGCONT)
+
+
+async def test_login_link_led_topics_and_database_outage(console: Console) -> None:
+    page, node = console.page, console.node
+    token = await run_sync(
+        lambda: login_links.issue(user=User.objects.get(username="admin"), ttl_seconds=600)
+    )
+    await page.context.clear_cookies()
+    await console.open(f"/login?next=/cluster#token={token}")
+    await expect(page).to_have_url(f"{node.url}/cluster")
+    assert token not in node.process.log.path.read_text()
+
+    console.call("PUT", "scalable/public/default/orders")
+    async with AsyncStreamConsumer(node.url, "orders", "billing", node.admin_token):
+        await click(page, node.url)
+        await page.reload()
+        await expect(page.locator("#led-topics a")).to_have_text("public/default/orders")
+
+    await page.route("**/health", lambda route: route.abort())
+    await page.route("**/readyz", lambda route: route.fulfill(status=503, body="not ready\ndatabase: hung\n"))
+    await console.refresh()
+    await expect(page.locator("#summary")).to_contain_text("PostgreSQL is down")
+
+    await page.goto("about:blank")
+    await page.context.clear_cookies()
+    await console.open(f"/login#token={token}")
+    await expect(page.get_by_role("alert")).to_contain_text("already used")
+
+
+def run_halfway(job_id: str) -> None:
+    assert jobs.claim_job(job_id=job_id, runner=RUNNER)
+    jobs.report_job(job_id=job_id, runner=RUNNER, counts=Counts(1, 2, 3, 8))
+
+
+def finish_jobs() -> None:
+    policy = {
+        "policy": "your-policy",
+        "violation_percent": 0.5,
+        "segments_over_clairvoyant": None,
+        "actions": 3,
+    }
+    results: list[tuple[JobKind, dict[str, Any]]] = [
+        (JobKind.COMPACT, {"unknown": [None]}),
+        (JobKind.COMPACT, {"days": 1, "files": 7, "unreadable": ["a.parquet"]}),
+        (JobKind.POLICY_REPLAY, {"files": ["results.csv"], "policies": [policy]}),
+        (JobKind.DAILY_REPORT, {"files": ["report.html"]}),
+    ]
+    for kind, result in results:
+        job_id = jobs.start_job(kind=kind, options={}, actor="beat").job_id
+        run_halfway(job_id)
+        jobs.end_job(job_id=job_id, runner=RUNNER, state=JobState.SUCCEEDED, result=result)
+    jobs.result_directory(job_id).mkdir(parents=True)
+    (jobs.result_directory(job_id) / "report.html").write_text("<!doctype html><h1>Load</h1>")
+
+
+async def test_start_follow_and_cancel_job_and_read_results(console: Console) -> None:
+    page, table = console.page, console.page.locator("#jobs")
+    await run_sync(finish_jobs)
+    await console.open("/schedules")
+    await click(page, "Start Spark job…")
+    await page.select_option("[name=kind]", "policy_replay")
+    await page.fill("[name=policies]", '{"maxSegments": 8}')
+    await page.fill("[name=day]", "2999-01-01")
+    await click(page, "Start job")
+    await expect(page.locator(".field:has([name=day])")).to_contain_text("in the future")
+    await page.fill("[name=day]", "2025-01-01")
+    await click(page, "Start job")
+    await expect(table).to_contain_text("Queued")
+    job = console.call("GET", "jobs")["jobs"][0]
+    assert job["options"] == {"day": "2025-01-01", "policies": {"your-policy": {"maxSegments": 8}}}
+    await run_sync(run_halfway, job["jobId"])
+    for text in ("3 of 8 tasks, 1 of 2 stages", "1 day, 7 files", "1 file could not be read"):
+        await expect(table).to_contain_text(text)
+    await console.check_accessibility()
+    await console.screenshot("jobs")
+    await click(page, "Cancel…")
+    await click(page, "Stop job")
+    await expect(table).to_contain_text("Cancelling")
+
+    async with page.expect_popup() as popup:
+        await page.get_by_role("link", name="Open report").click()
+    await expect((await popup.value).locator("h1")).to_have_text("Load")
+    await click(page, "Compare policies")
+    await expect(page.locator("dialog td")).to_have_text(["Your policy", "0.50%", "–", "3"])
