@@ -20,7 +20,10 @@ class Decision(models.Model):
     operation = models.ForeignKey(Operation, on_delete=models.SET_NULL, null=True)
 
     class Meta:
-        indexes = [models.Index(fields=["topic", "-at"], name="decision_by_topic")]
+        indexes = [
+            models.Index(fields=["topic", "-at"], name="decision_by_topic"),
+            models.Index(fields=["-at"], name="decision_by_time"),
+        ]
 
     def __str__(self) -> str:
         return f"{self.action or 'No action'} ({self.rule})"

@@ -33,6 +33,7 @@ class Operation(models.Model):
     class Meta:
         indexes = [
             models.Index(fields=["topic", "-created_at"], name="operation_by_topic"),
+            models.Index(fields=["-created_at"], name="operation_by_time"),
             models.Index(fields=["lease_expires_at"], condition=Q(outcome=None), name="operation_unfinished"),
             models.Index(fields=["topic"], condition=Q(outcome=None), name="operation_unfinished_by_topic"),
             models.Index(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -50,6 +51,18 @@ def dominant(share: float) -> KeyDistribution:
     below = np.linspace(0.0, 1.0 - share, KEYSPACE_SIZE + 1)
     below[segment_hash(key_hash(DOMINANT_KEY)) + 1 :] += share
     return KeyDistribution(f"dominant:{share:g}", below)
+
+
+def from_histograms(histograms: Iterable[tuple[HashRange, Series]]) -> KeyDistribution:
+    """Combine the load in equal bins of possibly overlapping ranges. Without load, return `uniform`."""
+    loads = np.zeros(KEYSPACE_SIZE)
+    for hash_range, histogram in histograms:
+        bins = np.arange(hash_range.size) * len(histogram) // hash_range.size
+        widths = np.bincount(bins, minlength=len(histogram))
+        loads[hash_range.start : hash_range.end + 1] += (histogram / np.maximum(widths, 1))[bins]
+    if not loads.sum() > 0:
+        return uniform()
+    return KeyDistribution("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
 
 
 def _from_weights(name: str, keys: list[str], weights: Series) -> KeyDistribution:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -46,13 +46,21 @@ class Outcome:
         kinds.get(type(action), self.rebuckets).append((step, added))
 
 
-def simulate(load: Series, rules: Rules, history: History, keys: KeyDistribution) -> Outcome:
+def simulate(
+    load: Series,
+    rules: Rules,
+    history: History,
+    keys: KeyDistribution,
+    *,
+    on_step: Callable[[], None] = lambda: None,
+) -> Outcome:
     """Run the simulation. Each step is measured before the rules change the layout."""
     config = history.config
     topic = SimulatedTopic(config, keys)
     outcome = Outcome(config, load, np.empty(len(load)), np.empty(len(load)), topic.layout)
     steps_per_tick = max(1, round(rules.interval_seconds / config.step_seconds))
     for step, rate in enumerate(load):
+        on_step()
         outcome.segments[step] = len(topic.layout.active)
         outcome.busiest[step] = rate * topic.largest_share
         if step % steps_per_tick == 0:

@@ -22,10 +22,10 @@ from pyspark.sql import functions as sf
 
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import check_policies
-from scalable.domain.keyspace import KEYSPACE_SIZE
+from scalable.domain.keyspace import HashRange
 from scalable.domain.strict_json import load_shallow_json
 from scalable.replay.config import ReplayConfig
-from scalable.replay.keys import KeyDistribution, uniform
+from scalable.replay.keys import KeyDistribution, from_histograms
 from scalable.replay.run import RULES, replay
 from scalable.replay.traces import Series
 from spark.batch.runner import (
@@ -169,15 +169,10 @@ def resample_load(minutes: pa.Table, step_seconds: float) -> Series:
 
 def key_distribution(ranges: pa.Table) -> KeyDistribution:
     """Estimate the load distribution over the hash space, falling back to uniform without data."""
-    loads = np.zeros(KEYSPACE_SIZE)
-    for each in ranges.sort_by([("hash_start", "ascending"), ("hash_end", "ascending")]).to_pylist():
-        start, end = each["hash_start"], each["hash_end"]
-        part = np.arange(end - start + 1) * PARTS // (end - start + 1)
-        widths = np.bincount(part, minlength=PARTS)
-        loads[start : end + 1] += (np.asarray(each["parts"]) / np.maximum(widths, 1))[part]
-    if not loads.sum() > 0:
-        return uniform()
-    return KeyDistribution("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
+    rows = ranges.sort_by([("hash_start", "ascending"), ("hash_end", "ascending")]).to_pylist()
+    return from_histograms(
+        (HashRange(row["hash_start"], row["hash_end"]), np.asarray(row["parts"])) for row in rows
+    )
 
 
 def compare(results: DataFrame) -> DataFrame:

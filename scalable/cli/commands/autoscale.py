@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
-from typing import Any
+from typing import Any, get_args
 
 import click
 
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
+    DURATION,
+    NAMESPACE,
     PAIR,
     Target,
     epoch_option,
@@ -21,7 +24,9 @@ from scalable.cli.params import (
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
-from scalable.domain.names import TopicName
+from scalable.client.admin import results
+from scalable.domain.autoscale.decision import DecisionKind
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
 
 DECISION_COLUMNS = ("at", "id", "rule", "action", "segmentIds", "heldBy")
@@ -111,11 +116,24 @@ def remove_policy(session: Session, admin: Admin, target: Target, expected_epoch
 
 @autoscale.command("effective-policy")
 @target_argument
+@click.argument("fields", type=PAIR, nargs=-1)
 @with_admin
-def effective_policy(session: Session, admin: Admin, target: Target) -> None:
-    """Show the resolved policy and the source of each field."""
+def effective_policy(
+    session: Session, admin: Admin, target: Target, fields: tuple[tuple[str, str], ...]
+) -> None:
+    """Show the resolved policy and the source of each field.
+
+    Pass FIELDS as NAME=VALUE pairs to try them in place of the policy override.
+    """
+    override = _parse_fields(fields)
     if isinstance(target, TopicName):
-        body = admin.get_effective_policy(target)
+        body = (
+            admin.preview_decision(target, override)["policy"]
+            if override
+            else admin.get_effective_policy(target)
+        )
+    elif override:
+        body = admin.preview_namespace_policy(str(target), override)
     else:
         body = admin.get_effective_namespace_policy(str(target))
     if session.output.as_json:
@@ -168,10 +186,7 @@ def _read_object(text: str) -> dict[str, Any]:
 def decisions(session: Session, admin: Admin, topic: TopicName, limit: int, before: int | None) -> None:
     """List the autoscaler's decisions, newest first."""
     found = admin.list_decisions(topic, limit=limit, before_id=before)
-    rows = [
-        {**each, "at": format_timestamp(each["atMs"]), "heldBy": _format_guards(each["explanation"])}
-        for each in found
-    ]
+    rows = [_decision_row(each) for each in found]
     session.output.rows(rows, DECISION_COLUMNS, empty="No decisions.")
 
 
@@ -190,6 +205,54 @@ def preview(session: Session, admin: Admin, topic: TopicName, fields: tuple[tupl
         session.output.document(body)
         return
     session.output.document(_summarize(body["decision"]))
+
+
+@autoscale.command()
+@click.argument("namespace", type=NAMESPACE, required=False)
+@click.option("--search", default="", help="Text that the topic name must contain.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Maximum number of results."
+)
+@click.option("--kind", type=click.Choice(get_args(DecisionKind)), help="Show only decisions of this kind.")
+@click.option("--latest", is_flag=True, help="Consider only each topic's latest decision.")
+@with_admin
+def search(session: Session, admin: Admin, namespace: NamespaceName | None, **criteria: Any) -> None:
+    """List decisions across topics, newest first.
+
+    Pass --latest --kind BLOCKED to list the topics that are blocked now.
+    """
+    rows = [_decision_row(each) for each in admin.search_decisions(str(namespace or ""), **criteria)]
+    session.output.rows(rows, ("topic", *DECISION_COLUMNS), empty="No decisions.")
+
+
+@autoscale.command()
+@topic_argument
+@click.argument("fields", type=PAIR, nargs=-1)
+@click.option("--window", type=DURATION, default="1h", show_default=True, help="How far to look back.")
+@with_admin
+def simulate(
+    session: Session, admin: Admin, topic: TopicName, fields: tuple[tuple[str, str], ...], window: float
+) -> None:
+    """Compare the current policy with another on the topic's recorded load.
+
+    Nothing is changed. FIELDS are NAME=VALUE pairs to try in place of the topic's policy override.
+    """
+    result = admin.simulate_policy(topic, _parse_fields(fields), window_seconds=math.ceil(window))
+    if session.output.as_json:
+        session.output.document(result or {})
+        return
+    runs = {"current": result["current"], "proposed": result["proposed"]} if result else {}
+    rows = [{**run, "policy": name, "peakSegments": max(run["segments"])} for name, run in runs.items()]
+    columns = ("policy", "overloadedMs", "peakSegments", "splits", "merges")
+    session.output.rows(rows, columns, empty="No load was recorded in this window.")
+
+
+def _decision_row(decision: results.Decision) -> dict[str, Any]:
+    return {
+        **decision,
+        "at": format_timestamp(decision["atMs"]),
+        "heldBy": _format_guards(decision["explanation"]),
+    }
 
 
 def _summarize(decision: dict[str, Any]) -> dict[str, Any]:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any, get_args
+
 import click
 
 from scalable.cli.params import (
+    NAMESPACE,
     topic_argument,
     wait_option,
 )
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
-from scalable.domain.names import TopicName
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.topics.operations import OperationStatus
 
 COLUMNS = ("operationId", "kind", "phase", "outcome", "actor", "reason")
 
@@ -31,6 +35,20 @@ def list_operations(session: Session, admin: Admin, topic: TopicName, limit: int
     """List a topic's operations, newest first."""
     rows = admin.list_operations(topic, limit=limit, unfinished=unfinished)
     session.output.rows(rows, COLUMNS, empty="No operations.")
+
+
+@operations.command()
+@click.argument("namespace", type=NAMESPACE, required=False)
+@click.option("--search", default="", help="Text that the topic name must contain.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Maximum number of results."
+)
+@click.option("--status", type=click.Choice(get_args(OperationStatus)), help="Show only this status.")
+@with_admin
+def search(session: Session, admin: Admin, namespace: NamespaceName | None, **criteria: Any) -> None:
+    """List operations across topics, newest first."""
+    rows = admin.search_operations(str(namespace or ""), **criteria)
+    session.output.rows(rows, ("topic", *COLUMNS), empty="No operations.")
 
 
 @operations.command()

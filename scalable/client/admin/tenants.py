@@ -202,6 +202,22 @@ class TenantAdmin(RestClient):
         """Return the autoscale policy that a namespace's topics inherit, and the source of each field."""
         return self._result(results.EffectivePolicy, "GET", f"{_policy_path(namespace)}/effective")
 
+    def preview_namespace_policy(
+        self, namespace: str, override: Mapping[str, Any]
+    ) -> results.EffectivePolicy:
+        """Return the effective policy that a namespace would have with an override, without saving it.
+
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            override: The policy override to try in place of the namespace's own.
+
+        Raises:
+            MalformedPolicy: A policy field cannot be parsed.
+            PolicyInvalid: The policy's values are out of range or inconsistent.
+        """
+        path = f"{_policy_path(namespace)}/preview"
+        return self._result(results.EffectivePolicy, "POST", path, json=dict(override))
+
     def list_topic_summaries(
         self,
         namespace: str | None = None,

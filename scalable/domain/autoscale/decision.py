@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, Literal
+
+DecisionKind = Literal["SPLIT", "MERGE", "REBUCKET", "BLOCKED"]
 
 
 class GuardCode(StrEnum):
@@ -36,6 +38,21 @@ class GuardCode(StrEnum):
     OPERATION_ABORTED = "OPERATION_ABORTED"
     RECENT_MERGE_REVERTED = "RECENT_MERGE_REVERTED"
 
+
+BLOCKING_GUARDS = (
+    GuardCode.POLICY_INVALID,
+    GuardCode.MAX_SEGMENTS,
+    GuardCode.SPLIT_COOLDOWN,
+    GuardCode.SEGMENT_TOO_NARROW,
+    GuardCode.REBUCKET_COOLDOWN,
+    GuardCode.MAX_DAG_DEPTH,
+    GuardCode.LOAD_UNKNOWN,
+    GuardCode.OPERATION_FAILED,
+    GuardCode.OPERATION_ABORTED,
+)
+"""The guards that deny a topic capacity or need an operator. The others are routine waits."""
+BLOCKED_KEY_PATTERN = rf"^(?!{GuardCode.DISABLED})\w+\|\|.*\|({'|'.join(BLOCKING_GUARDS)}):"
+"""Matches `Decision.key` if autoscaling is enabled, there is no action, and a blocking guard applies."""
 
 CONSUMER_RULE = "consumer-count"
 COLD_RULE = "cold"

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Literal
+
+OperationStatus = Literal["UNFINISHED", "SUCCEEDED", "ABORTED", "FAILED"]
 
 WRITE_PAUSE = "WRITE_PAUSE"
 """The timing that reports how long the parents' producers were blocked. It is part of COMMITTED."""

@@ -2,13 +2,31 @@
 
 from collections import defaultdict
 from collections.abc import Collection
+from dataclasses import dataclass
 
 from django.db.models import Q, QuerySet, Value
 from django.db.models.functions import Concat
 
 from scalable.domain.access import SYSTEM_TENANT, Scope
-from scalable.domain.names import NamespaceName
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.models import Namespace, Topic
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSelector:
+    """Selects one topic or else a namespace, and narrows the result to names that contain `search`."""
+
+    topic: TopicName | None
+    namespace: NamespaceName | None
+    search: str
+
+    def select(self, scopes: Collection[Scope] | None) -> QuerySet[Topic]:
+        if self.topic is None:
+            rows = topics(scopes, self.namespace)
+        else:
+            namespace = NamespaceName(self.topic.tenant, self.topic.namespace)
+            rows = topics(scopes, namespace).filter(name=self.topic.name)
+        return rows.filter(name__icontains=self.search) if self.search else rows
 
 
 def list_namespaces(scopes: Collection[Scope] | None, *, search: str, limit: int, offset: int) -> list[str]:

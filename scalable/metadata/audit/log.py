@@ -8,7 +8,9 @@ from datetime import datetime
 from typing import Any, Literal
 
 from django.db import connection
+from django.db.models import Q
 
+from scalable.domain.names import TOPIC_SCHEME
 from scalable.metadata.clock import ClockTimestamp, milliseconds, to_datetime
 from scalable.models.audit import AuditEvent
 
@@ -85,7 +87,12 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
     exact = {"actor": criteria.actor, "action": criteria.action, "outcome": criteria.outcome}
     rows = rows.filter(**{name: value for name, value in exact.items() if value})
     if criteria.target:
-        rows = rows.filter(target__startswith=criteria.target)
+        matches = Q()
+        for prefix in (criteria.target, TOPIC_SCHEME + criteria.target):
+            matches |= Q(target__startswith=prefix)
+            if prefix.endswith("/"):  # Select a resource and its children, but not its siblings.
+                matches |= Q(target=prefix[:-1])
+        rows = rows.filter(matches)
     if criteria.from_ms is not None:
         rows = rows.filter(at__gte=to_datetime(criteria.from_ms))
     if criteria.to_ms is not None:

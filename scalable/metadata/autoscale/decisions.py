@@ -5,13 +5,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count
+from django.db.models import Count, OuterRef, QuerySet, Subquery
 
+from scalable.domain.autoscale.decision import BLOCKED_KEY_PATTERN, DecisionKind
 from scalable.domain.autoscale.evaluate import Decision
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import Decision as DecisionRow
-from scalable.models import Operation, Subscription
+from scalable.models import Operation, Subscription, Topic
 
 SYSTEM_TENANT = "system"
 AUTOSCALER = "autoscaler"
@@ -106,6 +107,29 @@ def newest(
     if before is not None:
         rows = rows.filter(pk__lt=before)
     return [_to_record(row) for row in rows.order_by("-at", "-pk")[offset : offset + limit]]
+
+
+def search(
+    topics: QuerySet[Topic], *, kind: DecisionKind | None, latest: bool, from_ms: int, limit: int, offset: int
+) -> list[tuple[TopicName, DecisionRecord]]:
+    """Return the decisions of these topics, newest first. `latest` considers only the last of each topic."""
+    ordered = DecisionRow.objects.order_by("-at", "-pk")
+    if latest:
+        if kind == "BLOCKED":  # Avoid a lookup in the log for every healthy topic.
+            topics = topics.filter(evaluation__decision_key__regex=BLOCKED_KEY_PATTERN)
+        last = Subquery(ordered.filter(topic=OuterRef("pk")).values("pk")[:1])
+        rows = ordered.filter(pk__in=topics.values(decision_id=last))
+    else:
+        rows = ordered.filter(topic__in=topics)
+    if kind == "BLOCKED":
+        rows = rows.filter(explanation__key__regex=BLOCKED_KEY_PATTERN)
+    elif kind:
+        rows = rows.filter(action=kind)
+    rows = rows.filter(at__gte=to_datetime(from_ms)).select_related("topic__namespace")
+    return [
+        (TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name), _to_record(row))
+        for row in rows[offset : offset + limit]
+    ]
 
 
 def latest_by_topic(incarnations: Collection[int]) -> dict[int, DecisionRecord]:

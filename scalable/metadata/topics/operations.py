@@ -17,7 +17,7 @@ from scalable.domain.autoscale.backoff import FAILURE_WINDOW_SECONDS, FailureBac
 from scalable.domain.errors import LeaseLost, OperationNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.layout import LayoutChange
-from scalable.domain.topics.operations import WRITE_PAUSE, OperationKind, Outcome, Phase
+from scalable.domain.topics.operations import WRITE_PAUSE, OperationKind, OperationStatus, Outcome, Phase
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import (
     ClockTimestamp,
@@ -27,7 +27,7 @@ from scalable.metadata.clock import (
     seconds_from_now,
 )
 from scalable.models import Operation as OperationRow
-from scalable.models import OperationClaim
+from scalable.models import OperationClaim, Topic
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +139,16 @@ def newest(name: TopicName, *, limit: int, offset: int = 0, unfinished_only: boo
     rows = _filter_topic(name)
     if unfinished_only:
         rows = rows.filter(outcome=None)
+    return [_to_record(row) for row in rows.order_by("-created_at", "-pk")[offset : offset + limit]]
+
+
+def search(
+    topics: QuerySet[Topic], *, status: OperationStatus | None, limit: int, offset: int
+) -> list[OperationRecord]:
+    """List the operations of these topics, newest first."""
+    rows = _rows().filter(topic__in=topics)
+    if status:
+        rows = rows.filter(outcome=None if status == "UNFINISHED" else status)
     return [_to_record(row) for row in rows.order_by("-created_at", "-pk")[offset : offset + limit]]
 
 

@@ -43,6 +43,17 @@ def effective_policy(*, tenant: str, namespace: str) -> EffectivePolicy:
     return resolve(namespace=metadata.read_settings(tenant, namespace).auto_scale_policy)
 
 
+def preview_policy(*, tenant: str, namespace: str, override: object) -> EffectivePolicy:
+    """Validate an override and return the policy that the namespace would have with it.
+
+    Raises NamespaceNotFound, UnknownField, MalformedPolicy or PolicyInvalid.
+    """
+    effective = resolve(namespace=parse_override(override))
+    metadata.read_settings(tenant, namespace)
+    validate(effective.policy)
+    return effective
+
+
 def set_auto_scale_policy(*, tenant: str, namespace: str, override: object, actor: str) -> None:
     """Replace a namespace's policy override. Topics use it from their next evaluation.
 

@@ -1,9 +1,16 @@
 """Request and response types for autoscale policies and decisions."""
 
-from typing import Any
+from typing import Annotated, Any
 
-from scalable.api.core.parsing import Body
-from scalable.api.rest.schemas.common import Identifier, Page, PageQuery
+from msgspec import Meta
+from msgspec.structs import fields
+
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.schemas.common import Identifier, Page, PageQuery, TimeMs
+from scalable.api.rest.schemas.discovery import TopicSelectorQuery
+from scalable.domain.autoscale.decision import DecisionKind
+from scalable.replay.recorded import PolicyRun
+from scalable.services.autoscale.simulation import Simulation
 
 
 class ListDecisionsQuery(PageQuery):
@@ -43,3 +50,67 @@ class DecisionPreviewBody(Body):
 
     decision: dict[str, Any]
     policy: EffectivePolicyBody
+
+
+class SearchDecisionsQuery(TopicSelectorQuery):
+    """`latest` considers only each topic's latest decision. With `kind=BLOCKED`, it lists blocked topics."""
+
+    kind: DecisionKind | None = None
+    latest: bool = False
+    from_ms: TimeMs = 0
+
+
+class TopicDecisionBody(DecisionBody):
+    """A logged autoscale decision and its topic."""
+
+    topic: str
+
+
+class TopicDecisionPage(Page):
+    """A page of autoscale decisions across topics, newest first."""
+
+    decisions: list[TopicDecisionBody]
+
+
+class SimulationQuery(Query):
+    """The length of the history to replay, ending now."""
+
+    window_seconds: Annotated[int, Meta(ge=120, le=7 * 86_400)] = 3_600
+
+
+class PolicyRunBody(Body):
+    """A policy's segment count and busiest segment at each step. Rates are in messages per second.
+
+    `overloadedMs` is the time for which a segment was above this policy's `splitThreshold`.
+    """
+
+    segments: list[int]
+    busiest_msg_rate_in: list[float]
+    split_threshold: float
+    overloaded_ms: int
+    splits: int
+    merges: int
+
+
+class SimulationBody(Body):
+    """Two policies on the recorded load. Each list has one value for every `stepMs` since `fromMs`."""
+
+    from_ms: int
+    step_ms: int
+    msg_rate_in: list[float]
+    current: PolicyRunBody
+    proposed: PolicyRunBody
+
+
+def serialize_simulation(simulation: Simulation) -> dict[str, Any]:
+    return {
+        "fromMs": simulation.recording.from_ms,
+        "stepMs": simulation.recording.step_ms,
+        "msgRateIn": simulation.recording.load.round(2).tolist(),
+        "current": _serialize_run(simulation.current),
+        "proposed": _serialize_run(simulation.proposed),
+    }
+
+
+def _serialize_run(run: PolicyRun) -> dict[str, Any]:
+    return {field.encode_name: getattr(run, field.name) for field in fields(PolicyRunBody)}

@@ -10,6 +10,8 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import Page, PageQuery
 from scalable.api.rest.schemas.topics import ListSummariesQuery
 from scalable.domain.access import Grants, Subject
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.metadata.access.visibility import TopicSelector
 
 NamespaceText = Annotated[str, Meta(max_length=511, pattern=r"^[^\x00]*$")]
 
@@ -46,6 +48,21 @@ class SearchTopicsQuery(ListSummariesQuery):
     """`namespace` is `tenant/namespace`. The default is all namespaces outside the system tenant."""
 
     namespace: NamespaceText = ""
+
+
+class TopicSelectorQuery(PageQuery):
+    """`topic` takes precedence over `namespace`. `search` matches part of a topic's name."""
+
+    topic: Annotated[str, Meta(max_length=1024)] = ""
+    namespace: NamespaceText = ""
+    search: NamespaceText = ""
+
+    def to_selector(self) -> TopicSelector:
+        return TopicSelector(
+            TopicName.resolve(self.topic) if self.topic else None,
+            NamespaceName.parse(self.namespace) if self.namespace else None,
+            self.search,
+        )
 
 
 def serialize_identity(subject: Subject, grants: Grants) -> dict[str, Any]:

@@ -6,6 +6,8 @@ from msgspec import Meta
 
 from scalable.api.core.parsing import Body
 from scalable.api.rest.schemas.common import MAX_BIGINT, EpochQuery, Identifier, Page, PageQuery
+from scalable.api.rest.schemas.discovery import TopicSelectorQuery
+from scalable.domain.topics.operations import OperationStatus
 
 Boundary = Annotated[int, Meta(ge=-MAX_BIGINT, le=MAX_BIGINT)]
 
@@ -22,6 +24,10 @@ class RebucketQuery(LayoutChangeQuery):
 
 class ListOperationsQuery(PageQuery):
     unfinished: bool = False
+
+
+class SearchOperationsQuery(TopicSelectorQuery):
+    status: OperationStatus | None = None
 
 
 class SplitBody(Body):

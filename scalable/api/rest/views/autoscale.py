@@ -5,13 +5,18 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor
+from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.autoscale import (
     DecisionPage,
     DecisionPreviewBody,
     EffectivePolicyBody,
     ListDecisionsQuery,
+    SearchDecisionsQuery,
+    SimulationBody,
+    SimulationQuery,
+    TopicDecisionPage,
+    serialize_simulation,
 )
 from scalable.api.rest.schemas.common import EpochQuery
 from scalable.api.rest.views.base import EndpointView, parse_body, parse_namespace, parse_topic
@@ -24,6 +29,7 @@ from scalable.domain.errors import (
     SegmentsProtected,
     TopicNotFound,
 )
+from scalable.services.autoscale import activity, simulation
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.policies import namespace as namespace_policies
 from scalable.services.topics import lifecycle as topics
@@ -51,6 +57,58 @@ class DecisionsView(EndpointView):
             name=parse_topic(path), limit=query.fetch_limit, offset=query.offset, before=query.before_id
         )
         return Response(query.paginate("decisions", [decision.to_json() for decision in decisions]))
+
+
+class DecisionSearchView(EndpointView):
+    tag = "Autoscaler"
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="searchDecisions",
+            summary="Search the autoscale decisions of the caller's topics, newest first",
+            permission=Permission.AUTHENTICATED,
+            query=SearchDecisionsQuery,
+            responses={200: TopicDecisionPage},
+        ),
+    }
+
+    def get(self, request: Request) -> Response:
+        query = self.query(SearchDecisionsQuery)
+        found = activity.search_decisions(
+            subject=get_subject(request),
+            selector=query.to_selector(),
+            kind=query.kind,
+            latest=query.latest,
+            from_ms=query.from_ms,
+            limit=query.fetch_limit,
+            offset=query.offset,
+        )
+        page = [decision.to_json() | {"topic": str(topic)} for topic, decision in found]
+        return Response(query.paginate("decisions", page))
+
+
+class SimulationView(EndpointView):
+    tag = "Autoscaler"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="simulatePolicy",
+            summary="Compare a policy override with the current one on recorded load (204 if there is none)",
+            permission=Permission.LOOKUP,
+            query=SimulationQuery,
+            body=dict[str, Any],
+            responses={200: SimulationBody, 204: None},
+            errors=(TopicNotFound, MalformedPolicy, PolicyInvalid),
+            read_only=True,
+            replayable=False,
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        result = simulation.simulate_policy(
+            name=parse_topic(path),
+            override=parse_body(request, dict[str, Any]),
+            window_seconds=self.query(SimulationQuery).window_seconds,
+        )
+        return Response(status=204) if result is None else Response(serialize_simulation(result))
 
 
 class DecisionPreviewView(EndpointView):
@@ -199,3 +257,25 @@ class EffectiveNamespacePolicyView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         return Response(namespace_policies.effective_policy(**parse_namespace(path)).to_json())
+
+
+class NamespacePolicyPreviewView(EndpointView):
+    tag = "Autoscaler"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="previewNamespacePolicy",
+            summary="Validate and resolve a namespace's policy override without saving it",
+            permission=Permission.LOOKUP,
+            body=dict[str, Any],
+            responses={200: EffectivePolicyBody},
+            errors=(NamespaceNotFound, MalformedPolicy, PolicyInvalid),
+            read_only=True,
+            replayable=False,
+        ),
+    }
+
+    def post(self, request: Request, **path: str) -> Response:
+        override = parse_body(request, dict[str, Any])
+        return Response(
+            namespace_policies.preview_policy(**parse_namespace(path), override=override).to_json()
+        )

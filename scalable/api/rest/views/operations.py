@@ -6,7 +6,7 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor
+from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.operations import (
     LayoutChangeQuery,
@@ -15,6 +15,7 @@ from scalable.api.rest.schemas.operations import (
     OperationBody,
     OperationPage,
     RebucketQuery,
+    SearchOperationsQuery,
     SplitBody,
 )
 from scalable.api.rest.schemas.topics import LayoutChangePreviewBody, serialize_preview
@@ -43,6 +44,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.services.autoscale import activity
 from scalable.services.operations import preview
 from scalable.services.operations import requests as operation_requests
 
@@ -220,6 +222,30 @@ class OperationsView(EndpointView):
             unfinished_only=query.unfinished,
         )
         return Response(query.paginate("operations", [operation.to_json() for operation in operations]))
+
+
+class OperationSearchView(EndpointView):
+    tag = "Split and merge"
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="searchOperations",
+            summary="Search the operations of the caller's topics, newest first",
+            permission=Permission.AUTHENTICATED,
+            query=SearchOperationsQuery,
+            responses={200: OperationPage},
+        ),
+    }
+
+    def get(self, request: Request) -> Response:
+        query = self.query(SearchOperationsQuery)
+        found = activity.search_operations(
+            subject=get_subject(request),
+            selector=query.to_selector(),
+            status=query.status,
+            limit=query.fetch_limit,
+            offset=query.offset,
+        )
+        return Response(query.paginate("operations", [operation.to_json() for operation in found]))
 
 
 class OperationView(EndpointView):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -35,7 +36,13 @@ STEPS: list[tuple[str, str, object, str, str]] = [
     ("POST", f"{TOPIC}/quota", {"messageTtlSeconds": 5}, "topic.quota", NAME),
     ("POST", f"{TOPIC}/sessionGrace", {"sessionGraceSeconds": 5}, "topic.session_grace", NAME),
     ("PUT", f"{TOPIC}/subscriptions/s?type=QUEUE", None, "subscription.create", f"{NAME}/subscriptions/s"),
-    ("POST", f"{TOPIC}/subscriptions/s/skip-all", None, "subscription.seek", f"{NAME}/subscriptions/s"),
+    (
+        "POST",
+        f"{TOPIC}/subscriptions/s/skip-all",
+        None,
+        "subscription.clear_backlog",
+        f"{NAME}/subscriptions/s",
+    ),
     ("DELETE", f"{TOPIC}/subscriptions/s", None, "subscription.delete", f"{NAME}/subscriptions/s"),
     ("POST", f"{TOPIC}/permissions/r", ["lookup"], "grant.set", "public/default/audited/permissions/r"),
     ("DELETE", f"{TOPIC}/permissions/r", None, "grant.remove", "public/default/audited/permissions/r"),
@@ -60,7 +67,10 @@ def test_changes_are_audited_with_actor_and_request_id(db: None) -> None:
         (event,) = [each for each in events() if each.request_id == f"r{number}"]
         assert (event.action, event.target) == (action, target)
         assert (event.actor, event.outcome) == ("admin", "done")
-    changed = next(each for each in events(action="topic.properties"))
+        Rest("somebody").call(method, path, body)
+        denied = events()[0]
+        assert (denied.action, denied.target, denied.outcome) == (action, target, "forbidden")
+    changed = next(each for each in events(action="topic.properties", outcome="done"))
     assert (changed.before, changed.after) == ({"team": "a"}, {"team": "b"})
 
 
@@ -84,7 +94,7 @@ def test_deleting_namespace_records_no_duplicate_events(db: None) -> None:
     assert Rest().error("PUT", f"{NAMESPACES}/going") == (409, "namespace_deleting")
     assert Rest().call("DELETE", f"{NAMESPACES}/going").status_code == 204
     found = [(each.action, each.outcome) for each in reversed(events())]
-    assert found == [("namespace.create", "done"), ("PUT namespace", "namespace_deleting")]
+    assert found == [("namespace.create", "done"), ("namespace.create", "namespace_deleting")]
 
 
 def test_tenant_events_record_before_and_after(db: None) -> None:
@@ -142,7 +152,7 @@ CHANGES = [
     if endpoint.changes(method) and endpoint.permission is not Permission.AUTHENTICATED
 ]
 LOAD_REPORTS = {"POST-load-reports", "POST-load-history-reports"}
-PREVIEWS = {"POST-decision-preview"}
+PREVIEWS = {"POST-policy-simulation", "POST-namespace-policy-preview", "POST-decision-preview"}
 
 
 def test_only_load_reports_and_previews_are_exempt(db: None) -> None:
@@ -154,8 +164,9 @@ def test_only_load_reports_and_previews_are_exempt(db: None) -> None:
 def test_denied_attempt_is_audited(db: None, method: str, path: str) -> None:
     assert Rest("somebody").error(method, path) == (403, "forbidden")
     (event,) = events()
-    assert (event.actor, event.target, event.outcome) == ("somebody", path.split("?")[0], "forbidden")
-    assert event.action.startswith(f"{method} ")
+    assert (event.actor, event.outcome) == ("somebody", "forbidden")
+    assert re.fullmatch(r"[a-z]+(\.[a-z_]+)+", event.action), "Add the operation to audit_names.py."
+    assert "/".join(event.target.removeprefix("topic://").split("/")[:3]) in path
 
 
 @pytest.mark.parametrize("odd", ["%00", "%0A", "%FF", "%ED%A0%80", "x" * 5_000])
@@ -163,7 +174,7 @@ def test_denied_attempt_with_malformed_path_is_audited(db: None, odd: str) -> No
     path = f"/admin/v2/tenants/a{odd}"
     assert Rest("somebody").error("PUT", path) == (403, "forbidden")
     (event,) = events()
-    assert event.target.startswith("/admin/v2/tenants/a")
+    assert event.target.startswith("a")
 
 
 def test_anonymous_malformed_and_read_requests_are_not_audited(db: None) -> None:
@@ -184,6 +195,7 @@ def test_audit_pagination_and_filters(db: None) -> None:
     assert Rest().json(f"/admin/v2/audit?limit=2&beforeId={first['events'][-1]['eventId']}") == rest
     assert len(Rest().json("/admin/v2/audit?actor=a")["events"]) == 2
     assert len(Rest().json("/admin/v2/audit?target=topic://public/default/t3")["events"]) == 1
+    assert len(Rest().json("/admin/v2/audit?target=public/default/t3")["events"]) == 1
     assert Rest().json("/admin/v2/audit?toMs=1")["events"] == []
     assert Rest("system").error("GET", "/admin/v2/audit") == (403, "forbidden")
 

@@ -1,1 +1,33 @@
-/** A topic's activity tab. */
+/** A topic's activity tab: its operations and audit events. */
+
+import { api, button, byId, can, codeBlock, emptyState, h, openDialog, params, pill, remoteTable, render, timestamp } from "../kit/index.js";
+import { mountOperations, openOperation } from "../scaling/operations.js";
+import { topic } from "./store.js";
+
+const PAGE_SIZE = 10;
+const openEvent = (event) => openDialog({ title: event.action, content: codeBlock(JSON.stringify(event, null, 2), "audit event") });
+
+const columns = [
+  { label: "Action", cell: (event) => h("b", {}, event.action) },
+  { label: "Target", cell: (event) => event.target.replace("topic://", "") },
+  { label: "Actor", cell: (event) => event.actor },
+  { label: "Outcome", cell: ({ outcome }) => (outcome === "done" ? pill("Done", "success") : pill(outcome, "danger")) },
+  { label: "Time", numeric: true, cell: (event) => timestamp(event.atMs) },
+  { label: "Actions", numeric: true, cell: (event) => button("Details", { variant: "quiet", onclick: () => openEvent(event) }) },
+];
+
+async function load(query) {
+  // The slash excludes other topics whose names start with this one.
+  const page = await api.get("audit", { target: `${topic.name}/`, ...query });
+  return { ...page, rows: page.events };
+}
+
+mountOperations({ pageSize: PAGE_SIZE });
+if (params.get("operation")) openOperation(params.get("operation"));
+
+if (can("superuser")) {
+  const empty = () => emptyState({ icon: "scroll-text", title: "No audit events for this topic" });
+  remoteTable(byId("audit"), { label: "Audit events", prefix: "audit-", pageSize: PAGE_SIZE, columns, key: (event) => event.eventId, load, empty });
+} else {
+  render(byId("audit"), emptyState({ icon: "lock", title: "Only superusers can read the audit log" }));
+}

@@ -1,27 +1,19 @@
 /** Describe a topic's most urgent problem, with a button that fixes it. */
 
 import { actionDialog, api, button, can, format, pageUrl, toast } from "../kit/index.js";
+import { guardReason, METRICS } from "../scaling/sentences.js";
 import { subscriptionUrl } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 
 const MAX_SEGMENTS = 65_536;
-const messageRate = (value) => `${format.number(Math.round(value))} msg/s`;
-const METRICS = [
-  { name: "msgRateIn", threshold: "splitMsgRateInThreshold", verb: "receives", formatValue: messageRate },
-  { name: "bytesRateIn", threshold: "splitBytesRateInThreshold", verb: "receives", formatValue: format.byteRate },
-  { name: "msgRateOut", threshold: "splitMsgRateOutThreshold", verb: "delivers", formatValue: messageRate },
-  { name: "bytesRateOut", threshold: "splitBytesRateOutThreshold", verb: "delivers", formatValue: format.byteRate },
-];
 const QUOTAS = { storage: "The topic has reached its storage quota.", backlog: "A subscription has reached the backlog quota.", total_storage: "The namespace has reached its storage quota." };
-/** The reason, button label and tab for guards that block a split. */
+/** The button label and tab for guards that block a split. */
 const GUARDS = {
-  DOMINANT_KEY: ["most of that comes from one key, which a split cannot divide", "Browse messages", "messages"],
-  SEGMENT_TOO_NARROW: ["its hash range is too narrow to divide", "Browse messages", "messages"],
-  OPERATION_FAILED: ["the last attempt failed", "View operations", "activity"],
-  OPERATION_ABORTED: ["the last attempt was aborted", "View operations", "activity"],
-  OPERATION_IN_FLIGHT: ["another operation is still running", "View operations", "activity"],
-  SPLIT_COOLDOWN: ["the cooldown after the last split has not ended", "Split manually", "topology"],
-  SEGMENT_TOO_YOUNG: ["it is too new for its load to be reliable", "Split manually", "topology"],
+  SEGMENT_TOO_NARROW: ["Browse messages", "messages"],
+  OPERATION_FAILED: ["View operations", "activity"],
+  OPERATION_ABORTED: ["View operations", "activity"],
+  OPERATION_IN_FLIGHT: ["View operations", "activity"],
+  SPLIT_COOLDOWN: ["Split manually", "topology"],
 };
 
 const link = (label, href) => button(label, { variant: "primary", href });
@@ -77,14 +69,14 @@ function splitObstacle({ active, epoch, detail }, segmentId) {
   const { enabled, maxSegments } = detail.policy.policy;
   if (!enabled) return { reason: "autoscaling is off", action: fix("Turn on autoscaling…", enableAutoscaling) };
   if (active.length >= maxSegments) {
-    return { reason: `the topic has reached its limit of ${format.count(maxSegments, "segment")}`, action: fix("Raise limit…", () => raiseLimit(active.length)) };
+    return { reason: guardReason({ guard: "MAX_SEGMENTS", threshold: maxSegments }), action: fix("Raise limit…", () => raiseLimit(active.length)) };
   }
   const decision = detail.decision?.explanation;
   const applies = ({ guard, segmentIds }) => guard in GUARDS && (segmentIds.length === 0 || segmentIds.includes(segmentId));
   const held = decision?.epoch === epoch && decision.heldBy.find(applies);
   if (!held) return null;
-  const [reason, label, tab] = GUARDS[held.guard];
-  return { reason, action: link(label, topic.url(tab, { segment: segmentId })) };
+  const [label, tab] = GUARDS[held.guard];
+  return { reason: guardReason(held), action: link(label, topic.url(tab, { segment: segmentId })) };
 }
 
 function lag({ subscriptions }) {

@@ -1,0 +1,121 @@
+"""Compare a topic's policy with a proposed one on the topic's recorded load."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import numpy as np
+
+from scalable.domain.autoscale.policy import parse_override, validate
+from scalable.domain.errors import InvalidParameter, TooManyRequests
+from scalable.domain.keyspace import HashRange
+from scalable.domain.load.rollups import MINUTE_MS, layers
+from scalable.domain.names import TopicName
+from scalable.domain.topics.segment import Segment
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
+from scalable.metadata.load import rollups
+from scalable.metadata.load.reports import RollupRecord
+from scalable.metadata.topics import pruned_segments, topics
+from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
+from scalable.metadata.topics.topics import TopicRecord
+from scalable.replay import keys
+from scalable.replay.recorded import PolicyRun, Recording, replay_policy, resample
+from scalable.replay.traces import Series
+from scalable.services.load.reports import MAX_ROLLUPS_READ
+from scalable.services.policies.autoscale import resolve
+
+MAX_CONCURRENT = 2
+MAX_CPU_SECONDS = 5.0
+
+_slots = threading.BoundedSemaphore(MAX_CONCURRENT)
+
+
+@dataclass(frozen=True, slots=True)
+class Simulation:
+    """The recorded load and the result of each policy on it."""
+
+    recording: Recording
+    current: PolicyRun
+    proposed: PolicyRun
+
+
+def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -> Simulation | None:
+    """Replay the topic's policy, and the policy that it would have with `override` in place of its own.
+
+    Returns None if no load was recorded in the window.
+
+    Raises TopicNotFound, UnknownField, MalformedPolicy, PolicyInvalid, TooManyRequests or InvalidParameter.
+    """
+    parsed = parse_override(override)
+    topic = topics.read(name)
+    current = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy).policy
+    proposed = resolve(topic=parsed, namespace=topic.namespace_policy).policy
+    validate(proposed)
+    with _cpu_budget(window_seconds) as check_budget:
+        history = _read_rollups(topic.incarnation, window_seconds)
+        if not history:
+            return None
+        recording = _to_recording(topic, history)
+        runs = {
+            policy: replay_policy(recording, policy, on_step=check_budget) for policy in {current, proposed}
+        }
+    return Simulation(recording, runs[current], runs[proposed])
+
+
+@contextmanager
+def _cpu_budget(window_seconds: int) -> Iterator[Callable[[], None]]:
+    """Limit the CPU time that simulations take from the node's message traffic."""
+    deadline = time.thread_time() + MAX_CPU_SECONDS
+
+    def check() -> None:
+        if time.thread_time() > deadline:
+            problem = "the simulation takes too long, so choose a shorter window or a lower maxSegments"
+            raise InvalidParameter(parameter="windowSeconds", value=window_seconds, problem=problem)
+
+    if not _slots.acquire(blocking=False):
+        raise TooManyRequests(limit=MAX_CONCURRENT, retry_after_seconds=MAX_CPU_SECONDS)
+    try:
+        yield check
+    finally:
+        _slots.release()
+
+
+def _read_rollups(incarnation: int, window_seconds: int) -> Sequence[RollupRecord]:
+    """Return the rollups of complete intervals, oldest first. A partial one would understate the load."""
+    now_ms = milliseconds(database_now())
+    found = rollups.read_layers(
+        incarnation,
+        layers(now_ms),
+        from_ms=now_ms - window_seconds * 1000,
+        to_ms=now_ms - MINUTE_MS,
+        limit=MAX_ROLLUPS_READ,
+    )
+    if len(found) < MAX_ROLLUPS_READ:
+        return found
+    return [rollup for rollup in found if rollup.minute_ms > found[0].minute_ms]
+
+
+def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord]) -> Recording:
+    from_ms = history[0].minute_ms
+    pruned = pruned_segments.sealed_since([topic.incarnation], to_datetime(from_ms))[topic.incarnation]
+    segments: list[Segment | PrunedSegmentRecord] = [*topic.layout.segments.values(), *pruned]
+    ranges = {segment.segment_id: segment.hash_range for segment in segments}
+    intervals = []
+    histograms: dict[HashRange, Series] = {}
+    for rollup in history:
+        start_ms, span_ms = rollup.minute_ms - from_ms, rollup.span_minutes * MINUTE_MS
+        weights = np.array(rollup.mean) * rollup.observed_ms
+        intervals.append((start_ms, start_ms + span_ms, float(weights.sum()) / span_ms))
+        if hash_range := ranges.get(rollup.segment_id):
+            histograms[hash_range] = histograms.get(hash_range, 0) + weights
+    step_ms, load = resample(intervals, duration_ms=intervals[-1][1])
+    active_count = sum(_was_active(segment, from_ms) for segment in segments)
+    return Recording(from_ms, step_ms, load, keys.from_histograms(histograms.items()), max(1, active_count))
+
+
+def _was_active(segment: Segment | PrunedSegmentRecord, at_ms: int) -> bool:
+    # The first rollup starts on the minute before the topic was created.
+    existed = segment.created_epoch == 0 or segment.created_at_ms <= at_ms
+    return existed and not 0 < segment.sealed_at_ms <= at_ms

@@ -1,0 +1,82 @@
+"""Policy simulation, and the searches for decisions and operations."""
+
+import numpy as np
+import pytest
+
+from scalable.domain.load.rollups import DAY_MS
+from scalable.replay.recorded import MAX_STEPS, resample
+from scalable.services.autoscale import simulation
+from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
+from tests.support.scaling import evaluate_at_rate, record_history
+
+SIMULATE = f"{NAMESPACE}/orders/autoScalePolicy/simulate"
+
+
+@pytest.fixture(autouse=True)
+def topics(rest: Rest) -> None:
+    for name in ("orders", "orders2"):
+        rest.call("PUT", f"{NAMESPACE}/{name}")
+        rest.call("POST", f"{NAMESPACE}/{name}/autoScalePolicy", {"maxSegments": 1})
+
+
+def search(caller: Rest, resource: str, query: str = "") -> list[str]:
+    page = caller.json(f"/admin/v2/scalable-{resource}?{query}")
+    return [row["topic"].rpartition("/")[2] for row in page[resource]]
+
+
+@pytest.mark.parametrize(("busy_parts", "splits"), [(32, 1), (8, 3)])
+def test_simulation_follows_recorded_load_and_keys(rest: Rest, busy_parts: int, splits: int) -> None:
+    record_history("orders", [16_000] * 4, busy_parts=busy_parts)
+    complete_operation(rest, f"{NAMESPACE}/orders/split/0")  # The replay starts from the earlier count.
+    rows = snapshot_rows()
+    result = rest.call("POST", SIMULATE, {"maxSegments": 8}).json()
+    current, proposed = result["current"], result["proposed"]
+    assert (result["stepMs"], result["msgRateIn"]) == (10_000, [16_000] * 24)
+    assert (current["segments"], current["overloadedMs"]) == ([1] * 24, 240_000)
+    assert (proposed["splits"], proposed["busiestMsgRateIn"][-1]) == (splits, 8_000)
+    assert snapshot_rows() == rows
+
+
+def test_simulation_rejects_bad_input_and_excess_work(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert rest.call("POST", SIMULATE, {}).status_code == 204
+    assert rest.error("POST", SIMULATE, {"maxSegments": 0}) == (412, "policy_invalid")
+    assert rest.error("POST", f"{SIMULATE}?windowSeconds=604801", {}) == (400, "invalid_parameter")
+    record_history("orders", [100])
+    assert rest.call("POST", SIMULATE, {"profile": "recommended"}).status_code == 200
+    monkeypatch.setattr(simulation, "MAX_CPU_SECONDS", -1)
+    for _ in range(simulation.MAX_CONCURRENT + 1):  # A stopped simulation frees its slot.
+        assert rest.error("POST", SIMULATE, {}) == (400, "invalid_parameter")
+
+
+def test_long_recording_keeps_its_messages_in_bounded_steps() -> None:
+    step_ms, load = resample([(0, DAY_MS, 70), (0, 7 * DAY_MS, 5)], duration_ms=7 * DAY_MS)
+    assert (len(load), len(load) * step_ms) == (MAX_STEPS, 7 * DAY_MS)
+    assert np.mean(load) == pytest.approx(15)
+
+
+def test_topic_is_blocked_until_a_later_decision(rest: Rest) -> None:
+    rest.call("POST", f"{NAMESPACE}/orders2/autoScalePolicy", {"maxSegments": 1, "enabled": False})
+    for name in ("orders", "orders2"):
+        evaluate_at_rate(name, 16_000)
+    assert search(rest, "decisions", "kind=BLOCKED&latest=true") == ["orders"]
+    rest.call("DELETE", f"{NAMESPACE}/orders/autoScalePolicy")
+    evaluate_at_rate("orders", 16_000)
+    assert search(rest, "decisions", "kind=BLOCKED&latest=true") == []
+    assert search(rest, "decisions", "kind=BLOCKED") == search(rest, "decisions", "kind=SPLIT") == ["orders"]
+    assert search(rest, "decisions", "latest=true") == ["orders", "orders2"]
+    assert search(rest, "decisions", "fromMs=99999999999999") == []
+    assert search(rest, "operations", "status=UNFINISHED") == ["orders"]
+    assert search(rest, "operations", "status=FAILED") == []
+
+
+@pytest.mark.parametrize("resource", ["decisions", "operations"])
+def test_search_is_paged_and_follows_grants(rest: Rest, resource: str) -> None:
+    for name in ("orders", "orders2"):
+        rest.call("DELETE", f"{NAMESPACE}/{name}/autoScalePolicy")
+        evaluate_at_rate(name, 16_000)
+    assert search(rest, resource, "limit=1") == search(rest, resource, "search=S2") == ["orders2"]
+    assert search(rest, resource, "offset=1") == search(rest, resource, "topic=orders") == ["orders"]
+    assert search(rest, resource, "namespace=no/such") == search(Rest("vera"), resource) == []
+    rest.call("POST", f"{NAMESPACE}/orders/permissions/vera", ["lookup"])
+    assert search(Rest("vera"), resource) == ["orders"]
+    assert search(Rest("vera"), resource, "topic=orders2") == []

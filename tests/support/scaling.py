@@ -1,0 +1,32 @@
+"""Give a topic in public/default a recorded load, without the load pipeline."""
+
+from collections.abc import Sequence
+
+from scalable.domain.load.rollups import MINUTE_MS
+from scalable.domain.names import TopicName
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.topics import topics
+from scalable.services.autoscale.evaluate import evaluate_topic
+from scalable.services.load.reports import report_load_history, report_loads
+
+
+def record_history(name: str, rates: Sequence[float], *, busy_parts: int = 32) -> None:
+    """Record segment 0's message rate in each of the last minutes, in the first `busy_parts` of its range."""
+    topic = topics.read(TopicName.resolve(name))
+    first_minute = milliseconds(database_now()) // MINUTE_MS - len(rates)
+    segment = {"topic": str(topic.name), "incarnation": topic.incarnation, "segmentId": 0}
+    entries = []
+    for minute, rate in enumerate(rates, first_minute):
+        parts = [rate / busy_parts] * busy_parts + [0.0] * (32 - busy_parts)
+        entries.append(segment | {"minuteMs": minute * MINUTE_MS, "mean": parts, "max": parts})
+    assert report_load_history(entries=entries).written == len(rates)
+
+
+def evaluate_at_rate(name: str, rate: float) -> None:
+    """Report this message rate for every active segment and run the autoscaler."""
+    topic = topics.read(TopicName.resolve(name))
+    load = {"topic": str(topic.name), "incarnation": topic.incarnation}
+    load |= {"msgRateIn": rate, "bytesRateIn": 0, "msgRateOut": 0, "bytesRateOut": 0}
+    loads = [load | {"segmentId": segment.segment_id} for segment in topic.layout.active]
+    report_loads(reporter="test", watermark_ms=milliseconds(database_now()), loads=loads)
+    evaluate_topic(incarnation=topic.incarnation)

@@ -1,0 +1,136 @@
+"""Explain decisions, edit and simulate policies, and abort and retry operations."""
+
+import math
+import re
+
+import pytest
+from playwright.async_api import Page, expect
+
+from scalable.domain.autoscale.decision import BLOCKING_GUARDS, Decision, Guard, GuardCode
+from scalable.domain.autoscale.policy import DEFAULTS
+from tests.support.rest.client import drive
+from tests.support.scaling import evaluate_at_rate, record_history
+from tests.support.ws.peers import run_sync
+from tests.system.browser.conftest import Console
+
+pytestmark = pytest.mark.slow
+
+TOPIC = "scalable/public/default/orders"
+POLICY = f"{TOPIC}/autoScalePolicy"
+NAMESPACE_POLICY = "namespaces/public/default/scalableTopicAutoScalePolicy"
+DESCRIBE = """async (decisions) => {
+  const module = new URL("../scaling/sentences.js", document.querySelector("script[src*='js/pages/']").src);
+  return decisions.map((await import(module)).describeDecision);
+}"""
+
+
+async def click(page: Page, *labels: str) -> None:
+    for label in labels:
+        await page.get_by_role("button", name=label, exact=True).click()
+
+
+async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(console: Console) -> None:
+    page, limit = console.page, console.page.get_by_label("Maximum segments")
+    console.call("PUT", TOPIC)
+    # The long rate window keeps the reported load fresh for the whole test.
+    console.call("POST", POLICY, {"maxSegments": 1, "rateWindowSeconds": 600})
+    await run_sync(record_history, "orders", [4_000 + 32_000 * math.sin(n / 18) ** 2 for n in range(48)])
+    await run_sync(evaluate_at_rate, "orders", 13_400)
+    await console.open("/autoscaler")
+    await expect(page.locator("#blocked")).to_contain_text(
+        "Segment 0 receives 13,400 msg/s (split threshold: 10,000 msg/s). "
+        "The topic has reached its limit of 1 segment."
+    )
+    await page.locator("#blocked").get_by_role("link", name="Edit policy").click()
+    await expect(limit).to_be_focused()
+    await limit.fill("0")
+    await expect(limit).to_have_accessible_description(re.compile(r"is below Minimum segments \(1\)"))
+    await limit.fill("4")
+    await expect(page.locator("#policy-preview b")).to_have_text("Split segment 0")
+    await expect(page.get_by_role("row", name="Most segments").locator(".numeric")).to_have_text(["1", "4"])
+    await expect(page.get_by_role("img", name="Your policy: 4. Current policy: 1")).to_be_visible()
+    await console.screenshot("autoscaling")
+    await console.check_accessibility()
+
+    await limit.press("Enter")
+    await expect(page.locator("dialog td")).to_have_text(["Maximum segments", "1 (topic)", "4 (topic)"])
+    concurrent = console.call("GET", POLICY) | {"maxDagDepth": 3}
+    assert concurrent["maxSegments"] == 1
+    console.call("POST", POLICY, concurrent)
+    await click(page, "Save policy")
+    await expect(page.get_by_role("dialog")).to_contain_text("The policy changed during your review.")
+    await click(page, "Cancel", "Review and save", "Save policy")
+    await expect(page.get_by_role("dialog")).to_be_hidden()
+    assert console.call("GET", POLICY) == concurrent | {"maxSegments": 4}
+
+    await run_sync(evaluate_at_rate, "orders", 13_400)
+    await console.refresh()
+    await expect(page.locator("#decisions b")).to_have_text(["Split segment 0", "Split of segment 0 blocked"])
+    await page.get_by_label("Kind of decision").select_option("BLOCKED")
+    await expect(page.locator("#decisions b")).to_have_text(["Split of segment 0 blocked"])
+    await console.open_topic("orders")
+    await expect(page.locator("#activity-card")).to_contain_text("Split 0 into 1 and 2")
+
+
+async def test_namespace_policy_form_covers_every_field_and_guard(console: Console) -> None:
+    page, threshold = console.page, console.page.get_by_label("Split at messages in")
+    for name, count, rate in (("orders", 64, 13_400), ("carts", 2, 300), ("clicks", 1, 11_000)):
+        console.call("PUT", f"scalable/public/default/{name}?numInitialSegments={count}")
+        await run_sync(evaluate_at_rate, name, rate)
+    await console.open("/autoscaler?namespace=public/default")
+    await page.get_by_label("Profile", exact=True).select_option("recommended")
+    await expect(threshold).to_have_attribute("placeholder", "11,500 (profile)")
+    names = await page.locator("#policy [name]").evaluate_all("fields => fields.map(field => field.name)")
+    assert sorted(names) == sorted(DEFAULTS)
+    await threshold.fill("<b>many")
+    await expect(threshold).to_have_accessible_description(re.compile("<b>many.*must be a number"))
+    await console.screenshot("autoscaler")
+    await console.check_accessibility()
+    await threshold.fill("8,000")
+    await click(page, "Review and save")
+    await expect(page.get_by_role("dialog").get_by_role("row", name="Split cooldown")).to_contain_text("150")
+    await click(page, "Save policy")
+    await expect(page.get_by_role("dialog")).to_be_hidden()
+    assert console.call("GET", NAMESPACE_POLICY) == {
+        "profile": "recommended",
+        "splitMsgRateInThreshold": 8_000,
+    }
+    await expect(page.get_by_text("unsaved change")).to_be_hidden()
+    await click(page, "Inherit all", "Review and save", "Save policy")
+    await expect(page.get_by_role("dialog")).to_be_hidden()
+    assert console.call("GET", NAMESPACE_POLICY) is None
+
+    guards = [Guard(code, "cold", (1, 2), 1, 2) for code in GuardCode]
+    decisions = [Decision(rule="cold", at_ms=0, epoch=0, held_by=(guard,)).explanation for guard in guards]
+    for code, summary in zip(GuardCode, await page.evaluate(DESCRIBE, decisions), strict=True):
+        assert code not in summary["text"]
+        assert (summary["tone"] == "warning") == (code in BLOCKING_GUARDS), code
+
+
+async def test_abort_and_retry_an_operation(console: Console) -> None:
+    page, statuses = console.page, console.page.locator("#operations .pill")
+    for path in (TOPIC, f"{TOPIC}2"):
+        console.call("PUT", path)
+    console.call("POST", f"{TOPIC}/split/0", prefer="respond-async")
+    await console.open("/operations")
+    await click(page, "Abort", "Abort operation")
+    await expect(statuses).to_have_text(["Aborted"])
+    await click(page, "Retry", "Retry operation")
+    await expect(statuses).to_have_text(["Waiting for a worker", "Aborted"])
+    await console.check_accessibility()
+    await run_sync(drive, console.call("GET", f"{TOPIC}/operations")["operations"][0]["operationId"])
+    await page.get_by_label("Status", exact=True).select_option("SUCCEEDED")
+    await expect(statuses).to_have_text(["Succeeded"])
+    await page.get_by_role("link", name="Details").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("retry of")
+    await click(page, "Close")
+    await expect(page.locator("#audit")).to_contain_text("operation.abort")
+    await expect(page.locator("#audit").get_by_text("topic.create")).to_have_count(1)
+    await console.screenshot("activity")
+    await console.check_accessibility()
+
+    console.call("POST", f"{TOPIC}/permissions/user:vera", ["lookup"])
+    await console.log_in("vera")
+    await console.open_topic("orders", "activity")
+    await expect(page.get_by_role("button", name="Retry")).to_be_disabled()
+    await expect(page.locator("#audit")).to_contain_text("Only superusers")

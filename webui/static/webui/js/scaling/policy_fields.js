@@ -1,0 +1,85 @@
+/** The labels, help texts and units of the policy fields. The server provides their values and validates them. */
+
+import { config, format } from "../kit/index.js";
+
+const number = (label, help, unit) => ({ label, help, unit });
+const seconds = (label, help) => number(label, help, "seconds");
+const toggle = (label, help) => ({ label, help, options: { true: "On", false: "Off" } });
+
+function thresholds(action, verb, comparison) {
+  const field = (metric, direction, unit) => number(`${verb} at ${metric}`, `The rate ${direction} ${comparison}.`, unit);
+  return {
+    [`${action}MsgRateInThreshold`]: field("messages in", "from producers", "msg/s"),
+    [`${action}MsgRateOutThreshold`]: field("messages out", "to consumers", "msg/s"),
+    [`${action}BytesRateInThreshold`]: field("bytes in", "from producers", "bytes/s"),
+    [`${action}BytesRateOutThreshold`]: field("bytes out", "to consumers", "bytes/s"),
+  };
+}
+
+export const GROUPS = {
+  General: {
+    profile: {
+      label: "Profile",
+      help: "Sets the defaults. The recommended profile splits early and merges slowly.",
+      options: Object.fromEntries(config.profiles.map((name) => [name, name])),
+    },
+    enabled: toggle("Autoscaling", "Manual splits and merges also work while it is off."),
+    minSegments: number("Minimum segments", "Merging stops at this count."),
+    maxSegments: number("Maximum segments", "Splitting stops at this count."),
+  },
+  "Split thresholds": thresholds("split", "Split", "above which a segment splits"),
+  "Merge thresholds": thresholds("merge", "Merge", "that a segment must be below to merge"),
+  Timing: {
+    splitCooldownSeconds: seconds("Split cooldown", "The minimum time between splits."),
+    mergeCooldownSeconds: seconds("Merge cooldown", "The minimum time between merges."),
+    mergeWindowSeconds: seconds("Merge window", "How long a segment must stay below all merge thresholds."),
+    autoScaleIntervalSeconds: seconds("Evaluation interval", "The minimum time between evaluations after load changes."),
+    loadReportIntervalSeconds: seconds("Load report interval", "How often nodes sample the load."),
+    rateWindowSeconds: seconds("Rate window", "Rates are averaged over this time."),
+    maxActionsPerTick: number("Operations per decision", "The most splits or merges that start together."),
+  },
+  "Split options": {
+    maxSplitChildren: number("Children per split", "The most segments that one split creates."),
+    splitTargetShare: number("Load after a split", "The target for each child, as a fraction of the split threshold."),
+    loadBalancedSplit: toggle("Split by load", "Divide the load evenly instead of the hash range."),
+    lookAheadSeconds: seconds("Look-ahead", "Extrapolate rising load this far. 0 turns it off."),
+    isolateDominantKey: toggle("Isolate a dominant key", "Move a very busy key into its own segment."),
+    dominantKeyShare: number("Dominant key share", "The fraction of the load that makes a key dominant."),
+  },
+  "Merge options": {
+    minMergeSegments: number("Smallest merge", "The fewest adjacent segments in one merge."),
+    maxMergeSegments: number("Largest merge", "The most adjacent segments in one merge."),
+    mergeTargetShare: number("Load after a merge", "A fraction of the split thresholds. If above 0, it replaces the merge thresholds."),
+    mergePeakSeconds: seconds("Peak window", "Base merges on the peak load in this period."),
+    mergeMinAgeSeconds: seconds("Minimum segment age", "Younger segments do not merge."),
+    mergeRepeatSeconds: seconds("Wait after a reverted merge", "Stops a small topic from merging and splitting in cycles."),
+    maxDagDepth: number("Merges per lineage", "Merging stops at this depth until retention prunes the ancestors."),
+    mergeKeepsConsumers: toggle("Keep a segment per consumer", "Never leave a stream consumer without a segment."),
+    mergeAtMaxSegments: toggle("Merge to allow a split", "At the segment limit, merge a quiet pair so that a hot segment can split."),
+  },
+  "Entry buckets": {
+    entryBucketLane: toggle("Add entry buckets", "Let extra key-shared consumers share segments if the topic is quiet or at its limit."),
+    splitVsRebucketMinMsgRateInThreshold: number("Quiet topic rate", "The topic is quiet if its busiest segment is below this rate.", "msg/s"),
+    rebucketCooldownSeconds: seconds("Rebucket cooldown", "The minimum time between rebuckets."),
+  },
+};
+
+export const FIELDS = new Map(Object.values(GROUPS).flatMap(Object.entries));
+
+/** Return a field of an effective policy and its source, such as "64 (default)". */
+export function describeValue(name, { policy, sources }) {
+  const value = policy[name];
+  const text = FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
+  return `${text} (${sources[name]})`;
+}
+
+export function labelWithUnit(name) {
+  const { label, unit } = FIELDS.get(name);
+  return unit ? `${label} (${unit})` : label;
+}
+
+/** Replace the API's field names in a server message with their labels. */
+export const withLabels = (message) => message.replace(/\b[a-z]+[A-Z]\w+/g, (name) => FIELDS.get(name)?.label ?? name);
+
+/** Return an override as the NAME=VALUE arguments of the CLI. */
+export const cliPairs = (override) => Object.entries(override).map((pair) => pair.join("="));

@@ -1,0 +1,146 @@
+/**
+ * The form for a topic's or a namespace's policy override. An empty field inherits its value.
+ *
+ * @typedef {object} PolicyTarget
+ * @property {string} name The full name of the topic or namespace.
+ * @property {string} path The REST path of its override.
+ * @property {(override: object) => Promise<{policy: object}>} preview Resolves an override to an effective policy, or throws ApiError.
+ */
+
+import { createField } from "../kit/fields.js";
+import { api, banner, button, debounce, format, h, pill, poll, render, toast } from "../kit/index.js";
+import { describeValue, FIELDS, GROUPS, labelWithUnit, withLabels } from "./policy_fields.js";
+import { changedFields, reviewPolicy } from "./policy_review.js";
+
+const OPEN_GROUPS = ["General", "Split thresholds"];
+const REFRESH_INTERVAL_MS = 10_000;
+
+/**
+ * Mount the form. `onPreview` receives `{saved, override, ...preview}` after each validation, or null if that failed.
+ * @param {Element} element @param {PolicyTarget} target
+ * @returns {{focus: (name: string) => Promise<void>}}
+ */
+export function mountPolicyForm(element, target, onPreview = () => {}) {
+  const fields = new Map([...FIELDS.keys()].map((name) => [name, policyField(name)]));
+  const groups = Object.entries(GROUPS).map(([title, members]) => ({ title, names: Object.keys(members), count: pill("", "accent") }));
+  const problem = h("div", { class: "notice", role: "alert" });
+  const status = h("span", { class: "muted grow nowrap", role: "status" });
+  const form = h("form", { class: "policy-form", novalidate: true, oninput: debounce(validate), onsubmit: review },
+    groups.map(({ title, names, count }) => h("details", { open: OPEN_GROUPS.includes(title) },
+      h("summary", {}, title, " ", count),
+      h("div", { class: "policy-fields" }, names.map((name) => fields.get(name).element)))),
+    problem,
+    h("div", { class: "row policy-buttons" },
+      status,
+      button("Inherit all", { variant: "quiet", onclick: () => reset({}) }),
+      button("Discard", { onclick: () => reset(saved) }),
+      button("Review and save", { type: "submit", variant: "primary", permission: "admin", scope: target.name })));
+  const loaded = Promise.withResolvers();
+  const load = async () => (await api.get(target.path)) ?? {};
+  let saved = {};
+  let latestValidation = 0;
+
+  function reset(override) {
+    for (const [name, { control }] of fields) control.value = override[name] ?? "";
+    validate();
+  }
+
+  /** Adopt another user's changes in the fields that this user has not edited, so that saving does not undo them. */
+  function rebase(latest) {
+    for (const name of changedFields(saved, latest)) {
+      const { control } = fields.get(name);
+      if (control.value === String(saved[name] ?? "")) control.value = latest[name] ?? "";
+    }
+    saved = latest;
+  }
+
+  function read() {
+    const filled = [...fields].filter(([, { control }]) => control.value.trim() !== "");
+    return Object.fromEntries(filled.map(([name, { control }]) => [name, parseValue(control.value.trim())]));
+  }
+
+  function showError(error) {
+    const matching = [...fields.values()].filter((field) => error && field.matches(error));
+    for (const field of fields.values()) field.setError(matching.includes(field) ? fieldMessage(field.name, error) : "");
+    for (const field of matching) field.element.closest("details").open = true;
+    render(problem, error && matching.length === 0 && banner({ tone: "danger", text: error.message }));
+  }
+
+  async function validate() {
+    const validation = ++latestValidation;
+    const override = read();
+    const changes = changedFields(saved, override).length;
+    render(status, changes > 0 && format.count(changes, "unsaved change"));
+    for (const { names, count } of groups) {
+      const set = names.filter((name) => name in override).length;
+      render(count, set > 0 && `${set} set`);
+    }
+    const { error, ...preview } = await target.preview(override).catch((error) => ({ error }));
+    const draft = error ? null : { saved, override, ...preview };
+    if (validation !== latestValidation) return draft;
+    showError(error);
+    for (const [name, field] of fields) {
+      if (name in override) field.showInherited("Inherit");
+      else if (draft) field.showInherited(describeValue(name, draft.policy));
+    }
+    onPreview(draft);
+    return draft;
+  }
+
+  async function review(event) {
+    event.preventDefault();
+    try {
+      const [latest, current] = await Promise.all([load(), api.get(`${target.path}/effective`)]);
+      rebase(latest);
+      const draft = await validate();
+      if (!draft) form.querySelector("[aria-invalid=true]")?.focus();
+      else if (changedFields(draft.saved, draft.override).length === 0) toast("There are no changes to save.", "accent");
+      else if (!document.querySelector("dialog[open]")) reviewPolicy(target, draft, current);
+    } catch (error) {
+      showError(error);
+    }
+  }
+
+  element.replaceChildren(form);
+  poll({
+    element,
+    load,
+    intervalMs: REFRESH_INTERVAL_MS,
+    show(latest) {
+      rebase(latest);
+      validate();
+      loaded.resolve();
+    },
+  });
+
+  return {
+    async focus(name) {
+      await loaded.promise;
+      const control = fields.get(name)?.control;
+      if (!control) return;
+      control.closest("details").open = true;
+      control.scrollIntoView({ block: "center" });
+      control.focus();
+    },
+  };
+}
+
+function policyField(name) {
+  const { help, options } = FIELDS.get(name);
+  const kind = options ? { type: "select", options: { "": "Inherit", ...options } } : { inputmode: "decimal" };
+  const field = createField({ name, label: labelWithUnit(name), help, title: name, ...kind });
+  const control = field.element.querySelector("input, select");
+  const showInherited = (text) => (options ? render(control.options[0], text) : control.setAttribute("placeholder", text));
+  return { ...field, control, showInherited };
+}
+
+/** Text that is neither a number nor a boolean stays text, which the server accepts or explains. */
+function parseValue(text) {
+  if (text === "true" || text === "false") return text === "true";
+  const number = Number(/^[1-9]\d{0,2}(,\d{3})+$/.test(text) ? text.replaceAll(",", "") : text);
+  return Number.isFinite(number) ? number : text;
+}
+
+function fieldMessage(name, { reason, fields: { violations } }) {
+  return withLabels(violations ? `${violations.filter((violation) => violation.includes(name)).join(". ")}.` : reason);
+}
