@@ -8,7 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, URLResolver, include, path
 from django.views.decorators.csrf import csrf_exempt
 
-from scalable.admin.access import site
+from scalable.admin.urls import routes as admin_routes
 from scalable.api.core import errors
 from scalable.api.middleware import page_permissions
 from scalable.api.rest.urls import is_topic_route
@@ -66,6 +66,6 @@ urlpatterns: list[URLPattern | URLResolver] = [
     path("livez", livez, name="livez"),
     path("readyz", readyz, name="readyz"),
     *(entry for entry in api_urlpatterns if settings.SCALABLE_TOPICS_ENABLED or not is_topic_route(entry)),
-    path("manage/", site.urls),
+    path("manage/", admin_routes),
     path("", include("webui.urls")),
 ]

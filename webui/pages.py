@@ -15,9 +15,6 @@ class Page:
     """False if the page also works with SCALABLE_TOPICS_ENABLED=false."""
 
 
-API_REFERENCE = Page("api", "REST API", "braces", needs_topics=False)
-"""Redirects to the reference that the REST API serves."""
-
 SIDEBAR = {
     "": (
         Page("overview", "Overview", "layout-dashboard", has_time_range=True),
@@ -35,7 +32,10 @@ SIDEBAR = {
         Page("access", "Access", "key-round", needs_topics=False),
         Page("audit", "Audit log", "scroll-text", needs_topics=False),
     ),
-    "Develop": (API_REFERENCE, Page("watch", "Topology watch", "radio")),
+    "Develop": (
+        Page("docs", "REST API", "braces", needs_topics=False),
+        Page("watch", "Topology watch", "radio"),
+    ),
 }
 NAMESPACE = Page("namespace", "Namespace settings")
 TOPIC_TABS = (

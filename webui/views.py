@@ -67,11 +67,6 @@ def home(request: HttpRequest) -> HttpResponse:
     return redirect(reverse("webui:overview", query={"namespace": namespace} if namespace else None))
 
 
-@login_required
-def api_reference(request: HttpRequest) -> HttpResponse:
-    return redirect("docs")
-
-
 def favicon(request: HttpRequest) -> HttpResponse:
     return redirect(static("webui/icon.svg"))
 

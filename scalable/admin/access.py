@@ -3,24 +3,21 @@
 Access changes go through the services, so they are validated, audited and published like REST changes.
 """
 
-import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import admin, messages
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.contrib.admin.utils import NotRelationField, get_fields_from_path
 from django.contrib.auth.admin import GroupAdmin, UserAdmin
 from django.contrib.auth.models import Group, User
-from django.core.exceptions import BadRequest, FieldDoesNotExist, PermissionDenied
-from django.core.paginator import Paginator
 from django.db import transaction
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest
-from django.utils.functional import cached_property
+from unfold import forms as themed_forms  # type: ignore[import-untyped]
+from unfold import widgets
 
-from scalable.admin.site import SuperuserSite, get_actor
+from scalable.admin.base import CappedPaginator, NoAddAdmin, ReadOnlyAdmin, StrictModelAdmin
+from scalable.admin.site import get_actor, site
 from scalable.domain.access import Scope, user_role
 from scalable.domain.errors import ScalableError
 from scalable.metadata.audit.log import IndexedColumn, distinct_values
@@ -31,45 +28,11 @@ from scalable.services.audit import log as audit_log
 
 if TYPE_CHECKING:  # These classes are generic only in the type stubs.
     ModelForm = forms.ModelForm[Model]
-    ModelAdmin = admin.ModelAdmin[Any]
     BaseUserAdmin = UserAdmin[User]
-    BasePaginator = Paginator[Any]
 else:
-    ModelForm, ModelAdmin, BaseUserAdmin, BasePaginator = (
-        forms.ModelForm,
-        admin.ModelAdmin,
-        UserAdmin,
-        Paginator,
-    )
+    ModelForm, BaseUserAdmin = forms.ModelForm, UserAdmin
 
-_NUMBER = re.compile("[0-9]{1,18}")
-MAX_COUNTED_ROWS = 10_000
 MAX_FILTER_VALUES = 200
-SIMPLE_LOOKUPS = frozenset({"exact", "isnull", "in", "gt", "gte", "lt", "lte"})
-
-
-site = SuperuserSite()
-
-
-class StrictModelAdmin(ModelAdmin):
-    """Rejects list filters and row keys that the admin pages never generate."""
-
-    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
-        """Allow only simple comparisons. A pattern lookup could overload the database."""
-        path, _, kind = lookup.rpartition("__")
-        try:
-            get_fields_from_path(self.model, path if kind in SIMPLE_LOOKUPS else lookup)
-        except NotRelationField:
-            return False
-        except FieldDoesNotExist:
-            pass  # Django ignores unknown fields.
-        return super().lookup_allowed(lookup, value, request)  # type: ignore[arg-type]
-
-    def response_action(self, request: HttpRequest, queryset: QuerySet[Any], *extra: Any) -> Any:
-        """Validate the selected primary keys before running a bulk action."""
-        if not all(_NUMBER.fullmatch(key) for key in request.POST.getlist(ACTION_CHECKBOX_NAME)):
-            raise BadRequest("The selection contains an invalid primary key.")
-        return super().response_action(request, queryset, *extra)
 
 
 class AuditedAdmin(StrictModelAdmin):
@@ -117,6 +80,11 @@ def _changed_fields(message: Any) -> list[str]:
 class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
     """Keeps a user's grants in sync when the user is renamed or deleted."""
 
+    form = themed_forms.UserChangeForm
+    add_form = themed_forms.UserCreationForm
+    add_fieldsets = UserAdmin.add_fieldsets
+    change_password_form = themed_forms.AdminPasswordChangeForm
+
     def save_model(self, request: HttpRequest, obj: User, form: Any, change: bool) -> None:
         previous = _lock_roles(User.objects.filter(pk=obj.pk))
         super().save_model(request, obj, form, change)
@@ -156,11 +124,14 @@ def _validate_by_dry_run(call: Callable[[], None]) -> None:
 
 
 class GrantForm(ModelForm):
-    actions = forms.MultipleChoiceField(choices=[(action, action) for action in ACTIONS])
+    actions = forms.MultipleChoiceField(
+        choices=[(action, action) for action in ACTIONS], widget=widgets.UnfoldAdminSelectMultipleWidget
+    )
 
     class Meta:
         model = Grant
         fields = ("tenant", "namespace", "topic", "role", "actions")
+        help_texts = {"role": "A token's role, or user:NAME for a console user."}
 
     def clean(self) -> dict[str, Any]:
         cleaned = super().clean() or {}
@@ -209,18 +180,6 @@ class GrantAdmin(StrictModelAdmin):
         grants.revoke_all(chosen=chosen, actor=get_actor(request))
 
 
-class NoAddAdmin(StrictModelAdmin):
-    """Disables the add page and shows `creation_hint` instead."""
-
-    creation_hint: str
-
-    def has_add_permission(self, request: HttpRequest) -> bool:
-        return False
-
-    def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> Any:
-        raise PermissionDenied(self.creation_hint)
-
-
 class TenantForm(ModelForm):
     class Meta:
         model = Tenant
@@ -239,7 +198,7 @@ class TenantForm(ModelForm):
 
 @admin.register(Tenant, site=site)
 class TenantAdmin(NoAddAdmin):
-    creation_hint = "Create tenants with `scalable-topics tenants create NAME` or PUT /admin/v2/tenants/NAME."
+    creation_hint = "Create tenants in the console or with `scalable-topics tenants create NAME`."
     form = TenantForm
     list_display = ("name", "admin_roles", "created_at")
     search_fields = ("name",)
@@ -252,17 +211,9 @@ class TenantAdmin(NoAddAdmin):
         tenants.update_tenant(tenant=obj.name, admin_roles=chosen, actor=get_actor(request))
 
 
-class ReadOnlyAdmin(NoAddAdmin):
-    def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        return False
-
-    def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
-        return False
-
-
 @admin.register(ServiceToken, site=site)
 class ServiceTokenAdmin(ReadOnlyAdmin):
-    creation_hint = "Create tokens with `scalable-topics tokens issue ROLE` or POST /admin/v2/tokens."
+    creation_hint = "Create tokens in the console or with `scalable-topics tokens issue ROLE`."
     list_display = ("token_id", "role", "created_by", "created_at", "expires_at", "revoked_at")
     list_filter = ("role",)
     search_fields = ("token_id", "role", "created_by")
@@ -273,15 +224,6 @@ class ServiceTokenAdmin(ReadOnlyAdmin):
         for row in queryset:
             tokens.revoke_token(token_id=row.token_id, actor=get_actor(request))
         messages.success(request, "The tokens were revoked. Their connections are being closed.")
-
-
-class CappedPaginator(BasePaginator):
-    """Stops counting at `MAX_COUNTED_ROWS`, because the audit log can have millions of rows."""
-
-    @cached_property
-    def count(self) -> int:
-        rows: Any = self.object_list
-        return int(rows[:MAX_COUNTED_ROWS].count())
 
 
 class DistinctValueFilter(admin.SimpleListFilter):

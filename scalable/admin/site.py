@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from csp.constants import UNSAFE_EVAL, UNSAFE_INLINE
+from csp.decorators import csp_update
 from django.conf import settings
-from django.contrib import admin
 from django.contrib.auth.views import redirect_to_login
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import DataError
@@ -19,7 +20,14 @@ from scalable.domain.access import user_role
 from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
 from scalable.services.audit import log as audit_log
 
+if TYPE_CHECKING:  # Unfold has no types.
+    from django.contrib.admin import AdminSite
+else:
+    from unfold.sites import UnfoldAdminSite as AdminSite
+
 SAFE_METHODS = frozenset({"GET", "HEAD"})
+THEME_CSP = {"script-src": [UNSAFE_EVAL], "style-src": [UNSAFE_INLINE]}
+"""Unfold evaluates Alpine.js expressions and uses inline styles. Inline scripts stay forbidden."""
 
 
 def get_actor(request: HttpRequest) -> str:
@@ -61,11 +69,10 @@ def _reject_unstorable_values() -> Iterator[None]:
         raise BadRequest("The request contains a value that cannot be stored.") from error
 
 
-class SuperuserSite(admin.AdminSite):
+class SuperuserSite(AdminSite):
     """Admits only superusers, and rejects all changes in read-only mode."""
 
-    site_header = site_title = "Scalable Topics"
-    index_title = "Access and audit"
+    index_title = "Administration"
 
     def has_permission(self, request: HttpRequest) -> bool:
         return bool(request.user.is_active and request.user.is_superuser)
@@ -76,7 +83,7 @@ class SuperuserSite(admin.AdminSite):
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
         """Add the access checks, auditing and service error handling to an admin view."""
-        guarded = super().admin_view(view, cacheable)
+        guarded = csp_update(THEME_CSP)(super().admin_view(view, cacheable))
 
         def wrapper(request: HttpRequest, *arguments: Any, **path: Any) -> HttpResponseBase:
             if not request.user.is_authenticated:
@@ -101,3 +108,6 @@ class SuperuserSite(admin.AdminSite):
             raise PermissionDenied
         if settings.SCALABLE_READ_ONLY and request.method not in SAFE_METHODS:
             raise PermissionDenied
+
+
+site = SuperuserSite()

@@ -32,7 +32,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "autoscaler": Permission.AUTHENTICATED,
     "operations": Permission.AUTHENTICATED,
     "tenants": Permission.AUTHENTICATED,
-    "api": Permission.AUTHENTICATED,
+    "docs": Permission.AUTHENTICATED,
     "watch": Permission.AUTHENTICATED,
     "schedules": Permission.SUPERUSER,
     "cluster": Permission.SUPERUSER,

@@ -14,7 +14,8 @@ from django.urls import URLPattern, URLResolver
 from django.utils.html import escape
 from pytest_django.fixtures import Settings
 
-from scalable.admin.access import site
+from scalable.admin.site import site
+from scalable.admin.urls import routes
 from scalable.cli import root as command_line
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import Unauthenticated
@@ -43,7 +44,7 @@ def _routes(entries: list[URLPattern | URLResolver], before: str) -> Iterator[st
 
 def _addresses() -> list[str]:
     found = []
-    for route in _routes(site.urls[0], ROOT):
+    for route in _routes(routes[0], ROOT):
         for name, value in PARTS.items():
             route = route.replace(name, value)
         found.append(re.sub(r"\(\?P<app_label>.*", "scalable/", route))
@@ -80,7 +81,7 @@ def test_list_pages_comply_with_csp(ada: Client) -> None:
     for name in (*lists, "scalable/servicetoken", "scalable/auditevent"):
         page = ada.get(f"{ROOT}{name}/")
         assert page.status_code == 200, name
-        assert "script-src 'self'" in page["Content-Security-Policy"].split("; ")
+        assert "script-src 'self' 'unsafe-eval'" in page["Content-Security-Policy"].split("; ")
         assert not re.search(rb"<script(?![^>]*(?: src=|application/json))", page.content)
 
 
@@ -329,7 +330,7 @@ def test_failed_login_is_audited_without_password(db: None) -> None:
     for name, password in (("bob", "wrong"), ("nobody\x01", "guess"), ("bob", "right")):
         Client().post("/login", {"username": name, "password": password})
     assert denied_events() == [
-        ("nobody", "login", f"users/{name}", "unauthenticated") for name in ("bob", "nobody")
+        ("anonymous", "login", f"users/{name}", "unauthenticated") for name in ("bob", "nobody")
     ]
     assert "wrong" not in str(list(AuditEvent.objects.values()))
 

@@ -103,7 +103,7 @@ async def test_health_theme_and_phone_navigation(console: Console) -> None:
     await page.get_by_role("button", name="Menu").click()
     await expect(page.get_by_text("Health unknown")).to_be_visible()
     await page.get_by_role("link", name="REST API").click()
-    await page.wait_for_selector(".dark-mode .opblock")
+    await expect(page.get_by_role("heading", level=1)).to_have_text("REST API")
 
 
 async def test_read_only_mode_disables_controls(console: Console, processes: ProcessFactory) -> None:

@@ -67,7 +67,7 @@ def test_topic_pages_explain_that_topics_are_disabled(admin_client: Client) -> N
 
 def test_pages_keep_the_path_prefix_and_a_strict_csp(admin_client: Client) -> None:
     with override_script_prefix("/prefix/"), override_settings(STATIC_URL="/prefix/static/"):
-        for name in PAGE_PERMISSIONS.keys() - {"home", "api"}:
+        for name in PAGE_PERMISSIONS.keys() - {"home"}:
             response = admin_client.get(PATHS[name])
             assert set(re.findall(r'(?:href=|src=|action=|"root": )"/(\w*)', response.text)) == {"prefix"}, (
                 name

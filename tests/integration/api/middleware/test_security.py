@@ -42,7 +42,6 @@ def test_views_override_the_csp(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> 
     report = rest.call("GET", "/admin/v2/jobs/1/files/report.html")["Content-Security-Policy"]
     assert "sandbox" in report.split("; ")
     assert "'self'" not in report
-    assert "style-src 'self' 'unsafe-inline'" in rest.call("GET", "/docs")["Content-Security-Policy"]
     assert "connect-src 'self' ws://testserver" in Client().get("/login")["Content-Security-Policy"]
 
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from django.contrib.staticfiles import finders
 
 from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.core.parsing import Body
@@ -18,7 +17,7 @@ from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
 from tests.support.ws.peers import rest as call
 
-UNDESCRIBED = {"openapi", "docs"}
+UNDESCRIBED = {"openapi"}
 RUN_SECONDS = 550
 
 CONFIGURATION = """
@@ -107,19 +106,10 @@ def test_body_type_names_are_unique() -> None:
     assert len(names) == len(set(names))
 
 
-def test_swagger_ui_uses_only_local_assets(db: None) -> None:
-    page = Rest().call("GET", "/docs").content.decode()
-    assert "://" not in page
-    assets = re.findall(r'(?:href|src)="/static/([^"]+)"', page)
-    assert len(assets) == 8
-    assert not re.search(r"<script(?![^>]* src=)", page)
-    assert all(finders.find(asset) for asset in assets)
-
-
 def test_anonymous_browser_is_redirected_to_login(db: None) -> None:
     response = Rest(None).call("GET", "/docs", Accept="text/html,*/*;q=0.8")
     assert (response.status_code, response["Location"]) == (302, "/login?next=/docs")
-    assert Rest(None).error("GET", "/docs") == (401, "unauthenticated")
+    assert Rest(None).error("GET", "/openapi.json") == (401, "unauthenticated")
 
 
 def test_all_tags_are_declared() -> None:

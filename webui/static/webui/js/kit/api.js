@@ -1,6 +1,6 @@
 /**
- * The REST client. Paths are relative to /admin/v2/.
- * @typedef {{method?: string, path: string, query?: object, body?: any, headers?: object, timeoutMs?: number}} Request
+ * The REST client. Paths are relative to `base`, which defaults to admin/v2/. `bodyText` sends JSON as written, instead of `body`.
+ * @typedef {{method?: string, base?: string, path: string, query?: object, body?: any, bodyText?: string, headers?: object, timeoutMs?: number}} Request
  */
 
 import { config } from "./session.js";
@@ -24,28 +24,28 @@ export class ApiError extends Error {
 /** Join and escape names, as in `path("scalable", "acme/shop/orders", "stats")`. */
 export const path = (...names) => names.map((name) => encodeName(String(name))).join("/");
 
-export const url = (path, query) => pageUrl(`admin/v2/${path}`, query);
+export const url = (path, query, base = "admin/v2/") => pageUrl(base + path, query);
 
 export const get = (path, query) => send({ path, query });
 
 /** Send a request and return its JSON body, or null if it has none. Throws ApiError. @param {Request} request */
 export const send = async (request) => (await exchange(request)).body;
 
-/** Like `send`, but return `{status, headers, body}`. An expired session redirects to the login page. */
-export async function exchange({ method = "GET", path, query, body, headers, timeoutMs }) {
+/** Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page. */
+export async function exchange({ method = "GET", base, path, query, body, bodyText = JSON.stringify(body), headers, timeoutMs }) {
   if (path.split("/").some((part) => /^\.{0,2}$/.test(part))) {
     // The browser would resolve these and send the request to a different resource.
     throw new ApiError(400, { code: "invalid_name", reason: "A name cannot be empty, '.' or '..'." });
   }
-  let response, content;
+  let response, text, content;
   try {
-    response = await fetch(url(path, query), {
+    response = await fetch(url(path, query, base), {
       method,
       headers: { Accept: "application/json", "Content-Type": "application/json", "X-CSRFToken": csrfToken(), ...headers },
-      body: JSON.stringify(body),
+      body: bodyText,
       signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
     });
-    const text = await response.text();
+    text = await response.text();
     content = text && response.headers.get("Content-Type")?.includes("json") ? JSON.parse(text) : null;
   } catch {
     const hint = method === "GET" ? "Check your connection." : "Check whether the change was applied before you try again.";
@@ -53,7 +53,7 @@ export async function exchange({ method = "GET", path, query, body, headers, tim
   }
   if (response.status === 401) location.assign(pageUrl("login", { next: location.pathname + location.search }));
   if (!response.ok) throw new ApiError(response.status, content ?? {});
-  return { status: response.status, headers: response.headers, body: content };
+  return { status: response.status, headers: response.headers, body: content, text };
 }
 
 function csrfToken() {
@@ -64,15 +64,15 @@ function shellQuote(value) {
   return /^[\w@%+=:,./-]+$/.test(value) ? value : `'${String(value).replaceAll("'", "'\\''")}'`;
 }
 
-/** Return the CLI command with these arguments, quoted for a POSIX shell. */
-export const cliCommand = (args) => ["scalable-topics", ...args].map(shellQuote).join(" ");
+/** Return the CLI command with these arguments, quoted for the shell. An argument `{stdin}` supplies its input. */
+export const cliCommand = (args) => ["scalable-topics", ...args].map((arg) => (arg?.stdin ? `<<< ${shellQuote(arg.stdin)}` : shellQuote(arg))).join(" ");
 
 /** Return the curl command that sends a request. @param {Request} request */
-export function curlCommand({ method = "GET", path, query, body, headers = {} }) {
+export function curlCommand({ method = "GET", base, path, query, body, bodyText = JSON.stringify(body), headers = {} }) {
   return [
-    `curl -X ${method} ${shellQuote(url(path, query))}`,
+    `curl -X ${method} ${shellQuote(url(path, query, base))}`,
     '-H "Authorization: Bearer $SCALABLE_TOKEN"',
     ...Object.entries(headers).map(([name, value]) => `-H ${shellQuote(`${name}: ${value}`)}`),
-    ...(body === undefined ? [] : [`-H 'Content-Type: application/json' -d ${shellQuote(JSON.stringify(body))}`]),
+    ...(bodyText === undefined ? [] : [`-H 'Content-Type: application/json' -d ${shellQuote(bodyText)}`]),
   ].join(" \\\n  ");
 }

@@ -10,7 +10,7 @@
  * @property {string} [group] The heading of the fieldset that contains the field.
  * @property {Record<string, string>} [options] Values and labels for "select" and "checkboxes".
  * @property {string[]} [suggestions] Completions for a text input.
- * @property {(value: any) => any} [parse] Converts the value, or throws an Error with a message for the user.
+ * @property {(value: any, earlierValues: object) => any} [parse] Converts the value, or throws an Error with a message for the user.
  * @property {(values: object) => boolean} [when] Whether the field applies, given the values of the fields before it.
  * @property {string[]} [errorCodes] Codes of further server errors to show beside the field.
  */
@@ -41,9 +41,9 @@ export function createField({ name, label, help, group, suggestions, parse = (va
     control.ariaInvalid = Boolean(text);
   }
 
-  function value() {
+  function value(earlierValues) {
     if (control.validationMessage) throw new Error(control.validationMessage);
-    return parse(read());
+    return parse(read(), earlierValues);
   }
 
   /** Return whether a server error refers to this field by code, by name or by JSON path. */

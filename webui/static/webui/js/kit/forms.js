@@ -96,6 +96,7 @@ export function actionForm(action) {
       const content = await action.preview(values);
       if (edit !== latestEdit) return;
       clearErrors();
+      render(commands, equivalents(action.request(values), action.cli?.(values))); // A preview may complete the request.
       preview.classList.remove("stale");
       preview.replaceChildren(h("div", { class: "stack" }, content));
       setPending({ preview: false });
@@ -148,7 +149,7 @@ function readValues(fields, { showErrors = false } = {}) {
     field.element.hidden = !field.when(values);
     if (field.element.hidden) continue;
     try {
-      values[field.name] = field.value();
+      values[field.name] = field.value(values);
     } catch (error) {
       isValid = false;
       if (showErrors) field.setError(error.message);

@@ -1,0 +1,131 @@
+"""The Messages tab: browse, tail, produce, upload and redrive."""
+
+import json
+from typing import Any
+
+import pytest
+from playwright.async_api import Page, Route, expect
+
+from tests.system.browser.conftest import Console
+
+pytestmark = pytest.mark.slow
+
+TOPIC = "scalable/public/default/orders"
+MESSAGES = f"{TOPIC}/messages"
+HOSTILE = "<img src=x onerror=alert(1)>\u202e"
+LONG_NUMBER = "12345678901234567891"
+
+
+def orders(count: int) -> list[dict[str, Any]]:
+    return [{"key": f"customer-{n % 10}", "value": {"order": n, "item": "lamp"}} for n in range(count)]
+
+
+def newest(console: Console) -> tuple[int, str | None, str | None]:
+    (message,) = console.call("GET", f"{MESSAGES}?order=newest&count=1")["messages"]
+    return message["offset"], message["key"], message["value"]
+
+
+async def click(page: Page, name: str) -> None:
+    await page.get_by_role("button", name=name, exact=True).click()
+
+
+async def upload(page: Page, name: str, content: bytes, *, key: str = "") -> None:
+    await page.set_input_files("[name=file]", {"name": name, "mimeType": "text/plain", "buffer": content})
+    await page.select_option("[name=keyField]", key)
+    await click(page, "Upload")
+
+
+async def test_send_browse_and_tail_messages(console: Console) -> None:
+    page = console.page
+    rows, dialog = page.locator("#messages tbody tr"), page.get_by_role("dialog")
+    console.call("PUT", TOPIC)
+    await console.open_topic("orders", "messages")
+    await click(page, "Send a test message")
+    await dialog.get_by_label("Key", exact=True).fill("ada")
+    await dialog.get_by_label("Value type").select_option("json")
+    await page.fill("[name=value]", "{")
+    await click(page, "Send")
+    await expect(dialog).to_contain_text("Invalid JSON")
+    await page.fill("[name=value]", f'{{"id":{LONG_NUMBER}}}')
+    await click(page, "Send")
+    await rows.get_by_role("link", name="0:0").click()
+    await expect(dialog).to_contain_text(f'"id": {LONG_NUMBER}')
+    await click(page, "Close")
+
+    huge = HOSTILE + "x" * 1_000_000
+    hostile = {"key": HOSTILE, "value": huge, "properties": {HOSTILE: HOSTILE}, "eventTimeMs": 2**62}
+    console.call("POST", MESSAGES, [*orders(50), {"value": None}, {"valueBase64": "/wA="}, hostile])
+    await click(page, "Refresh")
+    await expect(rows).to_contain_text(["onerror=alert(1)>\\u202e", "binary ff 00", "null"])
+    await console.screenshot("messages")
+    await click(page, "Next")
+    await expect(rows).to_have_count(4)
+    await page.get_by_label("Exact key").fill("customer-3")
+    await expect(rows).to_have_count(5)
+    await console.check_accessibility()
+    await page.get_by_label("Stored from").fill("2999-01-01T00:00")
+    await expect(page.get_by_text("No messages match")).to_be_visible()
+
+    await console.open_topic("orders", "messages?segment=0&offset=52&message=0:53")
+    await expect(rows).to_have_count(2)
+    await expect(dialog).to_contain_text("Showing the first 64 kB of 1 MB")
+    await expect(page.locator("img")).to_have_count(0)
+    await console.screenshot("message")
+    async with page.expect_download() as download:
+        await click(page, "Download")
+    assert (await (await download.value).path()).read_text() == huge
+    await click(page, "Close")
+
+    await click(page, "Live tail")
+    await expect(page.get_by_text("The tail keeps")).to_be_visible()
+    console.call("POST", MESSAGES, orders(2))
+    await expect(rows).to_contain_text(["0:55", "0:54", "0:53", "0:52"])
+    console.call("POST", MESSAGES, orders(500))
+    await expect(page.get_by_text("skipped ahead")).to_be_visible()
+    console.call("POST", MESSAGES, {"value": "the last one"})
+    await expect(rows.first).to_contain_text("the last one")
+    await expect(rows).to_have_count(100)
+
+
+async def test_upload_files_and_redrive_dead_letters(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    console.call("PUT", TOPIC)
+    await console.open_topic("orders", "messages?action=upload")
+    for name, content, problem in (
+        ("a.csv", b'id,note\n1,"a\nb"\n2,b,c\n', "Line 4 has 3 fields"),
+        ("b.csv", b'id\n"open\n\n', "Line 2 has a quote that is not closed"),
+        ("c.csv", b"id\n1\n\xff\n", "Line 3 is not valid UTF-8"),
+        ("d.jsonl", b"{}\n\n{nope}\n", "Line 3 is not valid JSON"),
+    ):
+        await upload(page, name, content)
+        await expect(dialog).to_contain_text(problem)
+
+    async def lose_response(route: Route) -> None:
+        await route.fetch()
+        await route.abort()
+
+    await page.route(f"**/{MESSAGES}", lose_response, times=1)
+    note = "é" * 200_001  # A character spans two chunks of the file.
+    csv = "\ufeffid,note\r\n" + "1,x\r\n" * 1_100 + f'2,{note}\r\nbob,"a,""b""\r\nc"'
+    await upload(page, "orders.csv", csv.encode(), key="id")
+    await expect(dialog).to_contain_text("Select Upload to continue")
+    await console.screenshot("upload")
+    await click(page, "Upload")
+    await expect(page.get_by_text("Sent 1,102 of 1,102 messages")).to_be_visible()
+    row = json.dumps({"id": "bob", "note": 'a,"b"\r\nc'}, separators=(",", ":"))
+    assert newest(console) == (1_101, "bob", row)
+
+    await click(page, "Upload file")
+    line, rejected = f'{{"user": {{"id": {LONG_NUMBER}}}}}', json.dumps({"user": {"id": "\ud800"}})
+    await upload(page, "users.jsonl", f"{line}\n{rejected}\n{line}".encode(), key="user.id")
+    await expect(dialog).to_contain_text("Line 2 was rejected")
+    assert newest(console) == (1_102, LONG_NUMBER, line)
+
+    console.call("PUT", f"{TOPIC}/subscriptions/billing?type=QUEUE")
+    console.call("PUT", f"{TOPIC}-failed")
+    origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
+    console.call("POST", f"{TOPIC}-failed/messages", {"value": "try again", "properties": origin})
+    await console.open_topic("orders-failed", "messages?message=0:0")
+    await dialog.get_by_role("link", name="Redrive").click()
+    await click(page, "Redrive")
+    await expect(page.locator("#messages tbody tr").first).to_contain_text("try again")

@@ -1,0 +1,144 @@
+/** Read CSV and JSON Lines files as a stream, with the rules of `scalable-topics produce`. */
+
+import { parseExact } from "./json_text.js";
+
+const MAX_RECORD_LENGTH = 16_000_000;
+const CHUNK_BYTES = 256 * 1024;
+const NEWLINE = 10;
+const MAX_KEY_FIELDS = 200;
+const MAX_KEY_DEPTH = 4;
+
+export const DELIMITERS = { csv: ",", semicolon: ";", tsv: "\t" };
+
+/** A problem with the file, which the user can fix. */
+export class FileError extends Error {}
+
+const badLine = (line, problem) => new FileError(`Line ${line} ${problem}.`);
+const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
+
+/** Yield `{line, key, value}` for each record. `fileFormat` is "jsonl" or a key of `DELIMITERS`. Throws FileError. */
+export async function* readMessages({ file, fileFormat, keyField }) {
+  for await (const { line, fields, value } of readRecords(file, fileFormat)) {
+    const key = keyField ? findKey(line, fields, keyField) : null;
+    yield { line, key: fileFormat === "jsonl" ? key : key || null, value };
+  }
+}
+
+/** Return the fields of the first record that can be a key. Nested fields are joined with dots. */
+export async function readKeyFields(file, fileFormat) {
+  const paths = (value, path) => {
+    if (!isObject(value)) return Array.isArray(value) ? [] : [path.join(".")];
+    return path.length < MAX_KEY_DEPTH ? Object.entries(value).flatMap(([name, child]) => paths(child, [...path, name])) : [];
+  };
+  const { value: first } = await readRecords(file, fileFormat).next();
+  return paths(first?.fields, []).filter(Boolean).slice(0, MAX_KEY_FIELDS);
+}
+
+function findKey(line, fields, keyField) {
+  const has = (value, name) => isObject(value) && Object.hasOwn(value, name);
+  let key = fields;
+  for (const name of has(fields, keyField) ? [keyField] : keyField.split(".")) {
+    if (!has(key, name)) throw badLine(line, `has no field "${keyField}"`);
+    key = key[name];
+  }
+  if (key instanceof Object) throw badLine(line, `has an object or array in the key field "${keyField}"`);
+  return key === null ? null : String(key);
+}
+
+const readRecords = (file, fileFormat) => (fileFormat === "jsonl" ? readJsonLines(file) : readCsv(file, DELIMITERS[fileFormat]));
+
+async function* readJsonLines(file) {
+  for await (const { line, text } of readLines(file)) {
+    const value = text.trim();
+    try {
+      if (value) yield { line, fields: parseExact(value), value };
+    } catch (error) {
+      throw badLine(line, `is not valid JSON: ${error.message.replace(/ \(line .*\)$/, "")}`);
+    }
+  }
+}
+
+async function* readCsv(file, delimiter) {
+  let columns;
+  for await (const { line, cells } of readRows(file, delimiter)) {
+    if (!columns) {
+      columns = cells;
+      if (new Set(columns).size < columns.length) throw badLine(line, "repeats a column name");
+      continue;
+    }
+    if (cells.length !== columns.length) throw badLine(line, `has ${cells.length} fields, but the header has ${columns.length}`);
+    const fields = Object.fromEntries(columns.map((name, index) => [name, cells[index]]));
+    yield { line, fields, value: JSON.stringify(fields, columns) };
+  }
+}
+
+/** Yield the cells of each RFC 4180 row, and the line on which it starts. */
+async function* readRows(file, delimiter) {
+  let row, length;
+  let cell = "";
+  let state = "start";
+  for await (const { line, text } of readLines(file)) {
+    const content = text.replace(/\r$/, "");
+    if (state !== "quoted") {
+      if (!content) continue;
+      [row, length, cell, state] = [{ line, cells: [] }, 0, "", "start"];
+    }
+    for (const character of content) {
+      if (state === "quoted") {
+        if (character === '"') state = "closed";
+        else cell += character;
+      } else if (character === delimiter) {
+        row.cells.push(cell);
+        [cell, state] = ["", "start"];
+      } else if (character === '"' && state !== "plain") {
+        if (state === "closed") cell += character;
+        state = "quoted";
+      } else if (state === "closed") {
+        throw badLine(row.line, "has text after a closing quote");
+      } else {
+        cell += character;
+        state = "plain";
+      }
+    }
+    length += text.length + 1;
+    if (state !== "quoted") yield { line: row.line, cells: [...row.cells, cell] };
+    else if (length > MAX_RECORD_LENGTH) break;
+    else cell += `${text.slice(content.length)}\n`;
+  }
+  if (state === "quoted") throw badLine(row.line, "has a quote that is not closed");
+}
+
+async function* readLines(file) {
+  const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+  let line = 1;
+  let text = "";
+
+  function append(bytes, { isPartial }) {
+    try {
+      text += decoder.decode(bytes, { stream: isPartial });
+    } catch {
+      throw badLine(line, "is not valid UTF-8");
+    }
+    if (line === 1) text = text.replace(/^\ufeff/, "");
+    if (text.length > MAX_RECORD_LENGTH) throw badLine(line, "is too long for a message");
+  }
+
+  for (let position = 0; position < file.size; position += CHUNK_BYTES) {
+    let bytes = await readChunk(file, position);
+    for (let end = bytes.indexOf(NEWLINE); end >= 0; end = bytes.indexOf(NEWLINE)) {
+      append(bytes.subarray(0, end), { isPartial: false });
+      yield { line, text };
+      [line, text, bytes] = [line + 1, "", bytes.subarray(end + 1)];
+    }
+    append(bytes, { isPartial: position + CHUNK_BYTES < file.size });
+  }
+  yield { line, text };
+}
+
+async function readChunk(file, position) {
+  try {
+    return new Uint8Array(await file.slice(position, position + CHUNK_BYTES).arrayBuffer());
+  } catch {
+    throw new FileError("The file has changed or cannot be read. Choose it again.");
+  }
+}

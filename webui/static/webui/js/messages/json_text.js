@@ -1,0 +1,37 @@
+/** Work on JSON as text, because `JSON.parse` rounds long numbers and drops repeated keys. */
+
+const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
+const MAX_INDENT_LEVELS = 16;
+
+/** Parse JSON, with each number as the string that spells it. Throws SyntaxError. */
+export function parseExact(text) {
+  JSON.parse(text);
+  return JSON.parse(text.replace(TOKEN, (token) => (/^[-\d]/.test(token) ? `"${token}"` : token)));
+}
+
+/** Return indented JSON, or null if the text is not JSON. */
+export function indentJson(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return null;
+  }
+  let depth = 0;
+  const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), MAX_INDENT_LEVELS))}`;
+  return text.match(TOKEN).map((token) => {
+    if (token === "{" || token === "[") return token + newline(1);
+    if (token === "}" || token === "]") return newline(-1) + token;
+    if (token === ",") return token + newline(0);
+    return token === ":" ? ": " : token;
+  }).join("");
+}
+
+/** Return a form field's text unchanged, or throw if it is not JSON. */
+export function requireJson(text) {
+  try {
+    JSON.parse(text);
+  } catch (error) {
+    throw new Error(`Invalid JSON: ${error.message}.`);
+  }
+  return text;
+}

@@ -1,0 +1,34 @@
+/** Read bounded pages of messages, and follow a topic's end. */
+
+import { api } from "../kit/index.js";
+import { topic } from "../topic/store.js";
+
+export const PAGE_SIZE = 50;
+export const TAIL_SIZE = 100;
+const PREVIEW_BYTES = 256;
+const MAX_REQUESTS_PER_PAGE = 4;
+
+const read = (query) => api.get(topic.path("messages"), { ...query, maxValueBytes: PREVIEW_BYTES });
+
+/** Try to fill a page. The server bounds each scan, so a search for a rare key returns short pages. */
+export async function readPage(query, count = PAGE_SIZE) {
+  let page = await read({ ...query, count });
+  for (let requests = 1; requests < MAX_REQUESTS_PER_PAGE && page.hasMore && page.messages.length < count; requests++) {
+    const next = await read({ ...query, cursor: page.cursor, count: count - page.messages.length });
+    page = { ...next, messages: [...page.messages, ...next.messages], skipped: page.skipped || next.skipped, tailCursor: page.tailCursor };
+  }
+  return page;
+}
+
+/** Return the newest messages, given the previous result. A tail that falls behind jumps to the end and sets `jumped`. */
+export async function readTail(filters, previous) {
+  if (!previous) return readPage({ ...filters, order: "newest" }, TAIL_SIZE);
+  const page = await readPage({ ...filters, cursor: previous.tailCursor }, TAIL_SIZE);
+  if (page.hasMore) return { ...(await readTail(filters)), jumped: true };
+  return {
+    messages: [...page.messages.reverse(), ...previous.messages].slice(0, TAIL_SIZE),
+    tailCursor: page.cursor,
+    skipped: previous.skipped || page.skipped,
+    jumped: previous.jumped,
+  };
+}

@@ -1,0 +1,9 @@
+/** Share the console's theme with django-unfold, which stores its own choice as JSON. */
+"use strict";
+
+localStorage.setItem("adminTheme", JSON.stringify(localStorage.getItem("theme") ?? "auto"));
+addEventListener("alpine:initialized", () => {
+  Alpine.effect(() => localStorage.setItem("theme", Alpine.$data(document.documentElement).adminTheme));
+  // As in the console, the sidebar is dark in both themes.
+  document.getElementById("nav-sidebar-inner")?.classList.add("dark");
+});
