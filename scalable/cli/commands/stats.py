@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.output import format_timestamp
 from scalable.cli.pagination import fetch_all
 from scalable.cli.params import DURATION, NAMESPACE, TARGET, Target, limit_option
 from scalable.cli.session import Session, with_admin
@@ -15,7 +16,7 @@ from scalable.client.admin import results
 from scalable.client.admin.stats import SubscriptionSort
 from scalable.domain.names import NamespaceName, TopicName
 
-HISTORY_COLUMNS = ("timeMs", "msgRateIn", "msgRateOut", "msgBacklog", "storageSize", "activeSegments")
+HISTORY_COLUMNS = ("time", "msgRateIn", "msgRateOut", "msgBacklog", "storageSize", "activeSegments")
 SUBSCRIPTION_COLUMNS = ("name", "topic", "type", "consumerCount", "msgAckRate", "msgBacklog", "lagMs")
 optional_target = click.argument("target", type=TARGET, required=False)
 
@@ -49,7 +50,8 @@ def history(session: Session, admin: Admin, target: Target | None, window: float
     if session.output.as_json:
         session.output.document(found)
     else:
-        session.output.rows(found["points"], HISTORY_COLUMNS, empty="No history yet.")
+        rows = [{**point, "time": format_timestamp(point["timeMs"])} for point in found["points"]]
+        session.output.rows(rows, HISTORY_COLUMNS, empty="No history yet.")
 
 
 @stats.command()
@@ -67,7 +69,7 @@ def history(session: Session, admin: Admin, target: Target | None, window: float
 @limit_option
 @with_admin
 def subscriptions(
-    session: Session, admin: Admin, namespace: NamespaceName | None, limit: int | None, **criteria: Any
+    session: Session, admin: Admin, /, namespace: NamespaceName | None, limit: int | None, **criteria: Any
 ) -> None:
     """List subscriptions across topics, with their backlog and lag."""
 
@@ -75,4 +77,5 @@ def subscriptions(
         page = admin.search_subscriptions(str(namespace or ""), limit=size, offset=offset, **criteria)
         return page["subscriptions"]
 
-    session.output.rows(fetch_all(fetch_page, limit), SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
+    rows = fetch_all(fetch_page, limit)
+    session.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")

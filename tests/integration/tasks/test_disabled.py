@@ -27,12 +27,14 @@ SKIPPED_IF_READ_ONLY = [
     "autoscale_tick",
     "daily_load_report",
     "evaluate",
+    "expire_producers",
     "finish_namespace_deletions",
     "sweep_retention",
     "sweep_quotas",
     "reclaim_disk_space",
 ]
 RUN_IF_READ_ONLY = [
+    "collect_stats",
     *("drive", "delete_expired_audit_events", "delete_expired_idempotency_keys", "run_spark_job"),
     *("sweep_operations", "sweep_spark_jobs", "sweep_stores", "trim_topic_changes"),
 ]

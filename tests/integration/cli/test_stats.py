@@ -1,0 +1,17 @@
+"""The `stats` commands."""
+
+from scalable.services.stats.collector import collect_stats
+from tests.integration.cli.conftest import Command
+
+TOPIC = "public/default/orders"
+
+
+def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command: Command) -> None:
+    command("topics", "create", TOPIC, "--segments", "3")
+    command("subscriptions", "create", TOPIC, "-s", "billing")
+    collect_stats()
+    for target in ([TOPIC], ["public/default"], []):
+        assert command("-o", "json", "stats", "summary", *target).body["activeSegments"] == 3
+        assert command("stats", "history", "--window", "5m", *target).out.split()[-1] == "3"
+    assert "billing" in command("stats", "subscriptions", "--sort", "lag").out
+    assert command("-o", "json", "stats", "subscriptions", "public/default", "--lagging").body == []
