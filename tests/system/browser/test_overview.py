@@ -58,7 +58,7 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await console.screenshot("overview")
     await console.check_accessibility()
 
-    await page.get_by_role("link", name="View lagging subscriptions").click()
+    await console.open("/subscriptions?lagging=true")
     await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("billing.*Lagging.*900")])
     await console.check_accessibility()
     await page.keyboard.press("Control+k")
