@@ -21,7 +21,7 @@ from scalable.domain.topics.segment import Segment as SegmentValue
 from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
-from scalable.metadata.stats.schedule import mark_active_on_commit
+from scalable.metadata.stats_schedule import mark_active_on_commit
 from scalable.metadata.subscriptions import activity
 from scalable.metadata.topics.segments import read_segments
 from scalable.models import Assignment, ConsumerRegistration, Segment, Subscription, Topic

@@ -18,8 +18,9 @@ from scalable.domain.stats import (
     Traffic,
     reported_until_ms,
 )
+from scalable.metadata import stats_schedule
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.stats import history, measurements, schedule
+from scalable.metadata.stats import history, measurements
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.services.subscriptions.backlog import read_backlog
@@ -33,17 +34,17 @@ WORK_SECONDS = 5.0
 @transaction.atomic
 def record_traffic(*, traffic: Mapping[int, Traffic], at_ms: int) -> None:
     """Add one node's counts, by incarnation, to the step that contains `at_ms`."""
-    deltas = {key: astuple(traffic[key]) for key in schedule.mark_active(traffic)}
+    deltas = {key: astuple(traffic[key]) for key in stats_schedule.mark_active(traffic)}
     history.add("topic", history.TRAFFIC_COLUMNS, deltas, at_ms=at_ms)
 
 
 def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     """Expire old history, then measure the due topics for about `seconds`. Return their number."""
-    schedule.discover()
+    stats_schedule.discover()
     started_at_ms = milliseconds(database_now())
     history.expire(started_at_ms)
     deadline, count = time.monotonic() + seconds, 0
-    while batch := schedule.claim(now_ms=started_at_ms, limit=BATCH_SIZE):
+    while batch := stats_schedule.claim(now_ms=started_at_ms, limit=BATCH_SIZE):
         now_ms = milliseconds(database_now())
         measurements.store(measure(batch, now_ms=now_ms), at_ms=now_ms)
         count += len(batch)

@@ -20,7 +20,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.stats import measurements, schedule
+from scalable.metadata import stats_schedule
+from scalable.metadata.stats import measurements
 from scalable.metadata.topics import retention
 from scalable.models import Namespace, Topic
 from scalable.services import retention as pruning
@@ -92,7 +93,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     consume_as_queue(topic, segment_id=1)
     change_layout(topic)
     report(topic)
-    measurements.store(measure(schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
+    measurements.store(measure(stats_schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
     autoscaler.evaluate_topic(incarnation=topic.incarnation)
     operation_requests.request_split(
         name=topic.name, segment_id=read_layout(topic).active[-1].segment_id, actor=ACTOR
