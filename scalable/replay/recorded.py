@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -31,6 +31,14 @@ class Recording:
     load: Series
     keys: KeyDistribution
     initial_segments: int
+    totals: Mapping[str, float]
+    """The volume of each metric over the recording. Only the proportions matter."""
+
+    def as_message_rate(self, thresholds: Mapping[str, float]) -> float:
+        """Return the incoming message rate at which the first metric reaches its threshold."""
+        messages = self.totals["msgRateIn"]
+        rates = (thresholds[metric] * (messages / total) for metric, total in self.totals.items() if total)
+        return min(rates) if messages else thresholds["msgRateIn"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +71,8 @@ def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Cal
     step_seconds = recording.step_ms / 1000
     policy = replace(
         policy,
+        split_msg_rate_in_threshold=recording.as_message_rate(policy.split_thresholds),
+        merge_msg_rate_in_threshold=recording.as_message_rate(policy.merge_thresholds),
         min_segments=min(policy.min_segments, MAX_SEGMENTS),
         max_segments=min(policy.max_segments, MAX_SEGMENTS),
         # The rules measure the merge window in evaluations, which happen only on whole steps.

@@ -9,6 +9,8 @@ from scalable.metadata.topics import topics
 from scalable.services.autoscale.evaluate import evaluate_topic
 from scalable.services.load.reports import report_load_history, report_loads
 
+MESSAGE_BYTES = 100
+
 
 def record_history(name: str, rates: Sequence[float], *, busy_parts: int = 32) -> None:
     """Record segment 0's message rate in each of the last minutes, in the first `busy_parts` of its range."""
@@ -18,7 +20,8 @@ def record_history(name: str, rates: Sequence[float], *, busy_parts: int = 32) -
     entries = []
     for minute, rate in enumerate(rates, first_minute):
         parts = [rate / busy_parts] * busy_parts + [0.0] * (32 - busy_parts)
-        entries.append(segment | {"minuteMs": minute * MINUTE_MS, "mean": parts, "max": parts})
+        load = {"mean": parts, "max": parts, "bytesRateIn": rate * MESSAGE_BYTES}
+        entries.append(segment | load | {"minuteMs": minute * MINUTE_MS})
     assert report_load_history(entries=entries).written == len(rates)
 
 

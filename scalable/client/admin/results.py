@@ -112,7 +112,8 @@ class TopicDecision(Decision):
 class PolicyRun(TypedDict):
     """A policy's segment count and busiest segment at each step. Rates are in messages per second.
 
-    `overloadedMs` is the time for which a segment was above this policy's `splitThreshold`.
+    `splitThreshold` is the incoming rate at which a segment reaches the first of the policy's split
+    thresholds. `overloadedMs` is the time for which a segment was above it.
     """
 
     segments: list[int]

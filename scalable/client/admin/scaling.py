@@ -18,7 +18,7 @@ class ScalingAdmin(RestClient):
     def simulate_policy(
         self, topic: TopicName | str, override: Mapping[str, Any], *, window_seconds: int = 3_600
     ) -> results.Simulation | None:
-        """Compare a topic's policy with another on its recorded incoming message rate. Nothing is changed.
+        """Compare a topic's policy with another on its recorded load. Nothing is changed.
 
         Args:
             topic: The topic name.

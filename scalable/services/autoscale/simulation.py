@@ -11,6 +11,7 @@ import numpy as np
 from scalable.domain.autoscale.policy import parse_override, validate
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.keyspace import HashRange
+from scalable.domain.load.rates import METRICS
 from scalable.domain.load.rollups import MINUTE_MS, layers
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import Segment
@@ -112,7 +113,11 @@ def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord]) -> Record
             histograms[hash_range] = histograms.get(hash_range, 0) + weights
     step_ms, load = resample(intervals, duration_ms=intervals[-1][1])
     active_count = sum(_was_active(segment, from_ms) for segment in segments)
-    return Recording(from_ms, step_ms, load, keys.from_histograms(histograms.items()), max(1, active_count))
+    volumes = np.dot([rollup.observed_ms for rollup in history], [rollup.rates for rollup in history])
+    totals = dict(zip(METRICS, volumes.tolist(), strict=True))
+    return Recording(
+        from_ms, step_ms, load, keys.from_histograms(histograms.items()), max(1, active_count), totals
+    )
 
 
 def _was_active(segment: Segment | PrunedSegmentRecord, at_ms: int) -> bool:

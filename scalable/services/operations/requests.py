@@ -135,6 +135,7 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     if operation.outcome is None:
         with transaction.atomic():
             metadata.make_due(operation_id)
+            audit_log.record("operation.retry", name, actor=actor, after={"operationId": operation_id})
             events.publish(events.OperationRequested(operation_id))
         return operation
     return _request(

@@ -17,6 +17,7 @@ from launch.processes.process import ManagedProcess
 from tests.integration.cli.conftest import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, ProcessFactory, token
+from tests.support.scaling import evaluate_at_rate, record_history
 
 _numbers = count(1)
 
@@ -148,6 +149,20 @@ def test_non_numeric_threshold_is_rejected(
     rejected = command(*argv, topic, f"splitMsgRateInThreshold={value}")
     assert rejected.status == 1
     assert "[malformed_policy]" in rejected.err
+
+
+def test_simulate_a_policy_and_search_activity(transactional_db: None, command: Command) -> None:
+    assert command("topics", "create", "simulated").status == 0
+    assert _body(command, "autoscale", "simulate", "simulated") == {}
+    record_history("simulated", [16_000] * 3)
+    assert "proposed" in command("autoscale", "simulate", "simulated", "--window", "3600s").out
+    result = _body(command, "autoscale", "simulate", "simulated", "enabled=false")
+    assert (result["current"]["splits"], result["proposed"]["splits"]) == (1, 0)
+    evaluate_at_rate("simulated", 16_000)
+    assert "simulated" in command("autoscale", "search", "--kind", "SPLIT").out
+    assert "simulated" in command("operations", "search", "public/default").out
+    preview = _body(command, "autoscale", "effective-policy", "public/default", "maxSegments=9")
+    assert preview["policy"]["maxSegments"] == 9
 
 
 def test_topic_and_namespace_policies(command: Command, topic: str) -> None:

@@ -37,6 +37,13 @@ def test_simulation_follows_recorded_load_and_keys(rest: Rest, busy_parts: int, 
     assert snapshot_rows() == rows
 
 
+def test_simulation_applies_byte_thresholds(rest: Rest) -> None:
+    record_history("orders", [150] * 3)
+    policy = {"splitBytesRateInThreshold": 10_000, "mergeBytesRateInThreshold": 1_000}
+    proposed = rest.call("POST", SIMULATE, policy).json()["proposed"]
+    assert (proposed["splitThreshold"], proposed["splits"], proposed["merges"]) == (100, 1, 0)
+
+
 def test_simulation_rejects_bad_input_and_excess_work(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     assert rest.call("POST", SIMULATE, {}).status_code == 204
     assert rest.error("POST", SIMULATE, {"maxSegments": 0}) == (412, "policy_invalid")

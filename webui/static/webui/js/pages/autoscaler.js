@@ -25,4 +25,4 @@ decisionTable(byId("decisions"), {
   }),
 });
 
-if (config.namespace) mountNamespacePolicy(byId("policy"), config.namespace);
+if (config.namespace) mountNamespacePolicy(byId("policy"), config.namespace).focus(params.get("field"));

@@ -1,1 +1,17 @@
-/** The namespace page. */
+/** A namespace's settings, usage and grants. */
+
+import { showPermissions } from "../admin/grants.js";
+import { showSettings } from "../admin/settings.js";
+import { openDeleteNamespace } from "../admin/tenants.js";
+import { button, byId, config, pageUrl, render } from "../kit/index.js";
+
+const { namespace } = config;
+const [tenant] = namespace.split("/");
+
+render(byId("actions"),
+  button("Autoscaling policy", { icon: "gauge", href: pageUrl("autoscaler", { namespace, field: "profile" }) }),
+  button("View topics", { icon: "layers", href: pageUrl("topics", { namespace }) }));
+render(byId("delete"),
+  button("Delete namespace", { icon: "trash-2", variant: "danger", permission: "admin", scope: tenant, onclick: () => openDeleteNamespace(namespace) }));
+showSettings(namespace);
+showPermissions(namespace);

@@ -1,19 +1,19 @@
 /** A topic's activity tab: its operations and audit events. */
 
-import { api, button, byId, can, codeBlock, emptyState, h, openDialog, params, pill, remoteTable, render, timestamp } from "../kit/index.js";
+import { openDetails, outcomePill } from "../admin/audit_event.js";
+import { api, button, byId, can, emptyState, h, params, remoteTable, render, timestamp } from "../kit/index.js";
 import { mountOperations, openOperation } from "../scaling/operations.js";
 import { topic } from "./store.js";
 
 const PAGE_SIZE = 10;
-const openEvent = (event) => openDialog({ title: event.action, content: codeBlock(JSON.stringify(event, null, 2), "audit event") });
 
 const columns = [
   { label: "Action", cell: (event) => h("b", {}, event.action) },
   { label: "Target", cell: (event) => event.target.replace("topic://", "") },
   { label: "Actor", cell: (event) => event.actor },
-  { label: "Outcome", cell: ({ outcome }) => (outcome === "done" ? pill("Done", "success") : pill(outcome, "danger")) },
+  { label: "Outcome", cell: outcomePill },
   { label: "Time", numeric: true, cell: (event) => timestamp(event.atMs) },
-  { label: "Actions", numeric: true, cell: (event) => button("Details", { variant: "quiet", onclick: () => openEvent(event) }) },
+  { label: "Actions", numeric: true, cell: (event) => button("Details", { variant: "quiet", onclick: () => openDetails(event) }) },
 ];
 
 async function load(query) {
