@@ -30,6 +30,12 @@ VARIANTS = {
     "steady topics, by rate": "state=STEADY&sort=rate",
     "page 1,000": f"offset={PAGE * 1_000}",
 }
+ALL_NAMESPACES = "/admin/v2/scalable-topics"
+ALL_NAMESPACES_VARIANTS = {
+    "by name": "sort=name",
+    "by rate": "sort=published&descending=true",
+    "by lag": "sort=lag&descending=true",
+}
 
 _TOPICS = """
 INSERT INTO scalable_topic
@@ -93,3 +99,9 @@ def topic_list(bench: Bench) -> Iterator[Comparison]:
             yield bench.compare(
                 label, baseline=one, product=request_timer(client, f"{COLLECTION}?{query}&limit={PAGE}")
             )
+        for label, query in ALL_NAMESPACES_VARIANTS.items():
+            path = f"{ALL_NAMESPACES}?{query}&limit={PAGE}"
+            page = client.get(path).raise_for_status().json()
+            if (len(page["topics"]), page["nextOffset"]) != (PAGE, PAGE):
+                raise RuntimeError(f"{path} did not return one page of {PAGE} topics")
+            yield bench.compare(f"all namespaces, {label}", baseline=one, product=request_timer(client, path))

@@ -15,7 +15,7 @@ from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ROOT
 from tests.system.browser.conftest import CHROMIUM
-from tests.system.journeys.map_watcher import watch_topic
+from tests.system.journeys.dag_watcher import watch_topic
 from tests.system.launch.children import user_environment
 from tests.system.launch.test_instance import Launched, launched
 from tests.system.launch.test_tls import LOCAL, Authority
@@ -78,7 +78,7 @@ def test_demo_scales_topic_and_updates_dashboard(tmp_path: Path) -> None:
     if CHROMIUM is not None:
         assert not seen.reloaded
         assert len(seen.segments) >= 1 + 2 * 3
-        assert "split" in seen.marks
+        assert "split" in seen.origins
 
 
 def test_short_demo_waits_for_its_own_load_report(launched: Launched) -> None:

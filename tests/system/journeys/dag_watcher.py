@@ -1,4 +1,4 @@
-"""Watch a topic's dashboard page in a browser while the demo runs."""
+"""Watch a topic's Topology tab in a browser while the demo runs."""
 
 from __future__ import annotations
 
@@ -12,36 +12,38 @@ from playwright.sync_api import Page, sync_playwright
 from tests.system.browser.conftest import ARGUMENTS, CHROMIUM
 
 POLL_INTERVAL_MS = 300
+SEGMENT_NODES = ".dag-node[data-segment]"
+ORIGINS_SCRIPT = "all => all.map(one => one.dataset.origin)"
 SEGMENT_IDS_SCRIPT = "all => all.map(one => Number(one.dataset.segment))"
 
 
 @dataclass
-class MapHistory:
-    """Everything that the topic map displayed, and whether the page was reloaded."""
+class DagHistory:
+    """Everything that the segment DAG displayed, and whether the page was reloaded."""
 
     segments: set[int] = field(default_factory=set)
-    marks: set[str] = field(default_factory=set)
+    origins: set[str] = field(default_factory=set)
     reloaded: bool = False
 
     def sample(self, page: Page) -> None:
-        self.segments |= set(page.eval_on_selector_all(".segment", SEGMENT_IDS_SCRIPT))
-        self.marks |= set(page.eval_on_selector_all(".mark", "all => all.map(one => one.dataset.mark)"))
+        self.segments |= set(page.eval_on_selector_all(SEGMENT_NODES, SEGMENT_IDS_SCRIPT))
+        self.origins |= set(page.eval_on_selector_all(".dag-node[data-origin]", ORIGINS_SCRIPT))
         self.reloaded = self.reloaded or not page.evaluate("() => window.untouched === true")
 
 
-def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_directory: Path) -> MapHistory:
+def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_directory: Path) -> DagHistory:
     """Log in once the topic exists, and sample its page until the process exits."""
-    history = MapHistory()
+    history = DagHistory()
     if CHROMIUM is None or not _wait_for_topic(process, f"{url}/admin/v2/scalable/{path}", data_directory):
         return history
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         page = browser.new_page()
-        page.goto(f"{url}/topics/{path}")
+        page.goto(f"{url}/topics/{path}/topology")
         page.fill("[name=username]", "admin")
         page.fill("[name=password]", (data_directory / "admin-password").read_text().strip())
-        page.click("button.primary")
-        page.wait_for_selector("#live[data-status=live]")
+        page.click("#enter")
+        page.wait_for_selector(SEGMENT_NODES)
         page.evaluate("() => { window.untouched = true; }")
         while process.poll() is None:
             history.sample(page)

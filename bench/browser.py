@@ -1,0 +1,25 @@
+"""Open the console in Chromium."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import BrowserContext, sync_playwright
+
+
+@contextmanager
+def open_console(url: str, username: str, password: str) -> Iterator[BrowserContext]:
+    """Yield a browser context that is logged in and has no open page."""
+    chromium = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]) as browser,
+    ):
+        context = browser.new_context(viewport={"width": 1440, "height": 1160})
+        with context.new_page() as page:
+            page.goto(f"{url}/login")
+            page.fill("[name=username]", username)
+            page.fill("[name=password]", password)
+            page.click("#enter")
+            page.wait_for_selector("#live", state="attached")
+        yield context

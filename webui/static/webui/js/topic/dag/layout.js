@@ -1,0 +1,81 @@
+/**
+ * Fold the DAG to a readable size and place it on a grid.
+ * A node's column is its generation. Its row is the rank of its range among the boundaries in view, so nodes never overlap.
+ *
+ * @typedef {object} GraphNode
+ * @property {"leaf"|"group"|"ancestor"|"folded"} kind A leaf is active at the epoch in view, and a group holds adjacent leaves.
+ * @property {string} key
+ * @property {object[]} members The segments that the node represents.
+ * @property {number} start
+ * @property {number} end
+ * @property {number} column
+ * @property {number} row
+ */
+
+import { contains, overlaps, wasActive } from "./lineage.js";
+
+const PINNED_RELATIVES = 2;
+
+/** @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}} */
+export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations }) {
+  const inView = lineage.segments.filter((segment) => segment.createdAtEpoch <= epoch && overlaps(segment, focus));
+  const { active = [], sealed = [] } = Object.groupBy(inView, (segment) => (wasActive(segment, epoch) ? "active" : "sealed"));
+  const leaves = groupLeaves(active.sort((a, b) => a.start - b.start), selected, maxLeaves);
+  const pinned = selected ? lineage.relatives(selected, PINNED_RELATIVES) : new Set();
+  const bounds = (range) => [Math.max(range.start, focus.start), Math.min(range.end, focus.end) + 1];
+  const cuts = new Set(leaves.flatMap(bounds));
+  const maxCuts = Math.max(cuts.size, maxLeaves) + generations;
+  const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
+  const targets = (segment) => [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
+  const ancestors = [];
+  const folded = [];
+
+  for (const segment of sealed.toReversed()) {
+    const group = leaves.find((node) => node.kind === "group" && contains(node, segment));
+    const age = 1 + Math.max(0, ...ancestors.filter((node) => overlaps(node, segment)).map((node) => node.age));
+    const fits = age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
+    if (pinned.has(segment) || (!group && fits && targets(segment).length > 0)) {
+      ancestors.unshift({ ...toNode("ancestor", [segment]), age });
+      nodeBySegment.set(segment, ancestors[0]);
+      bounds(segment).forEach((cut) => cuts.add(cut));
+    } else if (group) {
+      nodeBySegment.set(segment, group);
+    } else {
+      folded.push(segment);
+    }
+  }
+
+  if (folded.length > 0) {
+    ancestors.unshift({ kind: "folded", key: "folded", members: folded, ...focus });
+    bounds(focus).forEach((cut) => cuts.add(cut));
+  }
+  ancestors.forEach((node, index) => {
+    node.column = 1 + Math.max(-1, ...ancestors.slice(0, index).filter((other) => overlaps(other, node)).map((other) => other.column));
+  });
+  const lastColumn = 1 + Math.max(-1, ...ancestors.map((node) => node.column));
+  const ranks = [...cuts].sort((a, b) => a - b);
+  const nodes = [...ancestors, ...leaves];
+  for (const node of nodes) {
+    const [first, last] = bounds(node).map((cut) => ranks.indexOf(cut));
+    node.row = (first + last) / 2;
+    node.column ??= lastColumn;
+  }
+  const edges = ancestors.flatMap((from) => [...new Set(from.members.flatMap(targets))].map((to) => ({ from, to })));
+  return { nodes, edges, columns: lastColumn + 1, rows: Math.max(1, ranks.length - 1) };
+}
+
+/** Combine adjacent segments if there are too many. The selected segment keeps its own node. */
+function groupLeaves(segments, selected, maxLeaves) {
+  const size = segments.length <= maxLeaves ? 1 : Math.ceil(segments.length / (maxLeaves - 2));
+  const runs = [];
+  segments.forEach((segment, index) => {
+    if (index % size === 0 || segment === selected || segments[index - 1] === selected) runs.push([]);
+    runs.at(-1).push(segment);
+  });
+  return runs.map((members) => toNode(members.length > 1 ? "group" : "leaf", members));
+}
+
+function toNode(kind, members) {
+  const key = `${kind === "group" ? "group" : "segment"}-${members[0].segmentId}`;
+  return { kind, key, members, start: members[0].start, end: members.at(-1).end };
+}

@@ -1,0 +1,48 @@
+/** The segment DAG. Pruning removes edges from the layout, so they are derived from epochs and hash ranges. */
+
+export const FULL_RANGE = { start: 0, end: 0xffff };
+export const overlaps = (a, b) => a.start <= b.end && b.start <= a.end;
+export const contains = (outer, inner) => outer.start <= inner.start && inner.end <= outer.end;
+export const isActive = (segment) => segment.state === "ACTIVE";
+export const wasActive = (segment, epoch) => segment.createdAtEpoch <= epoch && (isActive(segment) || epoch < segment.sealedAtEpoch);
+
+export class Lineage {
+  #byCreation;
+  #bySeal;
+
+  /** @param {Map<number, object>} byId Active, sealed and pruned segments. */
+  constructor(byId) {
+    this.byId = byId;
+    /** Parents come before their children. */
+    this.segments = [...byId.values()].sort((a, b) => a.segmentId - b.segmentId);
+    this.#byCreation = Map.groupBy(this.segments, (segment) => segment.createdAtEpoch);
+    this.#bySeal = Map.groupBy(this.segments.filter((segment) => !isActive(segment)), (segment) => segment.sealedAtEpoch);
+  }
+
+  parents(segment) {
+    return (this.#bySeal.get(segment.createdAtEpoch) ?? []).filter((other) => overlaps(segment, other));
+  }
+
+  children(segment) {
+    if (isActive(segment)) return [];
+    return (this.#byCreation.get(segment.sealedAtEpoch) ?? []).filter((other) => overlaps(segment, other));
+  }
+
+  /** Return a segment and up to `limit` each of its ancestors and descendants, nearest first. */
+  relatives(segment, limit = Infinity) {
+    const walk = (neighbours) => {
+      const found = new Set([segment]);
+      for (const member of found) neighbours(member).forEach((other) => found.size <= limit && found.add(other));
+      return found;
+    };
+    return new Set([...walk((member) => this.parents(member)), ...walk((member) => this.children(member))]);
+  }
+
+  /** Return the operation that created a segment, or null if it has no known parent. */
+  origin(segment) {
+    const parents = this.parents(segment);
+    if (parents.length === 0) return null;
+    if (parents.length > 1) return "merge";
+    return contains(segment, parents[0]) ? "rebucket" : "split";
+  }
+}

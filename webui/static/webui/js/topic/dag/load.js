@@ -1,0 +1,38 @@
+/** A segment's load: the highest ratio of one of its four rates to that rate's split threshold. */
+
+import { format } from "../../kit/index.js";
+
+/** The ratio at which meters are full and the heat scale ends. */
+export const MAX_RATIO = 1.5;
+const HIGH_RATIO = 0.75;
+
+export const METRICS = [
+  { name: "msgRateIn", label: "Messages in", threshold: "splitMsgRateInThreshold", format: format.compact, unit: " msg/s" },
+  { name: "bytesRateIn", label: "Bytes in", threshold: "splitBytesRateInThreshold", format: format.bytes, unit: "/s" },
+  { name: "msgRateOut", label: "Messages out", threshold: "splitMsgRateOutThreshold", format: format.compact, unit: "/s out" },
+  { name: "bytesRateOut", label: "Bytes out", threshold: "splitBytesRateOutThreshold", format: format.bytes, unit: "/s out" },
+];
+
+/** @returns {{ratio: number, rate: number, metric: object, rates: object}} */
+export function compareRates(rates, policy) {
+  let highest = null;
+  for (const metric of METRICS) {
+    const rate = rates[metric.name] ?? 0;
+    const ratio = rate / policy[metric.threshold];
+    if (!highest || ratio > highest.ratio) highest = { ratio, rate, metric, rates };
+  }
+  return highest;
+}
+
+/** Return the loads of the active segments by id. The result is empty if the load reports are stale. */
+export function currentLoads({ active, detail }) {
+  if (!detail.loadKnown) return new Map();
+  return new Map(active.map(({ segmentId }) => [segmentId, compareRates(detail.loads[segmentId] ?? {}, detail.policy.policy)]));
+}
+
+export const formatRate = ({ metric, rate }) => metric.format(rate) + metric.unit;
+
+export function loadTone(ratio) {
+  if (ratio > 1) return "danger";
+  return ratio >= HIGH_RATIO ? "warning" : "";
+}

@@ -1,0 +1,195 @@
+/** The Load map card: hash ranges from top to bottom, time from left to right, and the current load at the right edge. */
+
+import { api, color, format, h, params, poll, render, timeRange } from "../../kit/index.js";
+import { topic } from "../store.js";
+import { FULL_RANGE, isActive } from "./lineage.js";
+import { MAX_RATIO } from "./load.js";
+
+const INTERVAL_MS = 15_000;
+const MIN_SPAN_MS = 60_000;
+const DAY_MS = 86_400_000;
+const HASHES = FULL_RANGE.end + 1;
+const HEAT_STOPS = 6;
+const SHADES_PER_STOP = 10;
+const NOW_WIDTH_PX = 14;
+const MIN_ROW_PX = 2;
+const MIN_BORDERED_PX = 8;
+const MIN_LABELLED_PX = 12;
+const HATCH_SPACING_PX = 8;
+
+/** @param {import("./view.js").TopologyView} view */
+export function mountLoadMap(card, view) {
+  const canvas = h("canvas", {
+    role: "img",
+    "aria-label": "Load by hash range over time. The Segments tab lists the current values.",
+    onpointermove: showTooltip,
+    onpointerleave: () => render(tooltip),
+    onclick(event) {
+      const { segment } = inspect(event);
+      if (segment) view.select(segment);
+    },
+  });
+  const tooltip = h("div", { class: "map-tooltip" });
+  const timeAxis = h("div", { class: "map-times" });
+  const hashAxis = h("div", { class: "map-hashes" }, [0, 0x4000, 0x8000, 0xc000, 0xffff].map((hash) => h("span", {}, format.hash(hash))));
+  const figure = h("div", { class: "map muted" }, hashAxis, h("div", { class: "map-plot" }, canvas, tooltip), timeAxis);
+  const withinSegments = () => params.get("heat") === "within";
+  const onchange = ({ target }) => params.set({ heat: target.checked ? "within" : null });
+  const note = h("span", { class: "muted dag-note" });
+  card.classList.add("stack");
+  card.replaceChildren(h("div", { class: "card-header" },
+    h("h2", {}, "Load map"), note,
+    h("label", { class: "row muted small" }, h("input", { type: "checkbox", checked: withinSegments(), onchange }), "Heat within segments"),
+    h("span", { class: "row muted small" }, "0%", h("span", { class: "heat-scale" }), format.percent(MAX_RATIO))), figure);
+
+  let history, size, scale, palette, drawn;
+  const polling = poll({
+    element: figure,
+    intervalMs: INTERVAL_MS,
+    dependsOn: ["range", "heat"],
+    load: () => api.get(topic.path("loadMap"), { windowSeconds: timeRange().durationMs / 1000, withinSegments: withinSegments() }),
+    show(loaded) {
+      history = loaded;
+      draw();
+    },
+  });
+  topic.gone.then(polling.stop);
+  view.subscribe(draw);
+  new ResizeObserver(([{ contentRect }]) => {
+    size = contentRect;
+    requestAnimationFrame(draw);
+  }).observe(canvas);
+  document.addEventListener("themechange", () => {
+    palette = null;
+    draw();
+  });
+
+  function draw() {
+    if (!history || !size?.width) return;
+    palette ??= readPalette();
+    const inputs = [history, size, palette, view.lineage, view.loads, view.selected];
+    if (inputs.every((input, index) => input === drawn?.[index])) return;
+    drawn = inputs;
+    const { loadKnown } = topic.state.detail;
+    scale = createScale(history, view.lineage.segments, size);
+    Object.assign(canvas, { width: size.width * devicePixelRatio, height: size.height * devicePixelRatio });
+    const context = canvas.getContext("2d");
+    context.scale(devicePixelRatio, devicePixelRatio);
+    context.fillStyle = palette.heat(0);
+    context.fillRect(0, 0, size.width, size.height);
+    if (!loadKnown) paintUnknown(context, scale.x(history.watermarkMs ?? 0));
+    paintHistory(context);
+    paintCurrent(context);
+    paintBorders(context);
+    const formatTick = scale.spanMs > 2 * DAY_MS ? format.date : format.time;
+    const ticks = [0, 0.25, 0.5, 0.75].map((fraction) => formatTick(scale.timeMs(fraction * size.width)));
+    render(timeAxis, [...ticks, "now"].map((text, index) => h("span", {}, text !== ticks[index - 1] && text)));
+    const meaning = withinSegments() ? "The busiest part shows its segment's load" : "Highest rate as a share of its split threshold";
+    render(note, loadKnown ? meaning : "Hatched: waiting for load data");
+  }
+
+  function paintUnknown(context, left) {
+    context.strokeStyle = palette.hatch;
+    context.beginPath();
+    for (let y = 0; y < size.height + size.width; y += HATCH_SPACING_PX) {
+      context.moveTo(left, y);
+      context.lineTo(left + y, 0);
+    }
+    context.stroke();
+  }
+
+  function paintHistory(context) {
+    for (const { hashRange, fromMs, toMs, ratios } of history.rows) {
+      const [top, height] = scale.rows(hashRange);
+      ratios.forEach((ratio, step) => {
+        if (ratio === null) return;
+        const startMs = history.fromMs + step * history.stepMs;
+        const left = scale.x(Math.max(startMs, fromMs));
+        context.fillStyle = palette.heat(ratio);
+        context.fillRect(left, top, Math.max(0, scale.x(Math.min(startMs + history.stepMs, toMs)) - left), height);
+      });
+    }
+  }
+
+  function paintCurrent(context) {
+    // Hot segments are painted last, so that cold neighbours in the same pixel cannot hide them.
+    for (const [segmentId, { ratio }] of [...view.loads].sort(([, a], [, b]) => a.ratio - b.ratio)) {
+      const [top, height] = scale.rows(view.lineage.byId.get(segmentId));
+      context.fillStyle = palette.heat(ratio);
+      context.fillRect(size.width - NOW_WIDTH_PX, top, NOW_WIDTH_PX, height);
+    }
+  }
+
+  function paintBorders(context) {
+    function box(segment) {
+      const [top, height] = scale.rows(segment);
+      const left = scale.x(segment.createdAtMs);
+      return [left, top, (isActive(segment) ? size.width : scale.x(segment.sealedAtMs)) - left, height];
+    }
+    Object.assign(context, { strokeStyle: palette.surface, fillStyle: palette.text, lineWidth: 2, font: palette.font, textBaseline: "middle" });
+    for (const segment of view.lineage.segments) {
+      const [left, top, width, height] = box(segment);
+      if (Math.min(width, height) < MIN_BORDERED_PX) continue;
+      context.strokeRect(left, top, width, height);
+      const fits = height >= MIN_LABELLED_PX && width > context.measureText(segment.segmentId).width + MIN_BORDERED_PX;
+      if (fits) context.fillText(segment.segmentId, left + 5, top + height / 2);
+    }
+    const [left, top, width, height] = box(view.selected);
+    Object.assign(context, { strokeStyle: palette.accent, lineWidth: 1 });
+    if (width > 0) context.strokeRect(left - 0.5, top - 0.5, width + 1, height + 1);
+  }
+
+  /** Return the segment, time and load under the pointer. */
+  function inspect({ offsetX, offsetY }) {
+    if (!scale) return {};
+    const isNow = offsetX >= size.width - NOW_WIDTH_PX;
+    const timeMs = isNow ? Infinity : scale.timeMs(offsetX);
+    const hash = Math.floor((offsetY / size.height) * HASHES);
+    const covers = ({ start, end }) => start <= hash && hash <= end;
+    const segment = view.lineage.segments.findLast((each) => covers(each) && each.createdAtMs <= timeMs);
+    if (isNow) return { segment, time: "now", ratio: view.loads.get(segment?.segmentId)?.ratio };
+    const row = history.rows.find((each) => covers(each.hashRange) && each.fromMs <= timeMs && timeMs <= each.toMs);
+    const isShared = row && segment && row.hashRange.end - row.hashRange.start > segment.end - segment.start;
+    return { segment, isShared, time: format.time(timeMs), ratio: row?.ratios[Math.floor((timeMs - history.fromMs) / history.stepMs)] };
+  }
+
+  function showTooltip(event) {
+    const { segment, time, ratio, isShared } = inspect(event);
+    const load = Number.isFinite(ratio) ? `${format.percent(ratio)} of threshold${isShared ? " (hottest nearby segment)" : ""}` : "No load recorded";
+    render(tooltip, segment && [h("b", {}, `Segment ${segment.segmentId}`), ` · ${time}`, h("p", {}, load)]);
+    tooltip.style.left = `${Math.max(0, event.offsetX - tooltip.offsetWidth)}px`;
+    tooltip.style.top = `${event.offsetY - tooltip.offsetHeight}px`;
+  }
+}
+
+/** Map times and hashes to whole pixels. A topic that is younger than the time range fills the width. */
+function createScale(history, segments, { width, height }) {
+  const toMs = Math.max(history.toMs, segments.at(-1).createdAtMs);
+  const spanMs = Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, segments[0].createdAtMs));
+  const pastWidth = width - NOW_WIDTH_PX;
+  const y = (hash) => Math.round((hash / HASHES) * height);
+  return {
+    spanMs,
+    x: (timeMs) => Math.round(Math.max(0, 1 - (toMs - timeMs) / spanMs) * pastWidth),
+    timeMs: (x) => toMs - (1 - x / pastWidth) * spanMs,
+    rows: ({ start, end }) => [Math.min(y(start), height - MIN_ROW_PX), Math.max(MIN_ROW_PX, y(end + 1) - y(start))],
+  };
+}
+
+function readPalette() {
+  const stops = Array.from({ length: HEAT_STOPS }, (_, index) => color(`heat-${index}`).match(/[\d.]+/g).slice(0, 3).map(Number));
+  const lastShade = (HEAT_STOPS - 1) * SHADES_PER_STOP;
+  const shades = Array.from({ length: lastShade + 1 }, (_, index) => {
+    const position = index / SHADES_PER_STOP;
+    const [low, high] = [stops[Math.floor(position)], stops[Math.ceil(position)]];
+    return `rgb(${low.map((value, channel) => Math.round(value + (high[channel] - value) * (position % 1)))})`;
+  });
+  return {
+    heat: (ratio) => shades[Math.round(Math.min(ratio / MAX_RATIO, 1) * lastShade)],
+    surface: color("surface"),
+    text: color("text"),
+    accent: color("accent"),
+    hatch: color("border-strong", 0.4),
+    font: `10px ${getComputedStyle(document.body).fontFamily}`,
+  };
+}

@@ -1,0 +1,50 @@
+/**
+ * The data that the graph shows on its nodes.
+ * An overlay takes the view and returns a function from a node's segments to a `Reading`.
+ * @typedef {{value: string, note?: string, brief?: string, fill?: number, tick?: number, tone?: string}} Reading
+ *   `fill` and `tick` are fractions of the meter. `brief` is for the small nodes of sealed segments.
+ */
+
+import { format } from "../../kit/index.js";
+import { MAX_RATIO, formatRate, loadTone } from "./load.js";
+import { formatConsumers } from "./view.js";
+
+const lookUp = (values, members) => members.map((segment) => values?.get(segment.segmentId)).filter(Boolean);
+
+const load = (view) => (members) => {
+  const loads = lookUp(view.loads, members);
+  if (loads.length === 0) return { value: "", note: "Waiting for load data" };
+  const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
+  const { ratio } = hottest;
+  return { value: formatRate(hottest), note: format.percent(ratio), fill: ratio / MAX_RATIO, tick: 1 / MAX_RATIO, tone: loadTone(ratio) };
+};
+
+function backlog({ backlogs }) {
+  const largest = (rows) => rows.reduce((max, row) => Math.max(max, row.msgBacklog), 0);
+  const scale = largest([...(backlogs?.segments.values() ?? [])]) || 1;
+  return (members) => {
+    const rows = lookUp(backlogs?.segments, members);
+    if (rows.length === 0) return { value: "–" };
+    const messages = largest(rows);
+    const blocked = rows.some((row) => row.blocked);
+    return {
+      value: blocked ? "blocked" : "",
+      note: format.compact(messages),
+      brief: messages > 0 ? `${format.compact(messages)} left` : "drained",
+      fill: messages / scale,
+      tone: blocked ? "warning" : "",
+    };
+  };
+}
+
+const consumers = ({ backlogs }) => (members) => {
+  const rows = lookUp(backlogs?.segments, members);
+  if (rows.length === 0) return { value: "–" };
+  if (members.length > 1) return { value: "", note: `${rows.filter((row) => row.consumerCount > 0).length} with a consumer` };
+  return { value: rows[0].blocked ? "blocked" : "", note: formatConsumers(rows[0]), brief: rows[0].consumers[0] };
+};
+
+/** Current load and backlog do not apply to an earlier epoch. */
+export const pastOverlay = () => () => ({ value: "", note: "Active at this epoch" });
+
+export const OVERLAYS = new Map(Object.entries({ load, backlog, consumers }));

@@ -1,0 +1,139 @@
+/** The card that describes the selected segment. */
+
+import { api, can, facts, format, h, pill, poll, render, timeChart, timeRange } from "../../kit/index.js";
+import { topic } from "../store.js";
+import { describePreview, layoutButtons } from "./actions.js";
+import { DrainEstimator } from "./drain.js";
+import { FULL_RANGE, isActive } from "./lineage.js";
+import { METRICS, compareRates, loadTone } from "./load.js";
+import { formatConsumers } from "./view.js";
+
+const HISTORY_INTERVAL_MS = 15_000;
+const MAX_LINKS = 6;
+const MAX_SUBSCRIPTIONS = 3;
+const MAX_CONSUMERS = 3;
+const formatShare = new Intl.NumberFormat("en", { style: "percent", maximumSignificantDigits: 3 }).format;
+
+/** @param {import("./view.js").TopologyView} view */
+export function mountPanel(card, view) {
+  const header = h("div", { class: "card-header" });
+  const caption = h("p", { class: "muted small" });
+  const figure = h("div");
+  const body = h("div", { class: "stack grow" });
+  card.classList.add("stack");
+  card.replaceChildren(header, caption, figure, body);
+  const drain = new DrainEstimator();
+  let metric = METRICS[0];
+  const chart = timeChart(figure, { label: "Segment load", heightPx: 125, legend: false, formatValue: (value) => metric.format(value) });
+  const subject = () => `${view.selected.segmentId} ${view.selected.state}`;
+  let requested = subject();
+  let details = null;
+
+  const polling = poll({
+    intervalMs: HISTORY_INTERVAL_MS,
+    dependsOn: ["range"],
+    load: () => loadDetails(view.selected),
+    show(loaded) {
+      details = loaded;
+      draw();
+    },
+  });
+  topic.gone.then(polling.stop);
+  view.subscribe(() => {
+    if (requested !== subject()) {
+      [requested, details] = [subject(), null];
+      polling.refresh();
+    }
+    if (view.backlogs) drain.add(view.backlogs);
+    draw();
+  });
+
+  function draw() {
+    const { selected: segment, lineage } = view;
+    const { segmentId } = segment;
+    const load = view.loads.get(segmentId);
+    const status = { ACTIVE: "Waiting for load data", SEALED: "Sealed", PRUNED: "Pruned" }[segment.state];
+    const origin = lineage.origin(segment);
+    const stored = view.backlogs?.segments.get(segmentId);
+    render(header,
+      h("h2", { class: "grow" }, `Segment ${segmentId}`),
+      load ? pill(`${format.percent(load.ratio)} of threshold`, loadTone(load.ratio)) : pill(status));
+    render(body,
+      facts({
+        "Hash range": `${format.hashRange(segment)} (${formatShare((segment.end - segment.start + 1) / (FULL_RANGE.end + 1))})`,
+        Created: [formatTime(segment.createdAtMs), origin && [`, ${origin} of `, links(lineage.parents(segment))]],
+        ...(!isActive(segment) && { Sealed: [formatTime(segment.sealedAtMs), ", continued in ", links(lineage.children(segment))] }),
+        ...(stored && { Storage: [format.bytes(stored.storageSize), " · ", h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages")] }),
+      }),
+      h("div", { class: "stack" }, view.backlogs?.segmentId === segmentId && subscriptions(view.backlogs.subscriptions)),
+      h("div", { class: "preview" }, details?.preview && [h("b", {}, "Split preview"), describePreview(details.preview)]),
+      isActive(segment) && h("div", { class: "row panel-actions" }, layoutButtons(segment)));
+    drawChart(segment, load);
+  }
+
+  function links(segments) {
+    const link = (segment) => h("button", { type: "button", class: "segment-link", onclick: () => view.select(segment) }, `#${segment.segmentId}`);
+    return [segments.slice(0, MAX_LINKS).map((segment, index) => [index > 0 && ", ", link(segment)]), segments.length > MAX_LINKS && ", …"];
+  }
+
+  function subscriptions(all) {
+    const total = (each) => each.msgBacklog + each.ancestorBacklog;
+    return [
+      all.toSorted((a, b) => total(b) - total(a)).slice(0, MAX_SUBSCRIPTIONS).map(describeSubscription),
+      all.length > MAX_SUBSCRIPTIONS && h("a", { href: topic.url("subscriptions") }, `All ${all.length} subscriptions`),
+    ];
+  }
+
+  function describeSubscription(subscription) {
+    const { name, consumers, msgBacklog, waitsFor, ancestorBacklog } = subscription;
+    const owners = formatConsumers({ consumers: consumers.slice(0, MAX_CONSUMERS), consumerCount: consumers.length });
+    const blockers = waitsFor.map((id) => view.lineage.byId.get(id)).filter(Boolean);
+    const progress = blockers.length > 0
+      ? ["Blocked until ", links(blockers), ` ${blockers.length > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}). `,
+        drain.describe(subscription, "ancestorBacklog")]
+      : [`${owners}. `, msgBacklog > 0 && drain.describe(subscription, "msgBacklog")];
+    return h("div", { key: name, class: "segment-subscription" },
+      h("div", { class: "row nowrap" }, h("b", { class: "grow truncate", title: name }, name), `${format.compact(msgBacklog)} in backlog`),
+      h("p", { class: "muted small" }, progress));
+  }
+
+  /** Chart the rate that is closest to its threshold now, or else the one that came closest. */
+  function drawChart(segment, load) {
+    const { policy } = topic.state.detail.policy;
+    const range = timeRange();
+    const fromMs = Math.max(range.fromMs, segment.createdAtMs);
+    const toMs = segment.sealedAtMs > fromMs ? segment.sealedAtMs : range.toMs;
+    const rollups = (details?.rollups ?? []).filter((rollup) => rollup.minuteMs < toMs);
+    const [peak] = rollups.map((rollup) => compareRates(rollup, policy)).sort((a, b) => b.ratio - a.ratio);
+    metric = (load?.ratio ? load : peak)?.metric ?? METRICS[0];
+    const points = rollups.flatMap((rollup, index) => {
+      const endMs = Math.min(rollup.minuteMs + rollup.spanMs, toMs);
+      const point = [Math.max(rollup.minuteMs, fromMs), rollup[metric.name]];
+      const hasGap = endMs < (rollups[index + 1]?.minuteMs ?? toMs - rollup.spanMs);
+      return hasGap ? [point, [endMs, null]] : [point];
+    });
+    if (load) points.push([toMs, load.rate]);
+    const threshold = policy[metric.threshold];
+    render(caption, `${metric.label} per second`);
+    chart.update([
+      { label: metric.label, points, color: load?.ratio > 1 ? "danger" : "accent" },
+      { label: "Split threshold", dashed: true, points: points.length > 0 ? [[fromMs, threshold], [toMs, threshold]] : [] },
+    ], { fromMs, toMs });
+  }
+}
+
+function formatTime(timeMs) {
+  const day = format.date(timeMs) === format.date(Date.now()) ? "" : `${format.date(timeMs)} `;
+  return h("span", { title: format.dateTime(timeMs) }, day + format.time(timeMs));
+}
+
+async function loadDetails(segment) {
+  const { segmentId } = segment;
+  const canSplit = isActive(segment) && segment.start < segment.end && can("admin");
+  const [{ rollups }, preview] = await Promise.all([
+    api.get(topic.path("loadHistory"), { segmentId, fromMs: timeRange().fromMs }),
+    // The preview is optional, and fails if the segment has just been sealed.
+    canSplit && api.send({ method: "POST", path: topic.path("split", segmentId), query: { preview: true }, body: {} }).catch(() => null),
+  ]);
+  return { rollups, preview };
+}
