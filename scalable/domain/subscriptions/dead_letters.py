@@ -10,6 +10,19 @@ ORIGINAL_MESSAGE_ID = "original-message-id"
 DELIVERIES = "deliveries"
 ORIGIN_PROPERTIES = frozenset({ORIGINAL_TOPIC, ORIGINAL_SUBSCRIPTION, ORIGINAL_MESSAGE_ID, DELIVERIES})
 REDRIVE_PREFIX = "dlq-redrive-"
+TOPIC_SUFFIX = "-DLQ"
+RETENTION_SECONDS = 14 * 86_400
+"""Dead letters usually have no subscription, and must last until a person has looked at them."""
+RESERVE_BYTES = 64 * 1024 * 1024
+"""How far dead letters may exceed a namespace's total storage limit.
+
+A failed message keeps all later messages of its segment stored until it is dead-lettered. Without a reserve,
+a full namespace could never free that space.
+"""
+
+
+def is_dead_letter_topic(topic: TopicName) -> bool:
+    return topic.name.endswith(TOPIC_SUFFIX)
 
 
 def default_topic(topic: TopicName, subscription: str) -> TopicName:
@@ -27,4 +40,4 @@ def redrive_subscription(topic: TopicName, subscription: str) -> str:
 
 
 def _default_name(topic: TopicName, subscription: str) -> str:
-    return f"{topic.name}-{subscription}-DLQ"
+    return f"{topic.name}-{subscription}{TOPIC_SUFFIX}"

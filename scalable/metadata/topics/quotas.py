@@ -9,6 +9,7 @@ from django.db.models import F, Q, QuerySet
 
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics.quotas import Quota
 from scalable.metadata.clock import optional_milliseconds
 from scalable.models import Namespace, RetiredCount, Subscription, Topic
@@ -32,6 +33,14 @@ class QuotaRecord:
     quota: Quota
     counters: Mapping[str, int]
     unsubscribed_at_ms: int | None
+
+    @property
+    def namespace_limit_bytes(self) -> int | None:
+        """The size of the namespace at which this topic rejects producers."""
+        total_bytes = self.quota.total_storage_bytes
+        if total_bytes is not None and dead_letters.is_dead_letter_topic(self.name):
+            return total_bytes + dead_letters.RESERVE_BYTES
+        return total_bytes
 
 
 def read(incarnation: int) -> QuotaRecord:

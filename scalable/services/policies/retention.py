@@ -8,7 +8,7 @@ from django.db import transaction
 
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
-from scalable.domain.topics.retention import INFINITE_RETENTION_SECONDS, Resolved, resolve
+from scalable.domain.topics.retention import INFINITE_RETENTION_SECONDS, Resolved, SettingSource, resolve
 from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.metadata.topics import retention as metadata
 from scalable.metadata.topics import topics
@@ -95,6 +95,13 @@ def resolve_retention(*, incarnation: int) -> Resolved[int]:
     """Return the retention in effect for a topic. Raises TopicNotFound."""
     (own, _), (inherited, _) = metadata.read_overrides(incarnation)
     return resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS)
+
+
+def extend_default_retention(*, incarnation: int, seconds: int) -> None:
+    """Set a new topic's retention, if the server default applies and would delete unread messages sooner."""
+    current = resolve_retention(incarnation=incarnation)
+    if current.source is SettingSource.DEFAULT and 0 < current.value < seconds:
+        metadata.write_topic_retention(incarnation, seconds)
 
 
 def _validate_retention(seconds: int | None) -> None:

@@ -50,8 +50,9 @@ def admit(incarnation: int, batches: Sequence[bytes]) -> None:
     topic, size_bytes = _read_quota(incarnation), sum(map(len, batches))
     if topic.quota.limits_topic_size:
         _spend(("topic", incarnation), size_bytes, partial(_topic_space, topic))
-    if (total_bytes := topic.quota.total_storage_bytes) is not None:
-        _spend(("namespace", topic.namespace_id), size_bytes, partial(_namespace_space, topic, total_bytes))
+    if (total_bytes := topic.namespace_limit_bytes) is not None:
+        key = ("namespace", topic.namespace_id, total_bytes)
+        _spend(key, size_bytes, partial(_namespace_space, topic, total_bytes))
     if disk.is_monitored():
         for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
             _spend(("disk", is_large), size_bytes, partial(_disk_space, is_large=is_large))

@@ -28,8 +28,6 @@ def expire_subscriptions(topic: QuotaRecord) -> None:
     for subscription in subscriptions.list_for_topic(topic.incarnation):
         if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
             continue  # It retains no messages, and without it the next redrive would publish duplicates.
-        if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
-            continue  # Without this position, the next redrive would repeat earlier dead letters.
         if _has_consumers(subscription):
             activity.mark_active(subscription.subscription_id)
         elif _is_overdue(subscription, topic):

@@ -6,6 +6,7 @@ from typing import Any
 
 from django.db import transaction
 
+from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.topics.quotas import Quota, QuotaUsage
@@ -13,6 +14,7 @@ from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.metadata.topics import namespaces, topics
 from scalable.metadata.topics import quotas as metadata
 from scalable.metadata.topics.quotas import QuotaRecord
+from scalable.services.access import authorization
 from scalable.services.audit import log as audit_log
 from scalable.services.quotas import admission
 from scalable.services.quotas.usage import TopicUsage, measure_namespace, measure_topic
@@ -49,7 +51,7 @@ def get_quota(*, name: TopicName) -> TopicReport:
     topic = metadata.read(get_incarnation(name))
     usage = measure_topic(topic.incarnation)
     limits = usage.compare(topic.quota) if topic.quota.action == "reject" else []
-    if (total_bytes := topic.quota.total_storage_bytes) is not None:
+    if (total_bytes := topic.namespace_limit_bytes) is not None:
         used_bytes = sum(measure_namespace(topic.namespace_id).values())
         limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
     return TopicReport(topic, usage, metadata.read_missed(topic.incarnation), _blocked_by(limits))
@@ -76,11 +78,16 @@ def set_quota(*, name: TopicName, changes: Changes, actor: str) -> None:
 
 
 @transaction.atomic
-def set_namespace_quota(*, tenant: str, namespace: str, changes: Changes, actor: str) -> None:
-    """Raises NamespaceNotFound or InvalidParameter."""
+def set_namespace_quota(
+    *, tenant: str, namespace: str, changes: Changes, subject: Subject, actor: str
+) -> None:
+    """Raises NamespaceNotFound, InvalidParameter or Forbidden."""
     locked = namespaces.lock(tenant, namespace)
     before = metadata.read_namespace_override(locked.namespace_id)
     after = _apply(before, changes, "namespace", str(locked), actor)
+    if after.get("total_storage_bytes") != before.get("total_storage_bytes"):
+        # This limit protects the other tenants, so the namespace's own administrators must not lift it.
+        authorization.require(subject=subject, permission=Permission.SUPERUSER)
     metadata.write_namespace_override(locked.namespace_id, after)
 
 

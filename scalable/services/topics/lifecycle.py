@@ -11,6 +11,7 @@ from scalable.domain.access import Scope
 from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
 from scalable.domain.errors import SegmentClaimed, SegmentsProtected, TopicDeleted, TopicExists, TopicInUse
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
+from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics.layout import Layout
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
@@ -22,6 +23,7 @@ from scalable.services.access import grants
 from scalable.services.audit import log as audit_log
 from scalable.services.clients import describe_clients
 from scalable.services.policies.autoscale import resolve
+from scalable.services.policies.retention import extend_default_retention
 from scalable.services.topics.provisioning import create_stores, delete_stores
 from scalable.storage.registry import get_storage
 
@@ -67,6 +69,8 @@ def create_topic(
         if tombstones.delete(name) and not recreate:
             raise TopicDeleted(topic=str(name))
         create_stores(topic, layout.active)
+        if dead_letters.is_dead_letter_topic(name):
+            extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
         audit_log.record(
             "topic.create",
             name,

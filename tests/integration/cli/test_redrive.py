@@ -72,4 +72,4 @@ def test_redrive_needs_both_permissions_and_is_audited() -> None:
             Rest().call("POST", f"{NAMESPACE}/{topic.name}/permissions/{role}", [action])
         assert Rest(action).error("POST", f"{PATH}/redrive") == (403, "forbidden")
     assert Rest("both").call("POST", f"{PATH}/redrive").json()["redriven"] == 1
-    assert AuditEvent.objects.get(action="subscription.redrive").actor == "both"
+    assert AuditEvent.objects.get(action="subscription.redrive", outcome="done").actor == "both"

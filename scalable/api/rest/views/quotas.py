@@ -3,7 +3,7 @@
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from scalable.api.core.authentication import get_actor
+from scalable.api.core.authentication import get_actor, get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.quotas import (
     NamespaceQuotaBody,
@@ -91,9 +91,13 @@ class NamespaceQuotaView(EndpointView):
 
     def post(self, request: Request, **path: str) -> Response:
         changes = parse_body(request, NamespaceQuotaBody).changes
-        policies.set_namespace_quota(**parse_namespace(path), changes=changes, actor=get_actor(request))
+        policies.set_namespace_quota(
+            **parse_namespace(path), changes=changes, subject=get_subject(request), actor=get_actor(request)
+        )
         return Response(status=204)
 
     def delete(self, request: Request, **path: str) -> Response:
-        policies.set_namespace_quota(**parse_namespace(path), changes=None, actor=get_actor(request))
+        policies.set_namespace_quota(
+            **parse_namespace(path), changes=None, subject=get_subject(request), actor=get_actor(request)
+        )
         return Response(status=204)

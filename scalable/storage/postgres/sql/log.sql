@@ -27,6 +27,9 @@ BEGIN
     RETURN coalesce(log.end_offset, (
         SELECT b.base_offset + b.count FROM segment_batch b
         WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1
+    ), (
+        -- The log may have been emptied since the caller read its row, for example during a wait for a cursor.
+        SELECT l.start_offset FROM segment_log l WHERE l.log_id = log.log_id
     ), log.start_offset);
 END
 $$;

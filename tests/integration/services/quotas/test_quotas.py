@@ -1,12 +1,15 @@
 """Quotas, message TTL and subscription expiry."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models import F
 
+from scalable.domain.access import Scope
 from scalable.domain.errors import QuotaExceeded
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -16,6 +19,7 @@ from scalable.metadata.topics.topics import TopicRecord
 from scalable.models import AuditEvent, Subscription
 from scalable.node.storage_metrics import cluster_metrics
 from scalable.services import retention
+from scalable.services.access import grants
 from scalable.services.messaging import streams
 from scalable.services.quotas.sweep import sweep_quotas
 from scalable.services.topics.lifecycle import create_topic
@@ -156,6 +160,68 @@ def test_namespace_total_affects_only_its_own_topics(rest: Rest, topic: TopicRec
     acknowledge(topic, 2)
     sweep()
     send(sibling, 0)
+
+
+def test_only_a_superuser_changes_the_namespace_total(rest: Rest, topic: TopicRecord) -> None:
+    limit(NAMESPACE_QUOTA, totalStorageBytes=5)
+    grants.grant(scope=Scope("public"), role="team", actions=["admin"], actor=ACTOR)
+    team = Rest("team")
+    for value in (6, -1, None):
+        assert team.error("POST", NAMESPACE_QUOTA, {"totalStorageBytes": value}) == (403, "forbidden")
+    assert team.error("DELETE", NAMESPACE_QUOTA) == (403, "forbidden")
+    unchanged_total = {"totalStorageBytes": 5, "backlogBytes": 3}
+    assert team.call("POST", NAMESPACE_QUOTA, unchanged_total).status_code == 204
+    assert rest.json(NAMESPACE_QUOTA)["quota"] == unchanged_total
+
+
+def test_full_namespace_has_a_reserve_for_dead_letters(
+    topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    letters = make_topic("limited-jobs-DLQ", segments=1)
+    limit(NAMESPACE_QUOTA, totalStorageBytes=BATCH_BYTES)
+    send(topic, 0)
+    send(letters, 0)
+    with pytest.raises(QuotaExceeded):
+        send(topic, 1)
+    monkeypatch.setattr("scalable.domain.subscriptions.dead_letters.RESERVE_BYTES", BATCH_BYTES)
+    with pytest.raises(QuotaExceeded):
+        send(letters, 1)
+
+
+def test_dead_letters_outlast_the_default_retention(settings: Any) -> None:
+    settings.SCALABLE_RETENTION_SECONDS = 86_400
+    created = [make_topic(name, segments=1) for name in ("orders", "orders-jobs-DLQ")]
+    for each in created:
+        send(each, 0)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '3 days'")
+    for each in created:
+        retention.sweep_topic(incarnation=each.incarnation)
+    assert [stored(each) for each in created] == [[], [0]]
+
+
+def test_acknowledgement_succeeds_while_eviction_empties_the_segment(topic: TopicRecord) -> None:
+    def acknowledge_in_thread() -> None:
+        with closing(connection):
+            acknowledge(topic, 1)
+
+    def is_blocked() -> bool:
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+            )
+            return bool(cursor.rowcount)
+
+    subscribe(topic)
+    send(topic, 0)
+    limit(storageBytes=1, action="drop_oldest")
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        sweep()
+        acknowledged = pool.submit(acknowledge_in_thread)
+        while not (is_blocked() or acknowledged.done()):
+            wait([acknowledged], timeout=0.01)
+    acknowledged.result()
+    assert stored(topic) == []
 
 
 def test_ttl_counts_what_each_subscription_missed(rest: Rest, topic: TopicRecord) -> None:
