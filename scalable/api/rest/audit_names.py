@@ -65,6 +65,8 @@ def audit_action(operation_id: str) -> str:
 def audit_target(action: str, path: str, parameters: Mapping[str, str]) -> str:
     """Return the resource that a request addresses. The path parameters may be invalid names."""
     scope = "/".join(parameters[part] for part in ("tenant", "namespace", "topic") if part in parameters)
+    if "schedule" in parameters:
+        return f"schedule://{parameters['schedule']}"
     if "role" in parameters:
         return f"{scope}/permissions/{parameters['role']}"
     if "topic" not in parameters:

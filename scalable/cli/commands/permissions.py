@@ -6,9 +6,8 @@ from typing import get_args
 
 import click
 
-from scalable.cli.params import (
-    SCOPE,
-)
+from scalable.cli.pagination import fetch_all
+from scalable.cli.params import SCOPE, limit_option
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin.access import Action, Permissions
@@ -32,6 +31,16 @@ def permissions() -> None:
 def whoami(session: Session, admin: Admin) -> None:
     """Show your role and permissions."""
     session.output.document(admin.get_identity())
+
+
+@permissions.command()
+@click.option("--search", default="", help="Filter by part of the role or the scope.")
+@limit_option
+@with_admin
+def find(session: Session, admin: Admin, search: str, limit: int | None) -> None:
+    """Search the grants in all tenants (superusers only)."""
+    rows = fetch_all(lambda size, offset: admin.search_grants(search, limit=size, offset=offset), limit)
+    session.output.rows(rows, ("role", "scope", "actions"), empty="No grants.")
 
 
 @permissions.command("list")

@@ -94,11 +94,12 @@ def set_quota(
 
 @quotas.command("remove")
 @target_argument
+@click.option("--only", multiple=True, help="Remove only this limit, such as storageBytes. Repeatable.")
 @with_admin
-def remove_quota(session: Session, admin: Admin, target: Target) -> None:
-    """Remove all limits that a topic or namespace sets."""
+def remove_quota(session: Session, admin: Admin, target: Target, only: tuple[str, ...]) -> None:
+    """Remove the limits that a topic or namespace sets."""
     if isinstance(target, TopicName):
-        admin.remove_quota(target)
+        admin.remove_quota(target, only=only or None)
     else:
-        admin.remove_namespace_quota(str(target))
-    session.output.done(f"Removed the quota of {target}", **target_field(target))
+        admin.remove_namespace_quota(str(target), only=only or None)
+    session.output.done(f"Removed {', '.join(only) or 'the quota'} of {target}", **target_field(target))

@@ -25,6 +25,19 @@ class AccessAdmin(RestClient):
         """Return the caller's role and its permissions in each scope."""
         return self._result(results.Identity, "GET", "/admin/v2/identity")
 
+    def search_grants(
+        self, search: str = "", *, limit: int = 100, offset: int = 0
+    ) -> list[results.RoleGrant]:
+        """Return the grants in all tenants, ordered by role. Requires a superuser.
+
+        Args:
+            search: Filter by part of the role or the scope, ignoring case.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params: Json = {"search": search, "limit": limit, "offset": offset}
+        return page_items(self._json("GET", "/admin/v2/grants", params=params), "grants")
+
     def get_tenant_permissions(self, tenant: str) -> Permissions:
         """Return the actions granted on a tenant, by role.
 
@@ -87,9 +100,14 @@ class AccessAdmin(RestClient):
         """
         self._call("DELETE", _namespace_path(namespace, role))
 
-    def get_topic_permissions(self, topic: TopicName | str) -> Permissions:
-        """Return the actions granted on a topic, by role, including inherited ones."""
-        return self._object("GET", topic_path(topic, "permissions"))
+    def get_topic_permissions(self, topic: TopicName | str, *, inherited: bool = True) -> Permissions:
+        """Return the actions granted on a topic, by role.
+
+        Args:
+            topic: The topic name.
+            inherited: Whether to include the grants on the topic's namespace and tenant.
+        """
+        return self._object("GET", topic_path(topic, "permissions"), params={"inherited": inherited})
 
     def grant_on_topic(self, topic: TopicName | str, role: str, actions: Collection[Action]) -> None:
         """Grant actions on a topic, replacing the role's previous grant.

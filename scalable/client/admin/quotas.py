@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from scalable.client.admin import results
 from scalable.client.admin.http import RestClient, topic_path
 from scalable.client.admin.tenants import namespace_path
@@ -48,9 +50,14 @@ class QuotaAdmin(RestClient):
         )
         self._call("POST", topic_path(topic, "quota"), json=body)
 
-    def remove_quota(self, topic: TopicName | str) -> None:
-        """Make a topic inherit all its limits from its namespace."""
-        self._call("DELETE", topic_path(topic, "quota"))
+    def remove_quota(self, topic: TopicName | str, *, only: Collection[str] | None = None) -> None:
+        """Make a topic inherit limits from its namespace.
+
+        Args:
+            topic: The topic name.
+            only: The limits to remove, as `get_quota` names them. The default is all.
+        """
+        self._remove_limits(topic_path(topic, "quota"), only)
 
     def get_namespace_quota(self, namespace: str) -> results.NamespaceQuotaStatus:
         """Return a namespace's limits, its size and its largest topics.
@@ -75,7 +82,8 @@ class QuotaAdmin(RestClient):
 
         Args:
             namespace: The namespace, as `tenant/namespace`.
-            total_storage_bytes: The size of all topics together at which producers are rejected.
+            total_storage_bytes: The size of all topics together at which producers are rejected. Only a
+                superuser can change or remove it.
             storage_bytes: The default for each topic. See `set_quota`.
             backlog_bytes: The default for each topic.
             action: The default for each topic.
@@ -96,13 +104,23 @@ class QuotaAdmin(RestClient):
         )
         self._call("POST", namespace_path(namespace, "quota"), json=body)
 
-    def remove_namespace_quota(self, namespace: str) -> None:
-        """Remove all limits of a namespace. Its topics keep their own.
+    def remove_namespace_quota(self, namespace: str, *, only: Collection[str] | None = None) -> None:
+        """Remove limits of a namespace. Its topics keep their own.
+
+        Args:
+            namespace: The namespace, as `tenant/namespace`.
+            only: The limits to remove, as `get_namespace_quota` names them. The default is all.
 
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        self._call("DELETE", namespace_path(namespace, "quota"))
+        self._remove_limits(namespace_path(namespace, "quota"), only)
+
+    def _remove_limits(self, path: str, only: Collection[str] | None) -> None:
+        if only is None:
+            self._call("DELETE", path)
+        else:
+            self._call("POST", path, json=dict.fromkeys(only))
 
 
 def _provided(**fields: int | str | None) -> dict[str, int | str]:

@@ -138,7 +138,8 @@ class AccessQuotaExceeded(ScalableError):
     code = "access_quota_exceeded"
     hint_template = (
         "For grants, revoke unused ones or replace topic grants with a namespace grant. "
-        "For tokens, set a time to live: a revoked token counts until it expires."
+        "For tokens, set a time to live: a revoked token counts until it expires. "
+        "For users, delete unused accounts."
     )
     kind: str
     limit: int

@@ -5,7 +5,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from uuid import UUID
 
-from django.db.models import Q, QuerySet
+from django.db.models import Q, QuerySet, Value
+from django.db.models.functions import Concat
 
 from scalable.domain.access import Grants, Permission, Scope
 from scalable.metadata.clock import ClockTimestamp
@@ -21,6 +22,15 @@ class AccessRules:
     """Grants by role. A tenant's admin roles have the admin permission on that tenant."""
     revoked: frozenset[str] = frozenset()
     """The ids of revoked tokens that have not expired."""
+
+
+@dataclass(frozen=True, slots=True)
+class GrantRecord:
+    """A role's direct grant on a scope."""
+
+    scope: Scope
+    role: str
+    actions: frozenset[Permission]
 
 
 def read_stamp() -> UUID | None:
@@ -56,6 +66,22 @@ def grants_at(scope: Scope) -> dict[str, frozenset[Permission]]:
     """Return each role's permissions on this scope, excluding inherited ones."""
     rows = _filter_scope(scope).order_by("role").values_list("role", "actions")
     return {role: frozenset(map(Permission, actions)) for role, actions in rows}
+
+
+def page(*, search: str, limit: int, offset: int) -> tuple[list[GrantRecord], int]:
+    """Return a page of the grants whose role or scope contains `search`, and their total."""
+    rows = (
+        Grant.objects.annotate(path=Concat("tenant", Value("/"), "namespace", Value("/"), "topic"))
+        .filter(Q(role__icontains=search) | Q(path__icontains=search))
+        .order_by("role", "tenant", "namespace", "topic")
+    )
+    records = [
+        GrantRecord(
+            Scope(row.tenant, row.namespace, row.topic), row.role, frozenset(map(Permission, row.actions))
+        )
+        for row in rows[offset : offset + limit]
+    ]
+    return records, rows.count()
 
 
 def count_grants() -> int:

@@ -39,6 +39,11 @@ def effective_grants(*, scope: Scope) -> dict[str, frozenset[Permission]]:
     return dict(sorted(merged.items()))
 
 
+def search_grants(*, search: str, limit: int, offset: int = 0) -> tuple[list[metadata.GrantRecord], int]:
+    """Return a page of the grants whose role or scope contains `search`, and their total."""
+    return metadata.page(search=search, limit=limit, offset=offset)
+
+
 def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str) -> None:
     """Replace a role's permissions on a scope.
 

@@ -94,7 +94,7 @@ def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = Fa
         }
         return _plan_seek(record, backlog, resolve_start(topic, start, extents), forward_only=_is_end(start))
 
-    return _move(name, subscription, plan, action="subscription.seek", preview=preview)
+    return _move(name, subscription, plan, verb="seek", preview=preview)
 
 
 def clear_backlog(*, name: TopicName, subscription: str, preview: bool = False) -> SeekResult:
@@ -104,7 +104,7 @@ def clear_backlog(*, name: TopicName, subscription: str, preview: bool = False) 
         ends = {key: entry.end_offset for key, entry in backlog.segments.items()}
         return _plan_seek(record, backlog, ends, forward_only=True)
 
-    return _move(name, subscription, plan, action="subscription.clear_backlog", preview=preview)
+    return _move(name, subscription, plan, verb="clear_backlog", preview=preview)
 
 
 def skip(*, name: TopicName, subscription: str, count: int, preview: bool = False) -> SeekResult:
@@ -116,7 +116,7 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
         return _plan_skip(record, backlog, next_messages(topic.layout, backlog.pending, count))
 
-    return _move(name, subscription, plan, action="subscription.skip", preview=preview)
+    return _move(name, subscription, plan, verb="skip", preview=preview)
 
 
 def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: Start) -> SeekResult:
@@ -133,8 +133,8 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         )
         return _Plan(moved.moves, {**backlog.pending, **moved.remaining})
 
-    action = "subscription.clear_backlog" if start == "latest" else "subscription.seek"
-    return _move(name, subscription, plan, action=action, preview=False)
+    verb = "clear_backlog" if start == "latest" else "seek"
+    return _move(name, subscription, plan, verb=verb, preview=False)
 
 
 def _is_end(start: Start) -> bool:
@@ -144,7 +144,7 @@ def _is_end(start: Start) -> bool:
     return start == "latest"
 
 
-def _move(name: TopicName, subscription: str, planner: _Planner, *, action: str, preview: bool) -> SeekResult:
+def _move(name: TopicName, subscription: str, planner: _Planner, *, verb: str, preview: bool) -> SeekResult:
     validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
@@ -163,7 +163,7 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, action: str,
         else:
             events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
         audit_log.record(
-            action,
+            f"subscription.{verb}",
             f"{name}/subscriptions/{subscription}",
             before={str(key): entry.position for key, entry in backlog.segments.items()},
         )

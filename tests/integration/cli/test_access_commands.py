@@ -7,6 +7,7 @@ import stat
 from copy import copy
 from pathlib import Path
 
+from django.contrib.auth.models import User
 from django.utils import timezone
 
 from scalable.models.audit import AuditEvent
@@ -18,6 +19,21 @@ def _audited(command: Command, *filters: str) -> list[tuple[str, str]]:
     listed = command("-o", "json", "audit", "list", "--limit", "1000", *filters)
     assert listed.status == 0, listed
     return [(each["action"], each["target"]) for each in listed.body]
+
+
+def test_manage_user(command: Command, tmp_path: Path) -> None:
+    file = tmp_path / "password"
+    for verb, *options in (("create", "--superuser"), ("set-password",)):
+        file.write_text(f"a password for {verb}\n")
+        assert command("users", verb, "vera", "--password-file", str(file), *options).status == 0
+        assert User.objects.get(username="vera").check_password(f"a password for {verb}")
+    command("users", "update", "vera", "--inactive")
+    (user,) = command("-o", "json", "users", "list", "--search", "VER").body
+    assert (user["superuser"], user["active"]) == (True, False)
+    command("permissions", "grant", "public", user["role"], "lookup")
+    assert "user:vera" in command("permissions", "find").out
+    command("users", "delete", "vera", "--yes")
+    assert "vera" not in command("users", "list").out
 
 
 def test_issue_use_and_revoke_token(command: Command) -> None:

@@ -21,7 +21,7 @@ def recorded_actions() -> Iterator[str]:
                 parts = action.values if isinstance(action, ast.JoinedStr) else [action]
                 assert any(isinstance(part, ast.Constant) for part in parts), f"dynamic action in {path}"
                 yield "".join(
-                    re.escape(str(part.value)) if isinstance(part, ast.Constant) else "[a-z]+"
+                    re.escape(str(part.value)) if isinstance(part, ast.Constant) else "[a-z_]+"
                     for part in parts
                 )
 

@@ -1,12 +1,15 @@
 """Request and response types for tenants, namespaces, grants and tokens."""
 
+from dataclasses import astuple
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from scalable.api.core.parsing import Body
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.schemas.audit import FilterText
 from scalable.api.rest.schemas.common import MAX_NAMES_PAGE, Page, PageQuery
 from scalable.domain.errors import ClusterNotFound
+from scalable.metadata.access.grants import GrantRecord
 from scalable.metadata.access.tenants import TenantRecord
 from scalable.metadata.access.tokens import TokenRecord
 from scalable.services.access.tokens import IssuedToken
@@ -20,6 +23,38 @@ Permissions = dict[str, list[Action]]
 CLUSTER = "standalone"
 """The name of the only cluster. Pulsar uses the same name in standalone mode."""
 Role = Annotated[str, Meta(min_length=1, max_length=255)]
+
+
+class TopicPermissionsQuery(Query):
+    """`inherited=false` omits the grants on the topic's namespace and tenant."""
+
+    inherited: bool = True
+
+
+class SearchGrantsQuery(PageQuery):
+    """`search` matches part of the role or the scope, ignoring case."""
+
+    search: FilterText = ""
+
+
+class GrantBody(Body):
+    """A role's direct grant. `scope` is `tenant`, `tenant/namespace` or `tenant/namespace/topic`."""
+
+    role: str
+    scope: str
+    actions: list[Action]
+
+
+class GrantPage(Page):
+    """A page of grants, ordered by role and scope."""
+
+    grants: list[GrantBody]
+    total: int
+
+
+def serialize_grant(grant: GrantRecord) -> dict[str, Any]:
+    scope = "/".join(filter(None, astuple(grant.scope)))
+    return {"role": grant.role, "scope": scope, "actions": sorted(grant.actions)}
 
 
 class CreateTokenBody(Body):

@@ -14,7 +14,7 @@ FilterText = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 
 
 class AuditQuery(PageQuery):
-    """Audit log filters. `target` matches by prefix."""
+    """Audit log filters. `target` matches by prefix, with or without `topic://`."""
 
     actor: FilterText = ""
     action: FilterText = ""

@@ -7,14 +7,18 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.authentication import get_actor
-from scalable.api.core.endpoint import Endpoint
+from scalable.api.core.endpoint import Endpoint, NoQuery
 from scalable.api.core.parsing import Query
 from scalable.api.rest.schemas.access import (
     Actions,
     CreateTokenBody,
+    GrantPage,
     IssuedTokenBody,
     Permissions,
+    SearchGrantsQuery,
     TokenPage,
+    TopicPermissionsQuery,
+    serialize_grant,
     serialize_issued_token,
     serialize_token,
 )
@@ -49,6 +53,7 @@ def _list_endpoints(level: Level) -> dict[str, Endpoint]:
             summary=f"List the permissions {where}",
             permission=Permission.ADMIN,
             level=level,
+            query=TopicPermissionsQuery if level is Level.TOPIC else NoQuery,
             responses={200: Permissions},
             errors=_NOT_FOUND_ERRORS[level],
         )
@@ -84,7 +89,8 @@ class PermissionsView(EndpointView):
 
     def get(self, request: Request, **path: str) -> Response:
         scope = _parse_scope(path)
-        granted = grants.effective_grants(scope=scope) if scope.topic else grants.list_grants(scope=scope)
+        inherited = scope.topic and self.query(TopicPermissionsQuery).inherited
+        granted = grants.effective_grants(scope=scope) if inherited else grants.list_grants(scope=scope)
         return Response({role: sorted(actions) for role, actions in granted.items()})
 
 
@@ -132,6 +138,24 @@ def _parse_scope(path: Mapping[str, str]) -> Scope:
         if part in path:
             validate_part(path[part], part)
     return Scope.from_path(path)
+
+
+class GrantSearchView(EndpointView):
+    tag = "Access"
+    endpoints = {
+        "GET": Endpoint(
+            operation_id="searchGrants",
+            summary="Search the grants in all tenants",
+            permission=Permission.SUPERUSER,
+            query=SearchGrantsQuery,
+            responses={200: GrantPage},
+        ),
+    }
+
+    def get(self, request: Request) -> Response:
+        query = self.query(SearchGrantsQuery)
+        page, total = grants.search_grants(search=query.search, limit=query.fetch_limit, offset=query.offset)
+        return Response(query.paginate("grants", [serialize_grant(each) for each in page]) | {"total": total})
 
 
 class TokensView(EndpointView):

@@ -17,6 +17,7 @@ from scalable.api.core.authentication import BearerAuthentication, HasPermission
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query, read_body, read_query
 from scalable.api.core.request import check_path, check_query, is_utf8
+from scalable.api.rest.audit_names import audit_action, audit_target
 from scalable.api.rest.openapi import JSON_TYPE, EndpointSchema
 from scalable.api.rest.schemas.common import MAX_BIGINT
 from scalable.api.rest.views import idempotency
@@ -100,10 +101,10 @@ class EndpointView(APIView):
         endpoint = self.endpoints.get(method)
         if endpoint is None or not endpoint.changes(method, self._query) or not log_context.current().actor:
             return
-        match = self.request._request.resolver_match
+        action = audit_action(endpoint.operation_id)
         audit_log.record_denied(
-            action=f"{method} {match.url_name if match else ''}",
-            target=self.request.path_info,
+            action=action,
+            target=audit_target(action, self.request.path_info, self.kwargs),
             outcome=str((response.data or {}).get("code", response.status_code)),
         )
 

@@ -1,11 +1,11 @@
 """Support for the `Idempotency-Key` header: a retry receives the stored response."""
 
-import hashlib
 import json
 import logging
 from typing import Any
 
 from django.db import DatabaseError
+from django.utils.crypto import salted_hmac
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.utils.encoders import JSONEncoder
@@ -85,6 +85,7 @@ def _fingerprint(request: Request) -> str:
         http_request.get_full_path_info(),
         http_request.headers.get("Prefer", ""),
     )
-    digest = hashlib.sha256("\n".join(parts).encode())
+    # A body can contain a password. A keyed hash prevents guessing it from the stored fingerprint.
+    digest = salted_hmac(HEADER, "\n".join(parts), algorithm="sha256")
     digest.update(b"\n" + http_request.body)
     return digest.hexdigest()

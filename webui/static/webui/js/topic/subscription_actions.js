@@ -112,7 +112,10 @@ function openDelete(name) {
     permission: "consume",
     description: "The subscription loses its position, and retention may then delete its backlog. You cannot undo this.",
     confirmText: name,
-    fields: [{ name: "force", label: "Disconnect its consumers", type: "checkbox", errorCodes: ["subscription_in_use"] }],
+    fields: [{
+      name: "force", label: "Disconnect its consumers", type: "checkbox", errorCodes: ["subscription_in_use"],
+      help: "Forces the deletion. Without this, the server does not delete a subscription that is in use.",
+    }],
     request: (query) => ({ method: "DELETE", path: topic.path("subscriptions", name), query }),
     cli: ({ force }) => command("delete", name, ...(force ? ["--force"] : [])),
     successMessage: `Deleted ${name}.`,

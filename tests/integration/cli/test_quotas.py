@@ -1,0 +1,10 @@
+"""The `quotas` commands."""
+
+from tests.integration.cli.conftest import Command
+
+
+def test_remove_one_limit_or_all(command: Command) -> None:
+    command("quotas", "set", "public/default", "--storage", "1G", "--message-ttl", "1m")
+    for options, remaining in ((["--only", "storageBytes"], {"messageTtlSeconds": 60}), ([], {})):
+        assert command("quotas", "remove", "public/default", *options).status == 0
+        assert command("-o", "json", "quotas", "get", "public/default").body["quota"] == remaining

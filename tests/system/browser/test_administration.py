@@ -1,0 +1,170 @@
+"""Tenants, namespaces, access, the audit log and topic settings."""
+
+import httpx
+import pytest
+from playwright.async_api import Locator, Page, expect
+
+from scalable.client import AsyncStreamConsumer
+from tests.system.browser.conftest import PASSWORD, Console
+
+pytestmark = pytest.mark.slow
+
+HOSTILE_NAME = "<img src=x onerror=alert(1)> é?#%"
+ORDERS = "scalable/public/default/orders"
+MESSAGES = [{"key": f"customer-{number}", "value": "x" * 1000} for number in range(50)]
+
+
+async def click(parent: Page | Locator, name: str) -> None:
+    await parent.get_by_role("button", name=name, exact=True).click()
+
+
+async def submit(page: Page, **values: str) -> None:
+    for name, value in values.items():
+        await page.fill(f"dialog[open] [name={name}]", value)
+    await page.click("dialog[open] [type=submit]")
+
+
+def field_error(page: Page, name: str) -> Locator:
+    return page.locator(f"dialog [name={name}] ~ .field-error")
+
+
+async def test_create_configure_and_delete_tenant_and_namespace(console: Console) -> None:
+    page = console.page
+    await console.open("/tenants")
+    await expect(page.locator("#namespaces")).to_contain_text("public/default")
+    await click(page, "Create tenant")
+    await submit(page, tenant="public", adminRoles="user:ada")
+    await expect(field_error(page, "tenant")).to_contain_text("already exists")
+    await submit(page, tenant="acme")
+    await expect(page.locator("#admin-roles")).to_contain_text("user:ada")
+    await click(page, "Create namespace")
+    await submit(page, namespace="shop")
+    await expect(page.locator("#namespaces")).to_contain_text("acme/shop")
+    await console.check_accessibility()
+    await console.screenshot("tenants")
+
+    console.call("PUT", "scalable/acme/shop/orders")
+    console.call("POST", "scalable/acme/shop/orders/messages", MESSAGES)
+    await page.get_by_role("link", name="acme/shop").click()
+    await click(page, "Edit Retention")
+    await submit(page, retentionSeconds="soon")
+    await expect(field_error(page, "retentionSeconds")).to_contain_text("a number and a unit")
+    await submit(page, retentionSeconds="1.5h")
+    await expect(page.locator("[data-key=retentionSeconds]")).to_contain_text("90 minSet here")
+    assert console.call("GET", "namespaces/acme/shop")["retentionSeconds"] == 5400
+    await click(page, "Edit Namespace storage")
+    await submit(page, totalStorageBytes="100 kB")
+    await expect(page.locator("#usage")).to_contain_text("of 100 kB")
+    await expect(page.locator("#usage a")).to_have_text("orders")
+    await console.check_accessibility()
+    await console.screenshot("namespace")
+
+    await click(page, "Delete namespace")
+    await submit(page, confirmation="acme/shop")
+    await expect(field_error(page, "force")).to_contain_text("still has")
+    await page.check("[name=force]")
+    await submit(page)
+    await click(page, "Delete tenant")
+    await submit(page, confirmation="acme")
+    await expect(page.locator("#tenants a")).to_have_text(["public", "system"])
+
+
+async def test_add_user_with_grant_and_mint_token(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    await console.open("/access")
+    await click(page, "Add user")
+    await submit(page, username="vera", password="hunter2")
+    await expect(field_error(page, "password")).to_contain_text("too short")
+    await expect(dialog).not_to_contain_text("hunter2")
+    await submit(page, password=PASSWORD)
+    await page.check("[value=consume]")
+    await submit(page, scope="public/default")
+    await expect(dialog).to_have_count(0)
+    await console.check_accessibility()
+    await console.screenshot("users")
+    await page.get_by_role("link", name="View grants").click()
+    await expect(page.locator("tbody tr")).to_contain_text("user:verapublic/defaultnamespaceconsume")
+
+    await page.get_by_role("link", name="Tokens").click()
+    await click(page, "Create token")
+    await submit(page, role="user:vera")
+    token = await page.get_by_role("dialog", name="Token created").locator("pre").inner_text()
+    await console.screenshot("token")
+    await click(dialog, "Done")
+    await expect(page.locator("body")).not_to_contain_text(token)
+    async with httpx.AsyncClient(headers={"Authorization": f"Bearer {token}"}, timeout=60) as client:
+        url = f"{console.node.url}/admin/v2/scalable/public/default"
+        assert (await client.get(url)).status_code == 200
+        await click(page.locator("tr", has_text="user:vera"), "Revoke")
+        await submit(page)
+        await expect(page.locator("tr", has_text="user:vera")).to_contain_text("Revoked")
+        assert (await client.get(url)).status_code == 401
+
+    await console.log_in("vera")
+    await console.open("/namespaces/public/default")
+    await expect(page.get_by_role("button", name="Edit Retention")).to_be_disabled()
+
+
+async def test_audit_log_names_and_filters_events(console: Console) -> None:
+    page, actions = console.page, console.page.locator("tbody td:nth-child(3)")
+    console.call("PUT", "tenants/acme")
+    console.call("PUT", ORDERS, {"team": HOSTILE_NAME})
+    console.call("PUT", f"{ORDERS}/subscriptions/billing")
+    console.call("POST", f"{ORDERS}/subscriptions/billing/skip-all")
+    with pytest.raises(httpx.HTTPStatusError):
+        console.call("POST", f"{ORDERS}/autoScalePolicy", {"maxSegments": 2}, role="system")
+    await console.open("/audit")
+    await page.get_by_label("Target").fill("public/default/orders")
+    await expect(actions).to_have_text(
+        ["topic.policy", "subscription.clear_backlog", "subscription.create", "topic.create"]
+    )
+    await console.check_accessibility()
+    await console.screenshot("audit")
+    await click(page.locator("tr", has_text="topic.create"), "Details")
+    await expect(page.get_by_role("dialog")).to_contain_text(HOSTILE_NAME)
+    await page.keyboard.press("Escape")
+    await click(page, "forbidden")
+    await expect(actions).to_have_text(["topic.policy"])
+    await page.fill("#to", "2020-01-01T12:00")
+    await page.reload()
+    await expect(page.get_by_text("No matching events")).to_be_visible()
+    await expect(page.locator("#to")).to_have_value("2020-01-01T12:00")
+
+
+async def test_configure_and_force_delete_topic(console: Console) -> None:
+    page, properties = console.page, {"team": "sales", "note": "two\nlines"}
+    console.call("PUT", ORDERS, properties)
+    console.call("POST", f"{ORDERS}/messages", MESSAGES)
+    console.call("POST", f"{ORDERS}/quota", {"storageBytes": 100_000, "messageTtlSeconds": 3600})
+    console.call("POST", "namespaces/public/default/quota", {"messageTtlSeconds": 86_400})
+    console.call("POST", "namespaces/public/default/permissions/ops", ["admin"])
+    await console.open_topic("orders", "settings")
+    await click(page, "Edit Message TTL")
+    await page.select_option("[name=mode]", "inherit")
+    await submit(page)
+    await expect(page.locator("[data-key=messageTtlSeconds]")).to_contain_text("1 dFrom namespace")
+    assert console.call("GET", f"{ORDERS}/quota")["quota"] == {"storageBytes": 100_000}
+    await click(page, "Edit properties")
+    await submit(page, properties=(await page.input_value("textarea")).replace("sales", "shop"))
+    await expect(page.locator("#properties")).to_contain_text("shop")
+    assert console.topic("orders")["properties"] == properties | {"team": "shop"}
+    await click(page, "Add grant")
+    await page.check("[value=produce]")
+    await submit(page, role=HOSTILE_NAME)
+    await expect(page.locator("#permissions tbody tr")).to_contain_text([HOSTILE_NAME, "Inherited"])
+    await console.check_accessibility()
+    await console.screenshot("topic-settings")
+
+    async with AsyncStreamConsumer(console.node.url, "orders", "billing", console.node.admin_token):
+        await click(page.locator("#delete"), "Delete topic")
+        await expect(page.get_by_role("dialog")).to_contain_text("1 consumer")
+        await submit(page, confirmation="order")
+        await expect(field_error(page, "confirmation")).to_contain_text("does not match")
+        await submit(page, confirmation="orders")
+        await expect(field_error(page, "force")).to_contain_text("is in use")
+        await console.screenshot("delete-topic")
+        # Without a worker, the split stays unfinished.
+        console.call("POST", f"{ORDERS}/split/0", prefer="respond-async")
+        await page.check("[name=force]")
+        await submit(page)
+        await expect(page.get_by_text("No topics yet")).to_be_visible()

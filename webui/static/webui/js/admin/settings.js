@@ -1,0 +1,131 @@
+/**
+ * The retention, grace period and quotas of a topic or namespace.
+ *
+ * @typedef {object} Setting
+ * @property {string} name The REST field.
+ * @property {string} label
+ * @property {string} help
+ * @property {string} resource The REST resource below the scope.
+ * @property {string} command The CLI command group.
+ * @property {string} option The CLI option that takes the value.
+ * @property {object} [unit] DURATION or SIZE. Without it, the value is one of `choices`.
+ * @property {Record<string, string>} [choices] The first is the default.
+ * @property {string} [permission] The default is admin.
+ * @property {string} [unlimited] The label of the value -1, if the setting allows it.
+ */
+
+import { actionDialog, api, button, byId, h, pill, poll, render } from "../kit/index.js";
+import { scopeLevel, scopePath } from "./scopes.js";
+import { DURATION, SIZE } from "./units.js";
+import { showUsage } from "./usage.js";
+
+const UNLIMITED = -1;
+const RESOURCES = ["retentionPolicy", "sessionGrace", "quota"];
+const QUOTA = { resource: "quota", command: "quotas" };
+
+const TIME_SETTINGS = [
+  {
+    name: "retentionSeconds", label: "Retention", resource: "retentionPolicy", command: "retention", option: "--time",
+    unit: DURATION, unlimited: "Forever", help: "How long to keep messages that every subscription has acknowledged.",
+  },
+  {
+    ...QUOTA, name: "messageTtlSeconds", label: "Message TTL", option: "--message-ttl", unit: DURATION, unlimited: "No limit",
+    help: "Deletes messages of this age, even if they are unacknowledged.",
+  },
+  {
+    ...QUOTA, name: "subscriptionExpirySeconds", label: "Subscription expiry", option: "--subscription-expiry", unit: DURATION, unlimited: "Never",
+    help: "Deletes a subscription that has had no consumer for this long.",
+  },
+  {
+    name: "sessionGraceSeconds", label: "Reconnect grace period", resource: "sessionGrace", command: "session-grace", option: "--time",
+    unit: DURATION, help: "How long a disconnected consumer keeps its segments.",
+  },
+];
+const TOPIC_QUOTAS = [
+  { ...QUOTA, name: "storageBytes", label: "Topic storage", option: "--storage", unit: SIZE, unlimited: "No limit", help: "The maximum stored size of a topic." },
+  { ...QUOTA, name: "backlogBytes", label: "Backlog", option: "--backlog", unit: SIZE, unlimited: "No limit", help: "The maximum backlog of each subscription." },
+  {
+    ...QUOTA, name: "action", label: "Action at a limit", option: "--action", choices: { reject: "Reject producers", drop_oldest: "Drop oldest" },
+    help: "Applies to topic storage and backlog. Dropping deletes unacknowledged messages.",
+  },
+];
+const TOTAL_STORAGE = {
+  ...QUOTA, name: "totalStorageBytes", label: "Namespace storage", option: "--total-storage", unit: SIZE, unlimited: "No limit",
+  permission: "superuser", help: "Rejects producers when all topics together reach this size.",
+};
+
+/** Fill admin/settings.html for a topic or namespace. */
+export function showSettings(scope) {
+  const quotas = scopeLevel(scope) === "topic" ? TOPIC_QUOTAS : [TOTAL_STORAGE, ...TOPIC_QUOTAS];
+  const loadResource = async (resource) => [resource, await api.get(scopePath(scope, resource))];
+  poll({
+    element: byId("settings"),
+    intervalMs: 15_000,
+    load: async () => Object.fromEntries(await Promise.all(RESOURCES.map(loadResource))),
+    show(responses) {
+      const row = (setting) => settingRow(scope, setting, readSetting(setting, responses[setting.resource]));
+      render(byId("time-settings"), TIME_SETTINGS.map(row));
+      render(byId("quota-settings"), quotas.map(row));
+      showUsage(scope, responses.quota);
+    },
+  });
+}
+
+/** Return the scope's own value (null if inherited), the value in effect, and whether that is the server's default. */
+function readSetting({ name, resource, choices }, response) {
+  if (resource !== "quota") return { own: response[name], value: response.effective.value, isDefault: response.effective.source === "default" };
+  const defaultValue = choices ? Object.keys(choices)[0] : UNLIMITED;
+  const value = (response.effective ?? response.quota)[name] ?? defaultValue;
+  return { own: response.quota[name] ?? null, value, isDefault: value === defaultValue };
+}
+
+function settingRow(scope, setting, current) {
+  const { label, help, unit, choices, unlimited, permission = "admin" } = setting;
+  const { own, value, isDefault } = current;
+  return h("div", { class: "setting", key: setting.name },
+    h("div", { class: "grow" }, h("h3", {}, label), h("p", { class: "muted small" }, help)),
+    h("b", {}, choices?.[value] ?? (value === UNLIMITED ? unlimited : unit.format(value))),
+    own === null ? pill(isDefault ? "Default" : "From namespace") : pill("Set here", "accent"),
+    button("Edit", { "aria-label": `Edit ${label}`, permission, onclick: () => openEditor(scope, setting, current) }));
+}
+
+function openEditor(scope, setting, { own, value }) {
+  const { name, label, help, unit, choices, unlimited } = setting;
+  const inherit = scopeLevel(scope) === "topic" ? "Inherit from the namespace" : "Use the server's default";
+  const modes = { ...(choices ?? { custom: "Set a value" }), ...(unlimited && { unlimited }), inherit };
+
+  function chosen({ mode, [name]: typed }) {
+    if (mode === "inherit") return null;
+    return mode === "unlimited" ? UNLIMITED : typed ?? mode;
+  }
+
+  actionDialog({
+    title: label,
+    submitLabel: "Save",
+    description: help,
+    fields: [
+      { name: "mode", label: "Setting", type: "select", options: modes, value: own === UNLIMITED ? "unlimited" : value },
+      unit && {
+        name, label: "Value", required: true, when: ({ mode }) => mode === "custom", value: value === UNLIMITED ? "" : unit.format(value),
+        help: `For example, ${unit.example}.`, errorCodes: ["invalid_parameter"],
+        parse: (text) => (name === "sessionGraceSeconds" ? unit.parse(text) : Math.ceil(unit.parse(text))),
+      },
+    ].filter(Boolean),
+    request: (values) => toRequest(scope, setting, chosen(values)),
+    cli: (values) => toCommand(scope, setting, chosen(values)),
+    successMessage: "Saved the setting.",
+  });
+}
+
+function toRequest(scope, { name, resource }, value) {
+  const path = scopePath(scope, resource);
+  // Deleting the quota would remove all its limits.
+  return value === null && resource !== "quota" ? { method: "DELETE", path } : { method: "POST", path, body: { [name]: value } };
+}
+
+function toCommand(scope, { name, resource, command, option }, value) {
+  const isQuota = resource === "quota";
+  if (value === null) return [command, "remove", scope, ...(isQuota ? ["--only", name] : [])];
+  if (value === UNLIMITED) return [command, "set", scope, ...(isQuota ? [option, "unlimited"] : ["--forever"])];
+  return [command, "set", scope, option, value];
+}
