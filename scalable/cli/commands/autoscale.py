@@ -216,7 +216,7 @@ def preview(session: Session, admin: Admin, topic: TopicName, fields: tuple[tupl
 @click.option("--kind", type=click.Choice(get_args(DecisionKind)), help="Show only decisions of this kind.")
 @click.option("--latest", is_flag=True, help="Consider only each topic's latest decision.")
 @with_admin
-def search(session: Session, admin: Admin, namespace: NamespaceName | None, **criteria: Any) -> None:
+def search(session: Session, admin: Admin, /, namespace: NamespaceName | None, **criteria: Any) -> None:
     """List decisions across topics, newest first.
 
     Pass --latest --kind BLOCKED to list the topics that are blocked now.

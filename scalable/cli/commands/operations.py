@@ -45,7 +45,7 @@ def list_operations(session: Session, admin: Admin, topic: TopicName, limit: int
 )
 @click.option("--status", type=click.Choice(get_args(OperationStatus)), help="Show only this status.")
 @with_admin
-def search(session: Session, admin: Admin, namespace: NamespaceName | None, **criteria: Any) -> None:
+def search(session: Session, admin: Admin, /, namespace: NamespaceName | None, **criteria: Any) -> None:
     """List operations across topics, newest first."""
     rows = admin.search_operations(str(namespace or ""), **criteria)
     session.output.rows(rows, ("topic", *COLUMNS), empty="No operations.")
