@@ -35,7 +35,7 @@ PATH_PARAMETERS = {
     "username": "The name of a console user.",
     "token_id": "The token id (its `jti` claim).",
     "job_id": "The job id.",
-    "schedule"The name of a periodic task."The job id.",
+    "schedule": "The name of a periodic task.",
     "producer": "The producer name.",
     "file": "A file name from the job's result.",
     "subscription": "The subscription name.",
