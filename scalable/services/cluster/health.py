@@ -33,7 +33,7 @@ OUTAGES: dict[Kind, str] = {
     "worker": "Splits, merges and periodic tasks need a worker. Check the worker's log and restart it.",
     "beat": "Autoscaling and retention are not being scheduled. Check Celery beat's log and restart it.",
     "autoscaler": "Topics are not being evaluated. Check that beat is running and that a worker is free.",
-    "spark": "Topics scale by consumer count only, not by load. Start or restart the Spark load reporter.",
+    "spark": "Topics do not scale by load. Check the load reporter, which takes about a minute to start.",
     "valkey": "Tasks cannot be queued, and notifications are delayed. Check the server at REDIS_URL.",
     "disk": "Producers are rejected. Consume backlogs, delete unused topics or enlarge the disk.",
 }

@@ -77,7 +77,7 @@ const componentTable = localTable(byId("components"), {
 });
 
 poll({
-  element: byId("components"),
+  element: byId("summary"),
   load: loadHealth,
   show(health) {
     const problems = health.components.filter((component) => !isHealthy(component));

@@ -43,7 +43,7 @@ function comparePolicies(policies) {
     key: (row) => row.policy,
     columns: [
       { label: "Policy", cell: ({ policy }) => (policy === CUSTOM_POLICY ? h("b", {}, "Your policy") : policy) },
-      { label: "Over capacity", numeric: true, cell: (row) => decimal(row.violation_percent, "%") },
+      { label: "Time over capacity", numeric: true, cell: (row) => decimal(row.violation_percent, "%") },
       { label: "Segments relative to ideal", numeric: true, cell: (row) => decimal(row.segments_over_clairvoyant, "×") },
       { label: "Splits and merges", numeric: true, cell: (row) => format.number(row.actions) },
     ],

@@ -63,7 +63,7 @@ function diagnosis(tasks, autoscale) {
   const actions = button("View cluster", { href: pageUrl("cluster") });
   if (tasks.some(isUnscheduled)) return banner({ tone: "danger", title: "Celery beat is not responding.", text: "No task is scheduled until you restart it.", actions });
   if (autoscale.paused) return banner({ tone: "warning", title: "The autoscaler is paused.", text: "Topics do not scale with their load.", actions: actionButton(autoscale, "resume") });
-  return isOverdue(autoscale) && banner({ tone: "warning", title: "The autoscaler is overdue.", text: "Check that a worker is running.", actions });
+  return isOverdue(autoscale) && banner({ tone: "warning", title: "The autoscaler is overdue.", text: "Check that a worker is running. Workers skip it in read-only mode and while topics are disabled.", actions });
 }
 
 function summary(tasks) {
