@@ -49,17 +49,19 @@ def _next_run_ms(task: ScheduleRecord, now_ms: int) -> int | None:
 
 
 @transaction.atomic
-def set_paused(*, name: str, paused: bool, actor: str) -> None:
-    """Pause or resume a task. A run in progress continues. Raises ScheduleNotFound."""
-    task = metadata.lock(validate_part(name, "schedule"))
-    metadata.set_paused(name, paused=paused)
-    audit_log.record(
-        "schedule.pause" if paused else "schedule.resume",
-        f"schedule://{name}",
-        actor=actor,
-        before={"paused": task.paused},
-        after={"paused": paused},
-    )
+def pause(*, name: str, actor: str) -> None:
+    """Pause a task. A run in progress continues. Raises ScheduleNotFound."""
+    metadata.lock(validate_part(name, "schedule"))
+    metadata.set_paused(name, paused=True)
+    audit_log.record("schedule.pause", f"schedule://{name}", actor=actor)
+
+
+@transaction.atomic
+def resume(*, name: str, actor: str) -> None:
+    """Resume a task. Raises ScheduleNotFound."""
+    metadata.lock(validate_part(name, "schedule"))
+    metadata.set_paused(name, paused=False)
+    audit_log.record("schedule.resume", f"schedule://{name}", actor=actor)
 
 
 @transaction.atomic

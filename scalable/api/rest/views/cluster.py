@@ -61,7 +61,7 @@ class PauseScheduleView(EndpointView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        schedules.set_paused(name=path["schedule"], paused=True, actor=get_actor(request))
+        schedules.pause(name=path["schedule"], actor=get_actor(request))
         return Response(status=204)
 
 
@@ -78,7 +78,7 @@ class ResumeScheduleView(EndpointView):
     }
 
     def post(self, request: Request, **path: str) -> Response:
-        schedules.set_paused(name=path["schedule"], paused=False, actor=get_actor(request))
+        schedules.resume(name=path["schedule"], actor=get_actor(request))
         return Response(status=204)
 
 
