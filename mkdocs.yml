@@ -51,6 +51,7 @@ nav:
       - how-to/manage-topics.md
       - how-to/quotas.md
       - how-to/handle-errors.md
+      - how-to/console.md
       - how-to/cli.md
       - how-to/messages.md
       - how-to/autoscaling.md
