@@ -152,7 +152,12 @@ CHANGES = [
     if endpoint.changes(method) and endpoint.permission is not Permission.AUTHENTICATED
 ]
 LOAD_REPORTS = {"POST-load-reports", "POST-load-history-reports"}
-PREVIEWS = {"POST-policy-simulation", "POST-namespace-policy-preview", "POST-decision-preview"}
+PREVIEWS = {
+    "POST-verify-checkpoint",
+    "POST-policy-simulation",
+    "POST-namespace-policy-preview",
+    "POST-decision-preview",
+}
 
 
 def test_only_load_reports_and_previews_are_exempt(db: None) -> None:
@@ -166,7 +171,7 @@ def test_denied_attempt_is_audited(db: None, method: str, path: str) -> None:
     (event,) = events()
     assert (event.actor, event.outcome) == ("somebody", "forbidden")
     assert re.fullmatch(r"[a-z]+(\.[a-z_]+)+", event.action), "Add the operation to audit_names.py."
-    assert "/".join(event.target.removeprefix("topic://").split("/")[:3]) in path
+    assert "/".join(event.target.rpartition("://")[2].split("/")[:3]) in path
 
 
 @pytest.mark.parametrize("odd", ["%00", "%0A", "%FF", "%ED%A0%80", "x" * 5_000])
