@@ -177,7 +177,9 @@ def format_timestamp(milliseconds: int | None) -> str | None:
     return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
 
 
-def format_range(segment: results.Segment | results.SegmentNode | results.PlannedSegment) -> str:
+def format_range(
+    segment: results.Segment | results.SegmentNode | results.PlannedSegment | results.LoadMapRow,
+) -> str:
     return "{start:04x}-{end:04x}".format(**segment["hashRange"])
 
 

@@ -19,6 +19,8 @@ from tests.support.paths import ROOT
 from tests.support.processes import LiveNode, ProcessFactory, token
 from tests.support.scaling import evaluate_at_rate, record_history
 
+pytestmark = pytest.mark.slow
+
 _numbers = count(1)
 
 

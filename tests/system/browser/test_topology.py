@@ -109,6 +109,7 @@ async def submit(console: Console, name: str) -> None:
     """Submit a dialog and run its operation in place of a worker."""
     await click(console, name)
     while not (pending := console.call("GET", f"{TOPIC}/operations?unfinished=true")["operations"]):
+        assert await console.page.locator("dialog .alert").all_inner_texts() == []
         await console.page.wait_for_timeout(50)
     await run_sync(drive, pending[0]["operationId"])
     await expect(console.page.get_by_role("dialog")).to_have_count(0)
@@ -145,6 +146,11 @@ async def test_split_and_merge_from_the_graph(console: Console) -> None:
     await expect(dialog.locator(".preview")).to_contain_text("1000–bfff")
     await submit(console, "Merge")
     await expect(node(console, 6)).to_have_attribute("data-origin", "merge")
+
+    console.call("DELETE", "segments/public/default/orders/0000-7fff-0", role="system")
+    await expect(node(console, 0)).to_contain_text("pruned")
+    await page.reload()
+    await expect(node(console, 0)).to_contain_text("pruned")
     edges = await page.locator(".dag-edge").evaluate_all("all => all.map(edge => edge.dataset.key)")
     assert set(edges) == {
         f"segment-{edge['parentId']} segment-{edge['childId']}"
@@ -270,7 +276,7 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     report_load(console, {777: {"msgRateOut": 90_000}, 300: {"msgRateIn": 8_000}})
     await console.open_topic("orders", "topology")
     await expect(node(console, 777)).to_contain_text("180%")
-    assert await page.locator(".dag-node").count() <= 12
+    assert await page.locator(".dag-node:is(.leaf, .group)").count() <= 12
     await page.wait_for_function(PIXEL_IS, arg=[0.5, 0.1, IDLE])  # No border covers the thin rows.
     await console.screenshot("dag-large")
     await page.locator(".dag-node.group.warning").click()

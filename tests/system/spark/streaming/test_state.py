@@ -254,6 +254,7 @@ class TestRollups:
             update = feed_sample(state, start_ms + second * 1000, second)
         assert update.tiles[0]["mean"][0] == pytest.approx(10)
         assert update.tiles[0]["max"][0] == pytest.approx(10)
+        assert update.tiles[0]["bytesRateIn"] == pytest.approx(100)
 
     def test_minute_without_samples_has_no_rollup(self) -> None:
         state, start_ms = LoadState(), minute_of(START_MS)

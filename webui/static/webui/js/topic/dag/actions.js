@@ -125,7 +125,7 @@ function rebucket(segment) {
 function changeLayout(verb, { segment, prepare, change, options, ...action }) {
   let { epoch } = topic.state;
   let wasRejected = false;
-  const request = (values, query = { epoch }) => ({ method: "POST", ...change(values), query: { ...change(values).query, ...query } });
+  const request = (values, query = { expectedEpoch: epoch }) => ({ method: "POST", ...change(values), query: { ...change(values).query, ...query } });
   const dialog = actionDialog({
     ...action,
     title: `${verb} segment ${segment.segmentId}`,

@@ -38,7 +38,7 @@ export function mountGraph(card, view, { fullSize }) {
     h("div", {},
       tool("Zoom out", "zoom-out", { variant: "quiet", onclick: () => camera.zoomBy(1 / ZOOM_STEP) }),
       tool("Zoom in", "zoom-in", { variant: "quiet", onclick: () => camera.zoomBy(ZOOM_STEP) }),
-      tool("Reset zoom", "scan", { variant: "quiet", onclick: () => camera.reset() }))));
+      tool("Reset zoom", "rotate-ccw", { variant: "quiet", onclick: () => camera.reset() }))));
   view.subscribe(draw);
   params.subscribe(["overlay", "generations", "range"], draw);
   params.subscribe(["focus", "generations"], () => camera.reset());

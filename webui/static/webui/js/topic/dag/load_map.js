@@ -7,6 +7,8 @@ import { MAX_RATIO } from "./load.js";
 
 const INTERVAL_MS = 15_000;
 const MIN_SPAN_MS = 60_000;
+/** The load pipeline has not recorded the last few seconds yet, so they show the current load. */
+const HISTORY_DELAY_MS = 10_000;
 const DAY_MS = 86_400_000;
 const HASHES = FULL_RANGE.end + 1;
 const HEAT_STOPS = 6;
@@ -56,7 +58,7 @@ export function mountLoadMap(card, view) {
   topic.gone.then(polling.stop);
   view.subscribe(draw);
   new ResizeObserver(([{ contentRect }]) => {
-    size = contentRect;
+    size = { width: Math.round(contentRect.width), height: Math.round(contentRect.height) };
     requestAnimationFrame(draw);
   }).observe(canvas);
   document.addEventListener("themechange", () => {
@@ -112,11 +114,14 @@ export function mountLoadMap(card, view) {
   }
 
   function paintCurrent(context) {
+    const recordedUntilMs = history.toMs - HISTORY_DELAY_MS;
     // Hot segments are painted last, so that cold neighbours in the same pixel cannot hide them.
     for (const [segmentId, { ratio }] of [...view.loads].sort(([, a], [, b]) => a.ratio - b.ratio)) {
-      const [top, height] = scale.rows(view.lineage.byId.get(segmentId));
+      const segment = view.lineage.byId.get(segmentId);
+      const [top, height] = scale.rows(segment);
+      const left = scale.x(Math.max(segment.createdAtMs, recordedUntilMs));
       context.fillStyle = palette.heat(ratio);
-      context.fillRect(size.width - NOW_WIDTH_PX, top, NOW_WIDTH_PX, height);
+      context.fillRect(left, top, size.width - left, height);
     }
   }
 
