@@ -55,6 +55,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.update(environment, **temporary)
     django.setup()
     use_fast_hashing()
+    # Otherwise every test client scans all static files, which takes 50 ms.
+    settings.WHITENOISE_AUTOREFRESH = True
     # Child processes must not inherit these variables. An xdist worker would load the settings too early, and
     # nodes must keep their default timeout.
     for name in temporary:

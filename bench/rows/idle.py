@@ -12,8 +12,8 @@ from bench.harness import Bench, Comparison, bench_row
 from bench.rows.split import SplitTopic
 from launch.processes.process import ProcessSpec
 from scalable import events
+from scalable.node import channel_layer
 from scalable.node.pubsub import channel
-from scalable.node.watch import layer
 from scalable.services.operations import executor
 from tasks.apps import enqueue
 
@@ -32,7 +32,7 @@ def splits_per_second() -> float:
 
 @contextmanager
 def idle_processes(bench: Bench, count: int) -> Iterator[None]:
-    channels = channel(), f"{settings.SCALABLE_REDIS_PREFIX}channels:__group__{layer.GROUP}"
+    channels = channel(), f"{settings.SCALABLE_REDIS_PREFIX}channels:__group__{channel_layer.GROUP}"
     with redis.Redis.from_url(bench.redis_url) as broker:
         spec = ProcessSpec(
             name=f"idle-{count}",

@@ -32,6 +32,7 @@ LIBRARIES = (
     *("psycopg", "psycopg_pool", "redis.asyncio", "requests", "rest_framework.serializers", "sqlparse"),
     *("uvicorn.main", "uvicorn.protocols.http.httptools_impl", "uvloop", "whitenoise.middleware", "yaml"),
     *("channels_redis.pubsub", "environs", "httpx", "limits", "zoneinfo", "zstandard"),
+    *("django.test", "jinja2", "numpy", "valkey", "websockets.server"),
 )
 PURE = ("scalable.domain", "scalable.wire")
 

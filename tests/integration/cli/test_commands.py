@@ -95,7 +95,7 @@ def test_every_command_has_help(offline_command: Command, name: str) -> None:
         ("namespaces", "watch", "public"),
         ("retention", "set", "public/default", "--time", "1d", "--forever"),
         ("retention", "set", "public/default/x"),
-        ("retention", "get", "public"),
+        ("retention", "get", "public/default/x/y"),
         ("topics", "properties", "set", "public/default/x"),
         ("topics", "properties", "set", "public/default/x", "a=b", "--clear"),
         ("tenants", "update", "acme"),

@@ -12,6 +12,8 @@ from scalable.client import Admin
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
+pytestmark = pytest.mark.slow
+
 OFFLINE = {**os.environ, "SCALABLE_URL": "http://127.0.0.1:1"}
 
 

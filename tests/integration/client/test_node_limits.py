@@ -19,6 +19,8 @@ from scalable.client import (
 from scalable.domain.errors import MessageTooLarge
 from tests.support.processes import LiveNode, ProcessFactory
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "topic://public/default/narrow"
 TIMEOUT_SECONDS = 60
 MESSAGES = 40

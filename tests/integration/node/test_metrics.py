@@ -298,7 +298,7 @@ def test_no_alert_counts_evaluations() -> None:
 
 
 def test_alerts_use_increase_only_on_counters() -> None:
-    types = {f"{metric.name}_total" for metric in ClusterCollector().collect() if metric.type == "counter"}
+    types = set(re.findall(r"^# TYPE (\w+) counter$", metrics.exposition().decode(), re.MULTILINE))
     reported = [name for rule in ALERTS.values() for name in re.findall(r"increase\((\w+)", rule["expr"])]
     assert reported
     assert set(reported) <= types

@@ -14,6 +14,8 @@ from launch.embedded import embedded_postgres, embedded_valkey, placement, remov
 from launch.processes.logs import RotatingLog
 from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
 
+pytestmark = pytest.mark.slow
+
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root runs PostgreSQL as another account")
 
 

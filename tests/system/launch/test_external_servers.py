@@ -12,6 +12,8 @@ from launch.config import check_database, check_redis, load_settings
 from launch.ports import free_port
 from launch.processes.process import ROOT, LaunchError
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "sesame-of-one-test"
 
 

@@ -14,6 +14,8 @@ import pytest
 from launch import commands
 from launch.processes.process import ROOT
 
+pytestmark = pytest.mark.slow
+
 RUN = ROOT / "run"
 
 

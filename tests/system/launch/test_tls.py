@@ -29,6 +29,8 @@ from scalable.wire.tls import client_context
 from spark.connector.options import source_options
 from spark.connector.source import TopicReader
 
+pytestmark = pytest.mark.slow
+
 ORDERS = "topic://public/default/orders"
 LOCAL = (x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1")))
 VALIDITY = datetime.timedelta(days=1)

@@ -7,6 +7,8 @@ from scalable.replay import keys, studies
 from scalable.replay.config import ReplayConfig
 from scalable.replay.run import load_named, replay
 
+pytestmark = pytest.mark.slow
+
 CONFIG = ReplayConfig(points=24, coarse_points=24, warm_up_seconds=0)
 WORKLOADS = [("nyc_taxi", keys.uniform()), ("nyc_taxi", keys.dominant(0.6))]
 VARIANTS = {

@@ -31,6 +31,8 @@ from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.ws.peers import run_sync
 
+pytestmark = pytest.mark.slow
+
 TOPIC = TopicName.parse("topic://public/default/orders")
 MESSAGES = 5
 WAIT_SECONDS = 60

@@ -27,7 +27,7 @@ from scalable.storage.registry import get_storage
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import acknowledge, subscribe
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 KINDS: dict[str, dict[str, Any]] = {
     "stream": {"kind": SubscriptionType.STREAM},
