@@ -1,5 +1,7 @@
 """Errors about console users."""
 
+from __future__ import annotations
+
 from scalable.domain.errors.base import ScalableError
 
 

@@ -97,7 +97,7 @@ class Committed(ServerSent, frozen=True, tag="committed"):
 class Progress(Frame, frozen=True, tag="progress"):
     """Client request to be removed from the subscription unless it sends another within `timeout_ms`."""
 
-    timeout_ms: Number
+    timeout_ms: TimeMs
 
 
 class Leave(Frame, frozen=True, tag="leave"):

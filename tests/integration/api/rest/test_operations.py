@@ -121,7 +121,8 @@ def test_waiting_requests_are_limited_and_hold_no_connection(processes: ProcessF
             headers=node.headers,
             timeout=40,
             trust_env=False,
-            limits=httpx.Limits(max_connections=None),
+            # Reusing a connection would race with the keep-alive timeout of the busy node.
+            limits=httpx.Limits(max_connections=None, max_keepalive_connections=0),
         ) as client:
             await client.put(PATH)
             waiting = [asyncio.create_task(client.post(f"{PATH}/split/0")) for _ in range(70)]
