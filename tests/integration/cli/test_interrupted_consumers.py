@@ -17,6 +17,8 @@ from tests.integration.cli.conftest import Command
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
+pytestmark = pytest.mark.slow
+
 KINDS = ("stream", "key-shared", "queue", "checkpoint")
 
 

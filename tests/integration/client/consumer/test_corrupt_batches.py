@@ -66,7 +66,8 @@ async def test_corrupt_batch_stops_consumer_until_skipped(
     await publish_with_corrupt_batch(live_node, admin, topic, at)
 
     def consumer() -> Any:
-        return KINDS[kind](live_node.url, topic, "s", live_node.admin_token)
+        # With the same name, the new consumer does not wait for the grace period of the failed one.
+        return KINDS[kind](live_node.url, topic, "s", live_node.admin_token, name="worker")
 
     for _ in range(2):  # a restarted consumer fails again
         with pytest.raises(BatchInvalid, match="segment 0 at offset 1"):
@@ -89,6 +90,8 @@ async def test_corrupt_batch_stops_key_shared_consumer_but_not_peek(
     await publish_with_corrupt_batch(live_node, admin, topic, at)
     for _ in range(2):
         with pytest.raises(BatchInvalid, match="segment 0 at offset 1"):
-            await acknowledge_all(AsyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token))
+            await acknowledge_all(
+                AsyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token, name="worker")
+            )
     seen = await asyncio.to_thread(admin.peek, topic, "s")
     assert [each["offset"] for each in seen if each["offset"] > 0] == [2, 3]

@@ -23,6 +23,8 @@ from tests.support.topology import make_topic
 from tests.support.ws.peers import Peer, socket
 from tests.support.ws.stream_members import CONTROL, member, reader
 
+pytestmark = pytest.mark.slow
+
 MORE = 50
 MORE_ACKS = 1_000
 """More than can arrive within one batching delay."""
