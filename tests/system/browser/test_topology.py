@@ -23,6 +23,7 @@ TOPIC = "scalable/public/default/orders"
 MINUTE_MS = 60_000
 HOTTEST = [201, 47, 28]
 IDLE = [241, 245, 251]
+OUTLINE = [67, 71, 217]
 PIXEL_IS = """([x, y, expected]) => {
   const canvas = document.querySelector('#map-card canvas');
   const { data } = canvas.getContext('2d').getImageData(x * canvas.width, y * canvas.height, 1, 1);
@@ -49,6 +50,7 @@ RANDOM_LAYOUTS = """async () => {
     const { nodes, edges } = layOut(new Lineage(all), options);
     layouts.push({
       cells: nodes.map((node) => [node.column, node.row]),
+      folded: nodes.find((node) => node.kind === 'folded')?.members.map((member) => member.segmentId),
       forward: edges.every(({ from, to }) => from.column < to.column),
       selected: nodes.some((node) => node.key === `segment-${selected.segmentId}`),
     });
@@ -250,6 +252,7 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     await page.locator("#map-card canvas").click(position={"x": 300, "y": 10})
     await expect(page.locator(".map-tooltip")).to_contain_text("1% of threshold")
     await expect(node(console, 0)).to_have_attribute("aria-pressed", "true")
+    await page.wait_for_function(PIXEL_IS, arg=[0.5, 0, OUTLINE])
     await console.open_topic("orders", "segments")
     await expect(rows).to_contain_text(["492%", "1%"])
     await console.check_accessibility()
@@ -286,6 +289,7 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
 
     for layout in await page.evaluate(RANDOM_LAYOUTS):
         assert layout["forward"]
+        assert layout["folded"] != [0]
         assert layout["selected"]
         assert len(layout["cells"]) <= 50
         assert all(a[0] != b[0] or abs(a[1] - b[1]) >= 1 for a, b in combinations(layout["cells"], 2))

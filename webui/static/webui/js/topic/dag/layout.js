@@ -34,7 +34,8 @@ export function layOut(lineage, { epoch, focus, selected, maxLeaves, generations
     const group = leaves.find((node) => node.kind === "group" && contains(node, segment));
     const age = 1 + Math.max(0, ...ancestors.filter((node) => overlaps(node, segment)).map((node) => node.age));
     const fits = age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
-    if (pinned.has(segment) || (!group && fits && targets(segment).length > 0)) {
+    const wouldFoldAlone = segment === sealed[0] && folded.length === 0; // Folding one segment saves no space.
+    if (pinned.has(segment) || (!group && (fits || wouldFoldAlone) && targets(segment).length > 0)) {
       ancestors.unshift({ ...toNode("ancestor", [segment]), age });
       nodeBySegment.set(segment, ancestors[0]);
       bounds(segment).forEach((cut) => cuts.add(cut));

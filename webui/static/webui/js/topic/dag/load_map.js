@@ -141,7 +141,7 @@ export function mountLoadMap(card, view) {
     }
     const [left, top, width, height] = box(view.selected);
     Object.assign(context, { strokeStyle: palette.accent, lineWidth: 1 });
-    if (Math.min(width, height) >= MIN_BORDERED_PX) context.strokeRect(left - 0.5, top - 0.5, width + 1, height + 1);
+    if (Math.min(width, height) >= MIN_BORDERED_PX) context.strokeRect(left + 0.5, top + 0.5, width - 1, height - 1);
   }
 
   /** Return the segment, time and load under the pointer. */

@@ -86,7 +86,8 @@ export function mountPanel(card, view) {
 
   function describeSubscription(subscription) {
     const { name, consumers, msgBacklog, waitsFor, ancestorBacklog } = subscription;
-    const owners = formatConsumers({ consumers: consumers.slice(0, MAX_CONSUMERS), consumerCount: consumers.length });
+    const names = formatConsumers({ consumers: consumers.slice(0, MAX_CONSUMERS), consumerCount: consumers.length });
+    const owners = consumers.length > 0 ? `Read by ${names}` : names;
     const blockers = waitsFor.map((id) => view.lineage.byId.get(id)).filter(Boolean);
     const progress = blockers.length > 0
       ? ["Blocked until ", links(blockers), ` ${blockers.length > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}). `,
