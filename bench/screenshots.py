@@ -1,6 +1,6 @@
-"""Take the README screenshots of the demo topic in the light and dark themes.
+"""Take the README screenshots of a sample topic in the light and dark themes.
 
-Start the demo with `./run`, then run:
+Start `./run` and wait for the sample traffic that follows the demo. Then run:
 
     .venv/bin/python -m bench.screenshots --data-dir .data
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.browser import open_console
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
-TOPIC = "public/default/flights"
+TOPIC = "public/demo/orders"
 TIMEOUT_MS = 900_000
 READY = """() => document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:not([width="0"])').length >= 4
   && document.querySelector('.dag-edge')
@@ -27,6 +27,7 @@ def capture(data_directory: Path, topic: str, directory: Path) -> None:
     password = (data_directory / "admin-password").read_text().strip()
     with open_console(url, "admin", password) as context:
         page = context.new_page()
+        page.set_viewport_size({"width": 1440, "height": 1126})  # Ends below the load map.
         page.goto(f"{url}/topics/{topic}?range=15m")
         for scheme in ("light", "dark"):
             page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
