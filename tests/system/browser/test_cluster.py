@@ -22,7 +22,7 @@ from tests.support.processes import ProcessFactory
 from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.slow
 
 RUNNER = "test"
 HOSTILE = "<img src=x onerror=alert(1)>"

@@ -55,8 +55,8 @@ async def test_user_logs_in_and_lands_in_their_namespace(console: Console) -> No
         "title", "Requires the admin permission on public/shop."
     )
     await page.context.clear_cookies()
-    await page.get_by_label("Filter by name").fill("any")
-    await page.wait_for_url("**/login?next=*")
+    # The next poll finds that the session has ended. Any action here would race with its redirect.
+    await expect(page).to_have_url(re.compile(r"/login\?next="))
 
 
 async def test_watch_reconnects_pauses_and_ends_with_the_topic(console: Console) -> None:

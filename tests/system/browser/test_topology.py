@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from itertools import combinations
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 from xml.etree import ElementTree
 
 import pytest
@@ -101,6 +102,10 @@ def report_load(console: Console, rates: Mapping[int, Mapping[str, float]]) -> N
 
 def node(console: Console, segment_id: int) -> Locator:
     return console.page.locator(f'.dag-node[data-segment="{segment_id}"]')
+
+
+def saved_zoom(url: str) -> str:
+    return parse_qs(urlsplit(url).query)["camera"][0].rpartition(",")[2]
 
 
 async def click(console: Console, name: str) -> None:
@@ -214,9 +219,9 @@ async def test_inspect_locate_share_and_export(console: Console, tmp_path: Path)
         await page.keyboard.press(key)
     await node(console, 1).drag_to(node(console, 0))
     await page.wait_for_url(re.compile("camera="))
-    dragged_url = page.url
+    dragged_zoom = saved_zoom(page.url)
     await click(console, "Zoom in")
-    await page.wait_for_url(lambda url: url != dragged_url)
+    await page.wait_for_url(lambda url: saved_zoom(url) != dragged_zoom)
     box = await node(console, 2).bounding_box()
     await click(console, "Share this view")
     await page.goto(await page.locator("dialog pre").inner_text())

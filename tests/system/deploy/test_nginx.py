@@ -131,7 +131,12 @@ def test_pages_stay_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> None:
         cookie = {"Cookie": pages[-1].request.headers["Cookie"]}
         watch_url = f"wss{url.removeprefix('https')}/ws/v2/scalable/lookup/public/default/orders"
         with connect(
-            watch_url, ssl=tls, origin=Origin(origin), additional_headers=cookie, proxy=None
+            watch_url,
+            ssl=tls,
+            origin=Origin(origin),
+            additional_headers=cookie,
+            proxy=None,
+            open_timeout=WAIT_SECONDS,
         ) as watch:
             assert watch.ping().wait(WAIT_SECONDS)
 

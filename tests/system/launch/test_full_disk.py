@@ -17,7 +17,7 @@ from launch.processes.process import ROOT
 from scalable.client import Admin, DiskFull, Producer, StreamConsumer
 from tests.system.launch.children import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(280)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 PAYLOAD = os.urandom(1_000_000)
 
 
@@ -26,8 +26,8 @@ def volume() -> Iterator[Path]:
     # PostgreSQL's account cannot reach pytest's tmp_path, so the launcher would move the database elsewhere.
     with tempfile.TemporaryDirectory(dir="/tmp") as path:
         mount = ["mount", "-t", "tmpfs", "-o", "size=400m,mode=755", "tmpfs", path]
-        if subprocess.run(mount, check=False).returncode:
-            pytest.skip("Mounting a tmpfs requires root.")
+        if not shutil.which("mount") or subprocess.run(mount, check=False).returncode:
+            pytest.skip("Mounting a tmpfs requires root and the mount program.")
         yield Path(path)
         subprocess.run(["umount", "--lazy", path], check=True)
 

@@ -22,7 +22,6 @@ from scalable.client import (
 from scalable.domain.errors import ConsumerStalled, SessionSuperseded
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode
-from tests.support.ws.peers import eventually
 
 WAIT_SECONDS = 60
 ASSIGNED = ["stream", "key-shared", "checkpoint", "multi-topic"]
@@ -48,7 +47,11 @@ async def publish(node: LiveNode, topic: str, count: int) -> None:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    await eventually(lambda: asyncio.sleep(0, condition()))
+    async with asyncio.timeout(WAIT_SECONDS):
+        while True:
+            if condition():
+                return
+            await asyncio.sleep(0.05)
 
 
 def block_until(condition: Callable[[], object]) -> None:
@@ -95,12 +98,13 @@ async def test_blocking_handler_does_not_starve_acknowledgements(
         block_until(lambda: stats(admin, topic)["msgBacklog"] <= 17)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ASSIGNED)
 async def test_hung_consumer_loses_its_work_and_rejoins(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
 ) -> None:
     await publish(live_node, topic, 3)
-    async with make(kind, live_node, topic, max_poll_interval_seconds=0.8) as hung:
+    async with make(kind, live_node, topic, max_poll_interval_seconds=3) as hung:
         message = await hung.receive(WAIT_SECONDS)
         if kind == "stream":  # The deadline also applies if the handler blocks the event loop.
             block_until(lambda: not stats(admin, topic)["consumers"])

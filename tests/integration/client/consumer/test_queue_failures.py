@@ -53,9 +53,10 @@ def test_only_the_message_that_kills_the_worker_is_dead_lettered(
     assert [message["key"] for message in admin.peek(topic, "tasks")] == ["poison"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [{"max_poll_interval_seconds": 0.3}, {"ack_timeout_seconds": 1.0, "max_poll_interval_seconds": 600}],
+    [{"max_poll_interval_seconds": 1.5}, {"ack_timeout_seconds": 2.0, "max_poll_interval_seconds": 600}],
     ids=["poll-interval", "ack-timeout"],
 )
 async def test_hung_consumer_releases_its_messages_and_can_resume(
@@ -78,7 +79,7 @@ async def test_only_the_message_that_hangs_is_dead_lettered(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     await fill(live_node, topic, 0, 10)
-    async with member(live_node, topic, "hung", max_deliveries=1, max_poll_interval_seconds=0.3) as hung:
+    async with member(live_node, topic, "hung", max_deliveries=1, max_poll_interval_seconds=1.5) as hung:
         await take(hung, 1)
         async with member(live_node, topic, "healthy", max_deliveries=1) as healthy:
             assert numbers(await take(healthy, 9)) == list(range(1, 10))
