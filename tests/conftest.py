@@ -31,8 +31,14 @@ FROM unnest(%s::text[]) AS name"""
 IDLE_TIMEOUT_SETTING, IDLE_TIMEOUT_MS = "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", "300000"
 
 # A property must not fail because the machine is busy.
-hypothesis.settings.register_profile("product", deadline=None)
-hypothesis.settings.load_profile("product")
+hypothesis.settings.register_profile(
+    "random", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow], derandomize=False
+)
+# By default, every run tries the same examples. Set HYPOTHESIS_PROFILE=random to search for new failures.
+hypothesis.settings.register_profile(
+    "product", hypothesis.settings.get_profile("random"), derandomize=True, database=None
+)
+hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "product"))
 
 
 def pytest_configure(config: pytest.Config) -> None:

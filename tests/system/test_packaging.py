@@ -158,6 +158,6 @@ def test_server_wheel_runs_a_node_and_a_worker(
         admin.create_topic(TOPIC)
         admin.split(TOPIC, 0)
         assert len(admin.get_topic(TOPIC)["segments"]) == 3
-    login_page = httpx.get(url, follow_redirects=True).raise_for_status()
+    login_page = httpx.get(url, follow_redirects=True, timeout=25).raise_for_status()
     assets = re.findall(r'"(/static/[^"]+)"', login_page.text)
-    assert {httpx.get(url + asset).status_code for asset in assets} == {200}
+    assert {httpx.get(url + asset, timeout=25).status_code for asset in assets} == {200}

@@ -39,7 +39,7 @@ def read_until_interrupted(
         first = process.stdout.readline()
         before()
         process.send_signal(signal.SIGINT)
-        rest, errors = process.communicate(timeout=60)
+        rest, errors = process.communicate(timeout=120)
     return process.returncode, (first + rest).decode(), errors.decode()
 
 

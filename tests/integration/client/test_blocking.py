@@ -27,7 +27,7 @@ def test_producer_can_be_shared_by_threads(live_node: LiveNode, admin: Admin, to
         with ThreadPoolExecutor(4) as pool:
             message_ids = list(pool.map(lambda n: producer.send(f"k{n % 3}", str(n).encode()), range(40)))
         durable = [producer.submit("k", b"x") for _ in range(10)]
-        producer.flush(timeout_seconds=10)
+        producer.flush(timeout_seconds=60)
         assert len({future.result(timeout=0) for future in durable} | set(message_ids)) == 50
         with pytest.raises(MessageTooLarge):
             producer.send("k", b"x" * (6 * 1024 * 1024))

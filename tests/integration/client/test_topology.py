@@ -38,7 +38,7 @@ async def test_split_during_disconnect_is_seen_after_reconnect(
                     admin.split, topic, watch.current.active[0].segmentId if watch.current else 0
                 )
                 proxy.resume_responses()
-                topology = await watch.wait_for_epoch(above=epoch - 1, timeout_seconds=10)
+                topology = await watch.wait_for_epoch(above=epoch - 1, timeout_seconds=25)
                 assert topology.epoch == epoch
     assert seen == sorted(set(seen)), "revisions must strictly increase"
 
@@ -54,7 +54,7 @@ async def test_recreated_topic_stops_watch(live_node: LiveNode, admin: Admin, to
         proxy.cut()
         proxy.resume_responses()
         with pytest.raises(TopicDeleted):
-            await watch.wait_for(lambda _: False, timeout_seconds=10)
+            await watch.wait_for(lambda _: False, timeout_seconds=25)
 
 
 def segment(

@@ -7,8 +7,7 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 
 import pytest
@@ -21,7 +20,7 @@ from scalable.node.notifier import notifier
 from scalable.node.pubsub import DirectPublisher, LayerPublisher
 from tests.support.processes import Sandbox
 
-SOON_SECONDS = 10.0
+SOON_SECONDS = 30.0
 
 
 @pytest.fixture
@@ -82,16 +81,28 @@ async def test_message_with_wrong_schema_is_ignored(subscribed: None, redis_url:
 
 
 def test_unreachable_redis_does_not_block_publisher(
-    settings: Settings, caplog: pytest.LogCaptureFixture
+    settings: Settings, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.SCALABLE_REDIS_URL = "redis://127.0.0.1:1/0"
-    publisher = DirectPublisher()
+    monkeypatch.setattr(pubsub, "PUBLISH_TIMEOUT_SECONDS", SOON_SECONDS)  # `close` waits this long.
+    sending, offered = threading.Event(), threading.Event()
+    released: list[bool] = []
+
+    class StalledPublisher(DirectPublisher):
+        def send(self, items: Sequence[str]) -> None:
+            sending.set()
+            released.append(offered.wait(SOON_SECONDS))
+            super().send(items)
+
+    publisher = StalledPublisher()
     with caplog.at_level(logging.WARNING):
-        started = time.monotonic()
+        publisher.offer(["topic:first"])
+        assert sending.wait(SOON_SECONDS)
         for number in range(10_000):
             publisher.offer([f"topic:{number}"])
-        assert time.monotonic() - started < 1.0
+        offered.set()
         publisher.close()
+    assert released == [True, True]
     assert caplog.text.count("Cannot publish notifications") == 1
 
 

@@ -14,16 +14,16 @@ def test_running_task_is_not_started_again() -> None:
     @skip_if_running
     def tick() -> None:
         started.set()
-        assert release.wait(10)
+        assert release.wait(60)
         done.append("swept")
 
     first = threading.Thread(target=tick)
     first.start()
-    assert started.wait(10)
+    assert started.wait(60)
     tick()  # Would block if it ran.
     assert done == []
     release.set()
-    first.join(10)
+    first.join(60)
     tick()
     assert done == ["swept", "swept"]
 

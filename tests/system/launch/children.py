@@ -24,7 +24,7 @@ def user_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name not in SANDBOX_VARIABLES}
 
 
-def wait_until(condition: Callable[[], bool], *, seconds: float = 10) -> None:
+def wait_until(condition: Callable[[], bool], *, seconds: float = 60) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
@@ -50,7 +50,7 @@ def spec(
     ready: Callable[[], bool] | None = None,
     stop_signal: signal.Signals = signal.SIGTERM,
     stop_timeout_seconds: float = 5,
-    ready_timeout_seconds: float = 10,
+    ready_timeout_seconds: float = 60,
 ) -> ProcessSpec:
     """Describe a Python child that runs `script`."""
     return ProcessSpec(

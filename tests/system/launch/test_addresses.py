@@ -200,7 +200,7 @@ def launched(tmp_path: Path) -> Iterator[Launched]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(600)
 def test_proxied_nodes_use_public_urls_and_configured_secrets(
     launched: Launched,
 ) -> None:
@@ -216,7 +216,7 @@ def test_proxied_nodes_use_public_urls_and_configured_secrets(
     assert all(f"{url}/" in launched.output.read_text() for url in PUBLIC)
     signed = jwt.encode({"sub": "admin"}, keys["SCALABLE_TOKEN_SECRET"], algorithm="HS256")
     bearer = {"Authorization": f"Bearer {signed}"}
-    with httpx.Client(base_url=launched.url, trust_env=False) as client:
+    with httpx.Client(base_url=launched.url, trust_env=False, timeout=25) as client:
         assert client.get("/admin/v2/tenants", headers=bearer).status_code == 200  # No HTTPS redirect.
         proxied = {"Host": "one.example.com", "X-Forwarded-Proto": "https", "X-Forwarded-For": "10.0.0.1"}
         login = client.get("/login", headers=proxied)
@@ -229,7 +229,7 @@ def test_proxied_nodes_use_public_urls_and_configured_secrets(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(600)
 def test_load_reporter_is_skipped_when_topics_are_disabled(launched: Launched) -> None:
     launched.environment["SCALABLE_TOPICS_ENABLED"] = "false"
     launched.start(without="--workers=1")  # Pass neither --no-demo nor --no-spark.

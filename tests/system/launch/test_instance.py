@@ -24,8 +24,8 @@ from launch.processes.process import ROOT
 from scalable.client import Admin
 from tests.system.launch.children import MARK, kill_hard, marked, user_environment, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
-START_SECONDS = 90
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+START_SECONDS = 180
 
 
 class Launched:
@@ -115,7 +115,7 @@ def launched(tmp_path: Path) -> Iterator[Launched]:
 
 def is_healthy(url: str) -> bool:
     try:
-        with urllib.request.urlopen(f"{url}/livez", timeout=2) as response:
+        with urllib.request.urlopen(f"{url}/livez", timeout=20) as response:
             return bool(response.status == 200)
     except OSError:
         return False
@@ -185,8 +185,8 @@ def test_every_service_is_restarted(launched: Launched) -> None:
     for words in (("uvicorn",), ("celery", "worker"), ("celery", "beat"), ("valkey",), ("postgres", "-D")):
         before = launched.child(*words)
         kill_hard(before.pid)
-        wait_until(partial(launched.replaced, before, *words), seconds=30)
-    wait_until(lambda: is_healthy(launched.url), seconds=30)
+        wait_until(partial(launched.replaced, before, *words), seconds=90)
+    wait_until(lambda: is_healthy(launched.url), seconds=90)
 
 
 def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
@@ -199,8 +199,8 @@ def test_node_restarts_independently_on_same_port(launched: Launched) -> None:
     port = urls[1].rpartition(":")[2]
     second = launched.child("uvicorn", port)
     kill_hard(second.pid)
-    wait_until(partial(launched.replaced, second, "uvicorn", port), seconds=30)
-    wait_until(lambda: is_healthy(urls[1]), seconds=30)
+    wait_until(partial(launched.replaced, second, "uvicorn", port), seconds=90)
+    wait_until(lambda: is_healthy(urls[1]), seconds=90)
     assert all(process.is_running() for process in (*nodes, *workers) if process.pid != second.pid)
     assert launched.signal(signal.SIGTERM) == 0
     launched.start("--nodes", "2")
@@ -243,7 +243,7 @@ def test_port_stays_reserved_during_node_restart(launched: Launched) -> None:
     kill_hard(node.pid)
     wait_until(lambda: is_free(port))
     assert not others.reserve(port)
-    wait_until(lambda: is_healthy(launched.url), seconds=30)
+    wait_until(lambda: is_healthy(launched.url), seconds=90)
     assert launched.signal(signal.SIGTERM) == 0
     assert others.reserve(port)
     others.release()

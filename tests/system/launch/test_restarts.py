@@ -15,7 +15,7 @@ from tests.system.launch.test_instance import Launched, is_healthy, launched
 
 __all__ = ["launched"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(280)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 TOPIC = "topic://public/default/restarted"
 
 

@@ -130,7 +130,7 @@ async def test_clients_verify_node_certificate(
         assert admin.get_topic(ORDERS)["epoch"] == 0
     assert TopicReader(source_options({"url": url, "topic": ORDERS, "token": token("admin")})).partitions()
     context = client_context(ca_file=str(authority.file))
-    async with httpx.AsyncClient(verify=context, trust_env=False) as client:
+    async with httpx.AsyncClient(verify=context, trust_env=False, timeout=25) as client:
         login = await client.get(f"{url}/login")
     assert login.headers["Strict-Transport-Security"] == "max-age=31536000"
     assert "Secure" in login.headers["Set-Cookie"]
@@ -146,7 +146,7 @@ async def test_mutual_tls_requires_trusted_client_certificate(
     async def get_status(certificate: Issued | None) -> int:
         files = {"cert_file": str(certificate.cert), "key_file": str(certificate.key)} if certificate else {}
         context = client_context(ca_file=str(authority.file), **files)
-        async with httpx.AsyncClient(verify=context, trust_env=False) as session:
+        async with httpx.AsyncClient(verify=context, trust_env=False, timeout=25) as session:
             return (await session.get(f"{url}/livez")).status_code
 
     assert await get_status(client) == 200

@@ -25,7 +25,7 @@ class Cluster:
     def status(self) -> dict[str, Any]:
         """Return the master's status, or an empty dict while it is starting."""
         try:
-            status: dict[str, Any] = httpx.get(self.status_url).raise_for_status().json()
+            status: dict[str, Any] = httpx.get(self.status_url, timeout=25).raise_for_status().json()
         except (httpx.HTTPError, JSONDecodeError):  # The master returns HTML during startup.
             return {}
         return status

@@ -31,7 +31,7 @@ TOPIC = "topic://public/default/observed"
 @pytest.fixture
 def http(live_node: LiveNode) -> Iterator[httpx.Client]:
     headers = {"Authorization": f"Bearer {live_node.admin_token}"}
-    with httpx.Client(base_url=live_node.url, headers=headers) as client:
+    with httpx.Client(base_url=live_node.url, headers=headers, timeout=25) as client:
         yield client
 
 
@@ -172,7 +172,9 @@ def test_node_and_worker_write_json_logs_with_context(
         done = admin.list_operations("topic://public/default/lines")[0]["operationId"]
     named = f"/operations/{done}"
     for headers, role in ((node.headers, "admin"), ({}, "")):
-        httpx.post(f"{node.url}/admin/v2/scalable/public/default/lines{named}/abort", headers=headers)
+        httpx.post(
+            f"{node.url}/admin/v2/scalable/public/default/lines{named}/abort", headers=headers, timeout=25
+        )
         until(partial(is_logged, node, named, role), what=f"an access log line for {role}")
     until(
         lambda: done in {line["operation_id"] for line in read_log(worker)}, what="the operation's log line"

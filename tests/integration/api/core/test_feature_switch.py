@@ -15,7 +15,7 @@ TOPIC = "/admin/v2/scalable/public/default/kept"
 
 
 def request(node: LiveNode, method: str, path: str) -> tuple[int, str]:
-    response = httpx.request(method, node.url + path, headers=node.headers, trust_env=False)
+    response = httpx.request(method, node.url + path, headers=node.headers, trust_env=False, timeout=25)
     return response.status_code, response.json().get("code", "") if response.content[:1] == b"{" else ""
 
 

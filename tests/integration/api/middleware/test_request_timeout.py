@@ -113,7 +113,7 @@ def test_incomplete_body_times_out(processes: ProcessFactory) -> None:
 
 
 def is_missing(node: LiveNode) -> bool:
-    return httpx.get(node.url + TOPIC, headers=node.headers, trust_env=False).status_code == 404
+    return httpx.get(node.url + TOPIC, headers=node.headers, trust_env=False, timeout=25).status_code == 404
 
 
 def cookie_name(node: LiveNode) -> str:
@@ -145,7 +145,7 @@ def test_unauthenticated_request_is_rejected_before_its_body(processes: ProcessF
 
 
 def test_connection_is_reusable_after_401(live_node: LiveNode) -> None:
-    with httpx.Client(base_url=live_node.url, trust_env=False) as client:
+    with httpx.Client(base_url=live_node.url, trust_env=False, timeout=25) as client:
         for _ in range(2):
             response = client.put(TOPIC, content=b" " * 1_000_000)
             assert (response.status_code, response.json()["code"]) == (401, "unauthenticated")

@@ -49,7 +49,7 @@ async def test_query_strings_are_not_logged(live_node: LiveNode) -> None:
     path = f"lookup/public/default/nothing?token={live_node.admin_token}"
     async with raw_socket(live_node, path):
         pass
-    async with httpx.AsyncClient(trust_env=False) as client:
+    async with httpx.AsyncClient(trust_env=False, timeout=25) as client:
         assert (
             await client.get(f"{live_node.url}{NAMESPACE}?token={live_node.admin_token}")
         ).status_code == 401

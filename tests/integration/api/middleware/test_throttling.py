@@ -81,6 +81,7 @@ def test_forwarded_address_is_trusted_only_behind_proxy(
             f"{node.url}{NAMESPACE}",
             headers={"Authorization": "Bearer guess", "X-Forwarded-For": address},
             trust_env=False,
+            timeout=25,
         )
         for address in ("10.0.0.1", "10.0.0.2", "10.0.0.3, 10.0.0.2")
     ]

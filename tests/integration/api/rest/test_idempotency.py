@@ -1,6 +1,5 @@
 """A request with an idempotency key runs once, and retries receive the same response."""
 
-import json
 import threading
 
 import httpx
@@ -175,16 +174,18 @@ def test_eviction_spares_other_roles(rest: Rest, monkeypatch: pytest.MonkeyPatch
 
 def test_repeated_header_is_rejected(live_node: LiveNode) -> None:
     headers = [*live_node.headers.items(), ("Idempotency-Key", "one"), ("Idempotency-Key", "two")]
-    response = httpx.put(f"{live_node.url}{PATH}", json={}, headers=headers, trust_env=False)
+    response = httpx.put(f"{live_node.url}{PATH}", json={}, headers=headers, trust_env=False, timeout=25)
     assert (response.status_code, response.json()["code"]) == (400, "invalid_parameter")
-    assert httpx.get(f"{live_node.url}{PATH}", headers=live_node.headers).status_code == 404
+    assert httpx.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).status_code == 404
 
 
 def test_concurrent_requests_run_once(live_node: LiveNode) -> None:
     responses: list[httpx.Response] = []
 
     def create() -> None:
-        with httpx.Client(base_url=live_node.url, headers=live_node.headers, trust_env=False) as client:
+        with httpx.Client(
+            base_url=live_node.url, headers=live_node.headers, trust_env=False, timeout=25
+        ) as client:
             headers = {"Idempotency-Key": "both"}
             responses.append(client.put(PATH, json={"a": "b"}, headers=headers, timeout=60))
 
@@ -200,4 +201,4 @@ def test_concurrent_requests_run_once(live_node: LiveNode) -> None:
         sum("Idempotency-Replayed" not in response.headers for response in responses if not response.is_error)
         == 1
     )
-    assert json.loads(httpx.get(f"{live_node.url}{PATH}", headers=live_node.headers).content)["epoch"] == 0
+    assert httpx.get(f"{live_node.url}{PATH}", headers=live_node.headers, timeout=25).json()["epoch"] == 0

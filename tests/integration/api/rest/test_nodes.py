@@ -102,7 +102,7 @@ def test_unknown_node_and_invalid_page_are_rejected(live_node: LiveNode) -> None
         rejected = get(live_node, f"{NODES}?{query}")
         assert (rejected.status_code, rejected.json()["code"]) == (400, "invalid_parameter"), query
     assert get(live_node, f"{NODES}?offset=1").json()["nodes"] == []
-    assert httpx.get(f"{live_node.url}{NODES}", trust_env=False).status_code == 401
+    assert httpx.get(f"{live_node.url}{NODES}", trust_env=False, timeout=25).status_code == 401
 
 
 async def test_paused_leader_steps_down(processes: ProcessFactory, topic: TopicRecord) -> None:
@@ -220,7 +220,10 @@ def test_node_recovers_from_read_only_database(processes: ProcessFactory) -> Non
         assert get(node, "/livez").status_code == 200
     asyncio.run(eventually(lambda: is_ready(node, expected=200)))
     put = httpx.put(
-        f"{node.url}/admin/v2/scalable/public/default/after", headers=node.headers, trust_env=False
+        f"{node.url}/admin/v2/scalable/public/default/after",
+        headers=node.headers,
+        trust_env=False,
+        timeout=25,
     )
     assert put.status_code == 204
 
@@ -261,6 +264,7 @@ def test_no_redirect_loop_without_a_leader(processes: ProcessFactory, topic: Top
                 headers={**node.headers, "Prefer": "respond-async"},
                 trust_env=False,
                 follow_redirects=False,
+                timeout=25,
             )
             assert response.status_code == 202, "layout changes need no leader"
     asyncio.run(_can_register(nodes[1]))

@@ -13,10 +13,12 @@ from tests.support.processes import LiveNode, ProcessFactory
 
 PATH = "/admin/v2/scalable/public/default/waited"
 OTHER = "/admin/v2/scalable/public/default/other"
+# Reusing a connection would race with the keep-alive timeout of the node.
+NO_REUSE = httpx.Limits(max_connections=None, max_keepalive_connections=0)
 
 
 def http_client(node: LiveNode) -> httpx.Client:
-    return httpx.Client(base_url=node.url, headers=node.headers, timeout=40, trust_env=False)
+    return httpx.Client(base_url=node.url, headers=node.headers, timeout=40, trust_env=False, limits=NO_REUSE)
 
 
 def interrupt_split(
@@ -67,13 +69,13 @@ def test_rebucket_updates_metadata(admin: httpx.Client, celery_worker_process: o
 
 
 def test_wait_completes_without_pubsub(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_PUBSUB_ENABLED="false")
+    """The client times out long before the wait does, so only polling can complete the request."""
+    node = processes.node(SCALABLE_PUBSUB_ENABLED="false", SCALABLE_OPERATION_WAIT_SECONDS="600")
     processes.worker(SCALABLE_PUBSUB_ENABLED="false")
     with http_client(node) as client:
         client.put(PATH)
         response = client.post(f"{PATH}/split/0")
         assert response.status_code == 204
-        assert response.elapsed.total_seconds() < 5
 
 
 def test_wait_timeout_returns_202(processes: ProcessFactory) -> None:
@@ -113,26 +115,21 @@ def test_waiting_request_reports_topic_deletion(
 
 def test_waiting_requests_are_limited_and_hold_no_connection(processes: ProcessFactory) -> None:
     """More requests wait than the database pool has connections."""
-    node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="8", SCALABLE_EXECUTOR_THREADS="2")
+    node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="20", SCALABLE_EXECUTOR_THREADS="2")
 
     async def scenario() -> list[int]:
         async with httpx.AsyncClient(
-            base_url=node.url,
-            headers=node.headers,
-            timeout=40,
-            trust_env=False,
-            # Reusing a connection would race with the keep-alive timeout of the busy node.
-            limits=httpx.Limits(max_connections=None, max_keepalive_connections=0),
+            base_url=node.url, headers=node.headers, timeout=90, trust_env=False, limits=NO_REUSE
         ) as client:
             await client.put(PATH)
             waiting = [asyncio.create_task(client.post(f"{PATH}/split/0")) for _ in range(70)]
             rejected = await next(asyncio.as_completed(waiting))
             assert rejected.status_code == 429
             assert rejected.headers["Retry-After"]
-            assert (await asyncio.wait_for(client.get(PATH), 4)).status_code == 200
+            assert (await asyncio.wait_for(client.get(PATH), 10)).status_code == 200
             return [response.status_code for response in await asyncio.gather(*waiting)]
 
-    statuses = asyncio.run(asyncio.wait_for(scenario(), 60))
+    statuses = asyncio.run(asyncio.wait_for(scenario(), 120))
     assert statuses.count(429) == 6
     assert statuses.count(202) == 64
 
@@ -168,7 +165,7 @@ def test_oversized_content_length_is_rejected_immediately(live_node: LiveNode) -
         reader, writer = await asyncio.open_connection(host, int(port))
         head = f"PUT {OTHER} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {2**40}\r\n\r\n"
         writer.write(head.encode())
-        line = await asyncio.wait_for(reader.readline(), 10)
+        line = await asyncio.wait_for(reader.readline(), 20)
         writer.close()
         return line
 

@@ -71,7 +71,7 @@ def test_protocol_violation_closes_with_code(live_node: LiveNode, what: str) -> 
     with accepted(live_node, TOPICS) as sock:
         sock.sendall(sent)
         assert read_close_code(sock) == code
-    assert httpx.get(f"{live_node.url}/livez").status_code == 200
+    assert httpx.get(f"{live_node.url}/livez", timeout=25).status_code == 200
     assert logged_errors(live_node) == []
 
 
@@ -149,7 +149,7 @@ def test_flooding_client_is_disconnected(live_node: LiveNode, flood: str) -> Non
         )
         with pytest.raises((BrokenPipeError, ConnectionResetError)):
             _send_forever(sock, FLOODS[flood][1])
-    assert httpx.get(f"{live_node.url}/livez").status_code == 200
+    assert httpx.get(f"{live_node.url}/livez", timeout=25).status_code == 200
 
 
 def _send_forever(sock: socket.socket, data: bytes) -> None:

@@ -290,7 +290,7 @@ async def test_non_leader_redirects_to_leader(processes: ProcessFactory, topic: 
 async def test_failover_keeps_assignments_for_grace_period(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
-    timing = {"SCALABLE_SESSION_GRACE_SECONDS": "4", **QUICK_FAILOVER}
+    timing = {"SCALABLE_SESSION_GRACE_SECONDS": "8", **QUICK_FAILOVER}
     first = processes.node(**timing)
     async with member(first, "a") as a, member(first, "b") as b:
         await share(a, b)

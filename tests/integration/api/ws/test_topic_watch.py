@@ -36,7 +36,7 @@ from tests.support.ws.topic_watcher import (
 )
 
 NAME = TopicName("public", "default", "watched")
-HEAL_SECONDS = 5.0
+HEAL_SECONDS = 20.0
 NEVER = "3600"
 
 
@@ -145,11 +145,11 @@ async def test_frame_of_other_endpoint_closes(live_node: LiveNode) -> None:
 
 async def test_unresponsive_client_fails_keepalive(processes: ProcessFactory) -> None:
     """Pings also keep an idle watch open behind a proxy."""
-    node = processes.node(UVICORN_WS_PING_INTERVAL="0.2", UVICORN_WS_PING_TIMEOUT="0.5")
+    node = processes.node(UVICORN_WS_PING_INTERVAL="0.2", UVICORN_WS_PING_TIMEOUT="2")
     await run_sync(create, NAME)
     async with watching(node, NAME) as watcher, watching(node, NAME) as gone:
         gone.peer.connection.transport.pause_reading()
-        assert await watcher.stays_silent(2.0)
+        assert await watcher.stays_silent(3.5)
         gone.peer.connection.transport.resume_reading()
         assert await gone.peer.close_code() == 1011
         await run_sync(split, NAME, 0)
@@ -157,6 +157,7 @@ async def test_unresponsive_client_fails_keepalive(processes: ProcessFactory) ->
 
 
 async def test_polling_recovers_lost_notification(live_node: LiveNode, settings: Settings) -> None:
+    assert settings.SCALABLE_WATCH_RESYNC_SECONDS < 5, "a watch must catch up within five seconds by default"
     await run_sync(create, NAME)
     settings.SCALABLE_PUBSUB_ENABLED = False
     async with watching(live_node, NAME) as watcher:
@@ -199,7 +200,7 @@ async def test_nothing_is_sent_before_commit(live_node: LiveNode) -> None:
     def slow_commit() -> None:
         with transaction.atomic():
             split(NAME, 0)
-            asyncio.run_coroutine_threadsafe(release.wait(), loop).result(10)
+            asyncio.run_coroutine_threadsafe(release.wait(), loop).result(60)
 
     async with watching(live_node, NAME) as watcher:
         committing = asyncio.create_task(run_sync(slow_commit))

@@ -109,16 +109,16 @@ async def test_new_session_supersedes_consumer_with_same_name(
         assert idle.standby, "one segment has one owner"
         async with member(live_node, topic, "a") as second:
             with pytest.raises(SessionSuperseded):
-                await first.receive(timeout_seconds=10)
+                await first.receive(timeout_seconds=25)
             await fill(live_node, topic, 0, 1)
-            assert (await second.receive(timeout_seconds=10)).value == b"0"
+            assert (await second.receive(timeout_seconds=25)).value == b"0"
 
 
 async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with member(live_node, topic, "a") as consumer:
         await asyncio.to_thread(admin.delete_topic, topic, force=True)
         with pytest.raises(TopicDeleted):
-            await consumer.receive(timeout_seconds=10)
+            await consumer.receive(timeout_seconds=25)
 
 
 async def test_children_wait_until_parent_is_acknowledged(

@@ -147,7 +147,7 @@ async def test_topic_deletion_stops_producer(live_node: LiveNode, admin: Admin, 
     await producer.send("a", b"while it is there")
     await asyncio.to_thread(admin.delete_topic, topic, force=True)
     with pytest.raises(TopicDeleted):
-        await _send_for(producer, seconds=10)
+        await _send_for(producer, seconds=25)
     with pytest.raises(TopicDeleted):
         await producer.close()
 

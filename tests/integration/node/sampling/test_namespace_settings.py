@@ -24,7 +24,7 @@ from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record, decode_header, encode_batch
 from tests.support.ws.peers import eventually, run_sync
 
-SOON_SECONDS = 10.0
+SOON_SECONDS = 25.0
 HOUR_SECONDS = 3_600
 BATCH = encode_batch([Record(None, b"")], published_at_ms=1)
 HOURLY = {"loadReportIntervalSeconds": HOUR_SECONDS, "rateWindowSeconds": HOUR_SECONDS}

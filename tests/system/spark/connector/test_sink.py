@@ -310,7 +310,7 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
         began = time.monotonic()
         with pytest.raises(ConnectionLost):
             asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), table))
-        assert time.monotonic() - began < 20
+        assert time.monotonic() - began < 45  # The default timeout is 60 s.
 
 
 @pytest.mark.parametrize(

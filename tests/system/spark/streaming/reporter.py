@@ -142,7 +142,9 @@ class Reporter:
 
     def _get(self, topic: TopicRecord, resource: str) -> Any:
         path = f"{topic.name.tenant}/{topic.name.namespace}/{topic.name.name}/{resource}"
-        response = httpx.get(f"{self.node.url}/admin/v2/scalable/{path}", headers=self.node.headers)
+        response = httpx.get(
+            f"{self.node.url}/admin/v2/scalable/{path}", headers=self.node.headers, timeout=25
+        )
         return response.raise_for_status().json()
 
 

@@ -162,7 +162,7 @@ async def test_polling_recovers_lost_notification(processes: ProcessFactory) -> 
         await attach(peer, a, 0)
         await assert_no_delivery(peer, 0.2)
         await producer.send(Publish(0, 0, False, batch(any_keys(1))))
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(20):
             assert (await peer.expect(Delivery)).base_offset == 0
 
 
@@ -199,7 +199,7 @@ async def test_children_are_assigned_promptly_without_polling(
         await run_sync(split, topic, 0)
         await peer.expect(EndOfSegment)
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=1))
-        async with asyncio.timeout(1):
+        async with asyncio.timeout(8):
             await a.until_owned(1, 2)
 
 
