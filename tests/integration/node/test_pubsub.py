@@ -20,7 +20,7 @@ from scalable.node.notifier import notifier
 from scalable.node.pubsub import DirectPublisher, LayerPublisher
 from tests.support.processes import Sandbox
 
-SOON_SECONDS = 30.0
+SOON_SECONDS = 20.0
 
 
 @pytest.fixture
