@@ -83,6 +83,7 @@ nav:
       - reference/batch-format.md
       - reference/pulsar-compatibility.md
       - reference/benchmarks.md
+      - reference/glossary.md
   - Design:
       - design/segment-dag.md
       - design/operations.md

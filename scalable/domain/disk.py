@@ -33,7 +33,7 @@ class DiskSpace:
 
     @property
     def reclaim_bytes(self) -> int:
-        """The bytes to free so that producers stay one margin away from rejection."""
+        """The bytes to delete so that producers can write another `margin_bytes` before they are rejected."""
         available = self.spare_bytes + self.reusable_heap_bytes + self.reusable_toast_bytes
         return max(0, self.margin_bytes - available) if self.available_bytes() else self.margin_bytes
 

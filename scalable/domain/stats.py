@@ -39,7 +39,7 @@ class Traffic:
 
 
 class Levels(NamedTuple):
-    """The size of one or more topics. `backlog` is the sum over their subscriptions."""
+    """The size of one or more topics at one instant. `backlog` is the sum over their subscriptions."""
 
     backlog: int
     storage_bytes: int
@@ -54,7 +54,10 @@ class Progress(NamedTuple):
     acknowledged: Mapping[str, int]
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
-        """Compare by segment, so that pruning a segment does not hide the progress in others."""
+        """Return the number of messages acknowledged since the `earlier` counts.
+
+        Each segment is compared separately, because the total drops when a segment is pruned.
+        """
         return sum(max(0, count - earlier.get(key, 0)) for key, count in self.acknowledged.items())
 
 

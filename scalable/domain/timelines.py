@@ -10,7 +10,7 @@ Counters = Mapping[str, int]
 
 
 def offset_counters(positions: Mapping[int, int]) -> dict[str, int]:
-    """Return the counters that a topic must have reached for these offsets, by segment id, to exist."""
+    """Convert offsets by segment id to counters, including the number of segments that they imply."""
     offsets = {f"offset:{segment_id}": offset for segment_id, offset in positions.items()}
     return {**offsets, "segments": max(positions, default=-1) + 1}
 
@@ -25,10 +25,11 @@ def counter_offsets(counters: Counters) -> dict[int, int]:
 
 
 def find_loss(observed: Counters, *, kept: Counters, current: Counters) -> str | None:
-    """Describe the first observed counter that did not survive its timeline, or return None.
+    """Describe the first counter that a client has seen but the database has lost, or return None.
 
-    `kept` holds the counters at the end of that timeline. A counter that is missing there belongs to a
-    deleted segment or subscription, unless it exists now: then its id has been reused.
+    `observed` holds the client's values, and `kept` the database's values when the client's timeline
+    ended. A counter missing from `kept` belongs to a deleted segment or subscription, which is not a loss.
+    If it is in `current` nevertheless, its id has been reused for different data.
     """
     for name, value in observed.items():
         if name in kept and value > kept[name]:

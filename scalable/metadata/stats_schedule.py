@@ -32,19 +32,19 @@ RETURNING topic_id
 
 
 def mark_active(incarnations: Collection[int]) -> list[int]:
-    """Make topics due and lock their stats. Return the topics that still exist."""
+    """Schedule an immediate measurement of topics and lock their stats rows. Return those that exist."""
     with connection.cursor() as cursor:
         cursor.execute(_MARK_ACTIVE, [list(incarnations)])
         return [key for (key,) in cursor.fetchall()]
 
 
 def mark_active_on_commit(incarnation: int) -> None:
-    """Make a topic due after the commit, so that the caller never waits for the collector under a lock."""
+    """Call `mark_active` after the commit, so that the caller holds no locks if it has to wait."""
     transaction.on_commit(lambda: mark_active([incarnation]), robust=True)
 
 
 def discover() -> None:
-    """Make topics due if they are new or their segment count has changed."""
+    """Schedule a measurement of the topics that are new or whose segment count has changed."""
     with connection.cursor() as cursor:
         cursor.execute(_DISCOVER, [MAX_DISCOVERED])
         mark_active([key for (key,) in cursor.fetchall()])

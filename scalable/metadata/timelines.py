@@ -1,4 +1,7 @@
-"""Track the timeline of each database connection, and read how earlier timelines ended."""
+"""Track the timeline of each database connection, and read how earlier timelines ended.
+
+A timeline is one uninterrupted run of the database. See docs/design/timelines.md.
+"""
 
 import json
 from typing import Any, NamedTuple
@@ -17,7 +20,7 @@ WHERE t.id = %s
 """
 
 _direct_connections: WeakKeyDictionary[psycopg.Connection[Any], int] = WeakKeyDictionary()
-"""A direct connection ends with its server, so its timeline needs no further queries."""
+"""The cached timeline of each connection that uses no pooler. A restart closes it, so this cannot change."""
 
 
 class TimelineEnd(NamedTuple):
@@ -39,7 +42,7 @@ def current_timeline(*, refresh: bool = False) -> int:
 
 
 def handle_connection_created(connection: BaseDatabaseWrapper, **_: object) -> None:
-    """End the previous timeline before a new connection can write anything."""
+    """Record a database restart or restore, if there was one, before the new connection can write."""
     try:
         _read_timeline(connection, refresh=False)
     except ProgrammingError:

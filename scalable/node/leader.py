@@ -122,7 +122,7 @@ class SessionTracker:
     async def enter_again(
         self, led: LedTopic, key: SessionKey, connection: Connection, register: Register
     ) -> None:
-        """Restore a removed registration if this connection still holds the session."""
+        """Register a removed consumer again, unless another connection has taken over its session."""
         async with self._lock_session(led, key) as session:
             if session.connection is connection:
                 await _run_to_completion(register())

@@ -182,7 +182,7 @@ class Node:
         await self.call(reconcile.force_releases)
 
     async def _balance_groups(self) -> None:
-        if self.leader.led:  # Every topic with consumers has a leader, so the other nodes can stay idle.
+        if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.
             await self.call(balance.balance_groups)
 
     async def _reconcile_next_page(self) -> None:

@@ -22,7 +22,11 @@ from scalable.replay.traces import Series
 
 
 class Runs(NamedTuple):
-    """For each run of adjacent segments: its total share, largest share and latest creation time."""
+    """The groups of adjacent segments that could merge, as arrays with one entry per group.
+
+    `shares` is the group's fraction of the topic's load, and `largest` that of its busiest segment.
+    `created_seconds` is when its newest segment was created.
+    """
 
     layout: Layout
     shares: Series
@@ -156,8 +160,8 @@ class ProfileRules:
     def _loads(self, shares: Mapping[int, float], step: int, now_ms: int) -> dict[int, LoadRecord]:
         """Build the load records for a step.
 
-        Without the material-change filter, a record would be rewritten on every step and never satisfy the
-        merge window. In that case, it is dated to when the segment became cold.
+        A merge requires records that have not changed for the whole merge window. If `material_change` is
+        0, they change on every step, so their timestamp is set to when the segment became cold instead.
         """
         change = self.history.config.material_change
         records: dict[int, LoadRecord] = {}

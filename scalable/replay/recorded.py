@@ -35,7 +35,10 @@ class Recording:
     """The volume of each metric over the recording. Only the proportions matter."""
 
     def as_message_rate(self, thresholds: Mapping[str, float]) -> float:
-        """Return the incoming message rate at which the first metric reaches its threshold."""
+        """Return the lowest incoming message rate at which any metric reaches its threshold.
+
+        The other metrics are assumed to grow in proportion to the message rate.
+        """
         messages = self.totals["msgRateIn"]
         rates = (thresholds[metric] * (messages / total) for metric, total in self.totals.items() if total)
         return min(rates) if messages else thresholds["msgRateIn"]

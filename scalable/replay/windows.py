@@ -1,4 +1,4 @@
-"""Held-out loads: other periods of the bundled traces, transformed traces and synthetic shapes."""
+"""Loads for validating a tuned policy: other periods of the traces, altered traces and synthetic shapes."""
 
 from __future__ import annotations
 

@@ -344,10 +344,10 @@ class CursorStore(Protocol):
         """
 
     def discard_trimmed(self, key: SegmentKey, *, count_from: int) -> Mapping[str, int]:
-        """Move all cursors past the trimmed messages, without fencing their consumers.
+        """Move all cursors past the deleted messages. Unlike `skip`, this does not interrupt consumers.
 
-        Return how many of these, from offset `count_from`, each subscription had not acknowledged.
-        A key-shared subscription reports the count of its slowest entry bucket.
+        Return, for each subscription, how many deleted messages from offset `count_from` onward it had not
+        acknowledged. A key-shared subscription reports the count of its slowest entry bucket.
         """
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
@@ -436,9 +436,10 @@ class StorageStats(Protocol):
     def oldest_batches(
         self, *, incarnation: int, ranges: Mapping[int, tuple[int, int]], size_bytes: int, max_batches: int
     ) -> Mapping[int, int]:
-        """Select a topic's oldest batches until they total `size_bytes`. Return their end by segment id.
+        """Select a topic's oldest batches until they total `size_bytes`.
 
-        A batch qualifies if its last message is in its segment's offset range [first, end).
+        Return the offset after the last selected batch, by segment id. A batch qualifies only if its last
+        message is within the offsets [first, end) that `ranges` lists for its segment.
         """
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:

@@ -17,7 +17,7 @@ from scalable.wire.records.deduplication import SequenceRange, flatten
 
 MAX_BATCHES_PER_APPEND = 1_000
 MAX_BATCHES_AHEAD = 1_000
-"""How many batches past the frontier one claim or acknowledgement may reach."""
+"""How many batches past the first undispatched message one claim or acknowledgement may reach."""
 
 
 def validate_batches(batches: Sequence[bytes]) -> list[BatchHeader]:

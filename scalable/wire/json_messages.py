@@ -39,7 +39,10 @@ class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rena
 
 
 def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> dict[str, str | None]:
-    """Return `value` for text or null, and otherwise `valueBase64`. Text is cut between characters."""
+    """Return a dict with the key `value` for text or null, or `valueBase64` for binary data.
+
+    The value is truncated to `max_bytes`, without splitting a character of text.
+    """
     if value is None:
         return {"value": None}
     try:

@@ -50,7 +50,7 @@ BLOCKING_GUARDS = (
     GuardCode.OPERATION_FAILED,
     GuardCode.OPERATION_ABORTED,
 )
-"""The guards that deny a topic capacity or need an operator. The others are routine waits."""
+"""The guards that keep a topic from growing or need an operator's attention. The others are routine waits."""
 BLOCKED_KEY_PATTERN = rf"^(?!{GuardCode.DISABLED})\w+\|\|.*\|({'|'.join(BLOCKING_GUARDS)}):"
 """Matches `Decision.key` if autoscaling is enabled, there is no action, and a blocking guard applies."""
 
@@ -164,10 +164,12 @@ class Decision:
     """The result of evaluating a topic.
 
     Attributes:
-        rule: The rule behind the first action. Without actions, the first guard's code or `steady`.
-        actions: The actions to execute. They affect disjoint segments.
-        fired_by: The margin that triggered each action.
-        held_by: The guards that blocked rules. With actions, only those of higher-priority rules.
+        rule: The rule that proposed the first action. If there are no actions, this is the first guard's
+            code, or `steady` if there is no guard either.
+        actions: The actions to execute. No two of them affect the same segment.
+        fired_by: For each action, the measured value and the threshold that triggered it.
+        held_by: The guards that blocked rules. If a rule fired, only rules of higher priority are
+            included.
     """
 
     rule: str

@@ -203,7 +203,7 @@ def _describe_outage(since_ms: int | None) -> str:
 
 
 def _margins(context: EvaluationContext) -> Iterator[Margin]:
-    """Yield the margins of the largest subscription, the hottest segment and the coldest pair."""
+    """Yield how close the largest subscription, hottest segment and coldest pair are to their thresholds."""
     consumers = consumer_margin(context)
     if consumers:
         yield consumers

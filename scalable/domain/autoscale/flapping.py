@@ -35,7 +35,8 @@ class SealedSegment(Protocol):
 
 
 def merged_for_ms(segments: Iterable[Segment], past: Iterable[SealedSegment]) -> dict[int, int]:
-    """Map each segment that was split from a merged segment to the lifetime of that merged segment.
+    """Return how long each merge lasted before a split reverted it, keyed by the IDs of the split's
+    children.
 
     `past` contains the known parents and grandparents of `segments`.
     """

@@ -85,7 +85,7 @@ def _is_isolated(context: EvaluationContext, run: Run, at_ms: int | None = None)
 
 
 def unblocked_at_ms(context: EvaluationContext, run: Run, is_unblocked: Callable[[int], bool]) -> int | None:
-    """Return the earliest peak expiry time at which `is_unblocked` holds, or None."""
+    """Return when enough recent load peaks will have expired for `is_unblocked` to be true, or None."""
     expiries = sorted(
         {
             peak.until_ms
@@ -386,7 +386,7 @@ def propose_capacity_merges(context: EvaluationContext, splits: Sequence[Proposa
 
 
 def _pairs(context: EvaluationContext) -> Iterator[tuple[float, Run]]:
-    """Yield each adjacent pair with known load, preceded by its combined ratio to the split thresholds."""
+    """Yield (combined load relative to the split thresholds, pair) for adjacent segments with known load."""
     for pair in pairwise(context.known):
         if adjacent(pair):
             yield ratio(sum_rates(context.demand[key] for key in get_ids(pair)), context.split_limits), pair

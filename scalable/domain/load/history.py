@@ -1,7 +1,8 @@
-"""Derive heat histograms, trends and peaks from per-minute load rollups.
+"""Derive the autoscaler's view of recent load from per-minute load summaries (rollups).
 
-History follows the hash range, so a new segment inherits the load that its ancestors had in that range. In
-the minute of a split or merge, both parents and children have a rollup, and their messages are added up.
+Each segment gets a trend, its recent peaks and its *heat*: a histogram of the message rate over its hash
+range. A new segment inherits the load that its ancestors had in its range. In the minute of a split or
+merge, both parents and children have a rollup, and their messages are added up.
 """
 
 from __future__ import annotations

@@ -65,7 +65,10 @@ def _combine(segments: Sequence[SegmentHistory], steps: int) -> Row:
 
 
 def _divide(segment: SegmentHistory, steps: int) -> Iterator[Row]:
-    """Give the busiest part the segment's ratio, so that no part looks hotter than its segment."""
+    """Yield one row for each part of a wide segment's hash range.
+
+    The busiest part shows the load ratio of the whole segment, and the others are scaled relative to it.
+    """
     parts = segment.hash_range.parts(segment.hash_range.size // BAND_HASHES)
     ratios = {}
     for step, cell in segment.cells.items():

@@ -13,7 +13,7 @@ IDLE_INTERVAL_SECONDS = 10
 """A node's reporting interval when no topic requires a shorter one."""
 WATERMARK_WINDOWS = 3
 MIN_STALE_SECONDS = 1.5 * IDLE_INTERVAL_SECONDS
-"""One idle reporting interval plus an allowance for pipeline latency."""
+"""The shortest time after which load counts as stale: one idle interval plus the pipeline's latency."""
 MAX_FLOAT = sys.float_info.max
 METRICS = ("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
 

@@ -85,10 +85,10 @@ def segment_units(segment: Segment, key_shared: bool) -> list[BucketKey]:
 def parent_owners(
     layout: Layout, keys: Iterable[BucketKey], owners: Mapping[BucketKey, str], *, key_shared: bool = False
 ) -> dict[BucketKey, str]:
-    """Map each unit to the owner of its first parent that has one.
+    """Map each segment or entry bucket to the consumer that owns its parent.
 
-    For a key-shared subscription, the parent unit is the bucket that contains the start of the child's
-    bucket.
+    With several parents, the first that has an owner is used. The parent of an entry bucket is the bucket
+    of the parent segment that contains its first hash.
     """
     inherited: dict[BucketKey, str] = {}
     for key in keys:
@@ -155,10 +155,11 @@ def _keys_by_owner(
 def _quotas(
     count: int, names: Sequence[str], held: Mapping[str, Sequence[KeyT]], preferred_counts: Mapping[str, int]
 ) -> dict[str, int]:
-    """Return the number of keys for each consumer.
+    """Return how many keys each consumer should own.
 
-    The remainder goes first to consumers where it avoids a move, then to those where it satisfies a
-    preference. `preferred_counts` is the number of unowned keys that prefer each consumer.
+    If the keys do not divide evenly, some consumers get one more. Consumers that already hold that many
+    come first, then the preferred owners of unowned keys. `preferred_counts` has the number of such keys
+    for each consumer.
     """
     base, remainder = divmod(count, len(names))
 

@@ -16,10 +16,11 @@ class Transfer(NamedTuple):
 
 
 def plan_transfers(counts: Mapping[int, Mapping[str, int]]) -> list[Transfer]:
-    """Plan at most one transfer per subscription to even out the consumers' totals.
+    """Plan segment moves so that each consumer owns about as many segments in total as the others.
 
-    `counts` has the number of segments by subscription id and member. Each subscription stays balanced.
-    Every transfer narrows a gap of at least two, so repeated planning ends.
+    `counts` has the number of segments by subscription id and consumer. Each subscription gets at most one
+    move and stays balanced. A segment only moves to a consumer that has at least two fewer in total, so
+    repeated calls eventually plan nothing.
     """
     totals: Counter[str] = Counter()
     for members in counts.values():

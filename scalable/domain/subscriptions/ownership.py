@@ -46,11 +46,14 @@ class Ownership:
         return self if self.owner is None else Ownership(generation=self.generation + 1)
 
     def after_seek(self) -> Ownership:
-        """Start a new generation, no lower than `fence`, because the cursor was reset."""
+        """Start a new generation, so that messages delivered before the seek cannot be acknowledged."""
         return replace(self, generation=self.generation + 1)
 
     def after_takeover(self, replaced: Collection[str]) -> Ownership:
-        """Fence the owner if its session was replaced. The new session has nothing to hand over."""
+        """Start a new generation if another consumer instance has taken over the owner's name.
+
+        A pending handover completes immediately, because the new instance has no messages to finish.
+        """
         if self.owner is None or self.owner not in replaced:
             return self
         return self.granted(self.next_owner or self.owner)

@@ -12,7 +12,7 @@ from scalable.domain.topics.segment import Segment
 MAX_PAUSE_INTERVALS = 16
 """The maximum number of intervals between two sweeps of an idle topic."""
 SHARE_OF_RETENTION = 0.1
-"""A pause delays the deletion of expired messages by at most this fraction of the retention period."""
+"""Limits the pause between two sweeps of a topic to this fraction of its retention period."""
 
 
 @dataclass(frozen=True, slots=True)

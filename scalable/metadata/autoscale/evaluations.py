@@ -180,7 +180,10 @@ def overdue_seconds() -> float:
 
 
 def read_input_versions(incarnations: Collection[int]) -> Mapping[int, int]:
-    """Return each topic's input version. Call this before reading any other input of the evaluation."""
+    """Return each topic's input version, a counter that rises when an input of the autoscaler changes.
+
+    Call this before reading the inputs, so that `finish` can detect a concurrent change.
+    """
     rows = EvaluationRow.objects.filter(topic_id__in=incarnations)
     return dict(rows.values_list("topic_id", "input_version"))
 

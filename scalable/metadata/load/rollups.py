@@ -133,7 +133,10 @@ def read_layers(
 def read_totals(
     topic_id: int, tier: RollupTier, *, from_ms: int, with_parts: list[int], limit: int
 ) -> Iterator[RollupRecord]:
-    """Yield a tier's newest `limit` rollups. The 32 parts are summed, except for segments in `with_parts`."""
+    """Yield a tier's newest `limit` rollups.
+
+    Segments in `with_parts` keep one rate for each 1/32 of their hash range. The others get only the sum.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
             _TOTALS,

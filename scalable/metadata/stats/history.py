@@ -31,9 +31,10 @@ DELETE FROM {table} WHERE ctid = ANY(ARRAY(
 
 
 def add(owner: str, columns: Sequence[str], deltas: Mapping[int, Sequence[int]], *, at_ms: int) -> None:
-    """Add to the steps that contain `at_ms`, at every resolution. The caller locks the topics' stats.
+    """Add `deltas` to the history rows that cover `at_ms`, one row for each time resolution.
 
-    `owner` is "topic" or "subscription". `deltas` maps the owner's id to one value for each column.
+    `owner` is "topic" or "subscription". `deltas` maps the owner's id to one value for each column. The
+    caller must hold the locks on the topics' stats rows.
     """
     rows = [(key, *values) for key, values in deltas.items() if any(values)]
     if not rows:
@@ -68,7 +69,7 @@ def sum_traffic(topics: Topics, steps: range, *, by: str) -> dict[int, Traffic]:
 
 
 def read_levels(topics: Topics, steps: range) -> list[Levels]:
-    """Return the summed levels of topics at the end of each step."""
+    """Return the topics' total backlog, storage and segment count at the end of each time step."""
     current, deltas = TopicStats.objects.filter(topic__in=topics), TopicDelta.objects.filter(topic__in=topics)
     return [Levels(*values) for values in _rewind(current, deltas, Levels._fields, steps)]
 
@@ -86,6 +87,6 @@ def _rewind(
     current = current.annotate(start_ms=Value(_CURRENT, BigIntegerField()))
     deltas = deltas.filter(step_ms=steps.step, start_ms__gte=steps.start)
     first, second = (rows.values_list("start_ms").annotate(*map(Sum, columns)) for rows in (deltas, current))
-    # A single statement cannot see a new measurement without its delta.
+    # Read both tables in one statement, so that the last measurement and the deltas are consistent.
     sums = {row[0]: [value or 0 for value in row[1:]] for row in first.union(second, all=True)}
     return rewind(sums.pop(_CURRENT, [0] * len(columns)), sums, steps)

@@ -1,4 +1,4 @@
-"""List subscriptions and sum topics by their last measurement."""
+"""Build subscription lists and topic totals from the stats collector's last measurements."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -35,7 +35,7 @@ def clear_positions(subscription_id: int) -> None:
 
 
 def record_restore(subscription_id: int) -> int:
-    """Increment the group's generation, record it as that of the latest restore, and return it.
+    """Start and return a new generation, and record that a checkpoint restore caused it.
 
     The caller must hold the subscription lock.
     """

@@ -98,7 +98,10 @@ def read_totals() -> dict[str, int]:
 
 
 def add_missed(incarnation: int, counts: Mapping[str, int]) -> None:
-    """Add to the missed messages of locked subscriptions, by name."""
+    """Count messages that were deleted before a subscription acknowledged them.
+
+    `counts` is keyed by subscription name. The caller must hold the subscription locks.
+    """
     for name, count in counts.items():
         rows = Subscription.objects.filter(topic_id=incarnation, name=name)
         rows.update(missed_messages=F("missed_messages") + count)

@@ -34,7 +34,7 @@ POLL_INTERVAL_SECONDS = 1.0
 """The longest delay before the sampler loads the settings of a newly active topic."""
 NEW_SEGMENTS_MS = 5_000
 NEW_SEGMENTS_OVERLAP = 200
-"""Rows to reread, because ids are not committed in order."""
+"""How many row ids each poll for new segments rereads, because a lower id can commit after a higher one."""
 EVICT_AFTER_MS = 600_000
 MAX_SAMPLE_MS = 3_600_000
 """Readers reject samples that cover more time than this."""
@@ -130,10 +130,10 @@ class SampledTopic:
     busy: set[int] = field(default_factory=set)
 
     def covered_ms(self, segment_id: int, counts: SegmentCounts, now_ms: int) -> int:
-        """Return the duration of a sample taken now.
+        """Return the length of the period that a sample taken now would cover.
 
-        For a busy segment it starts at the previous sample. Otherwise it starts at the first count,
-        because the segment may not have existed earlier.
+        If the segment had traffic in the previous sample, the period starts there. Otherwise it starts
+        when its first batch was counted, because the segment may not have existed earlier.
         """
         since_ms = self.taken_ms if segment_id in self.busy else counts.since_ms
         return min(max(now_ms - since_ms, MIN_SAMPLE_MS), MAX_SAMPLE_MS)

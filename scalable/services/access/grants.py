@@ -81,7 +81,8 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
 def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
     """Remove the grants for these (scope, role) pairs. Missing grants are ignored."""
     with transaction.atomic():
-        # Lock all rows first. A write locks the change stamp, and locking a row after that can deadlock.
+        # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
+        # another row after that can deadlock.
         for scope, role in metadata.lock_role_grants({role for _, role in chosen}):
             if (scope, role) in chosen:
                 revoke(scope=scope, role=role, actor=actor)
@@ -92,7 +93,7 @@ def move(
 ) -> None:
     """Atomically replace one grant with another. Raises the same errors as `grant`."""
     with transaction.atomic():
-        # Lock all rows first. A write locks the change stamp, and locking a row after that can deadlock.
+        # Lock all rows before the first write to avoid a deadlock, as in `revoke_all`.
         _lock_scopes(scope, to_scope)
         metadata.lock_role_grants({role, to_role})
         revoke(scope=scope, role=role, actor=actor)

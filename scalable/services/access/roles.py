@@ -29,7 +29,8 @@ def rename(*, role: str, to: str, actor: str) -> None:
 
 def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
     with transaction.atomic():
-        # Lock all rows first. A write locks the change stamp, and locking a row after that can deadlock.
+        # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
+        # another row after that can deadlock.
         locked_tenants = tenant_rows.lock_for_roles(replacements)
         rows = grant_rows.lock_role_grants({*replacements, *filter(None, replacements.values())})
         token_ids = token_rows.lock_for_roles(replacements)

@@ -31,7 +31,7 @@ def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> Non
         if tenant == SYSTEM_TENANT:
             raise TenantProtected(tenant=tenant)
         metadata.set_admin_roles(tenant, roles)
-        audit_log.record(  # Last, because this locks the idempotency key, which follows the change stamp.
+        audit_log.record(  # This locks the idempotency key, which must be the last lock taken.
             "tenant.update",
             tenant,
             actor=actor,

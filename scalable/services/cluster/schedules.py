@@ -25,7 +25,7 @@ def publish_schedule(entries: Sequence[ScheduleEntry]) -> None:
 def enqueue_requested_runs() -> None:
     """Enqueue the requested runs again, in case the broker lost them."""
     if not heartbeats.is_alive("worker", now_ms=milliseconds(database_now())):
-        return  # The messages would pile up.
+        return  # Without a worker, the tasks would pile up in the broker.
     for task in metadata.read_all():
         if task.run_requested:
             events.publish(events.ScheduleRunRequested(task.name))
@@ -44,7 +44,7 @@ def list_schedules() -> list[ScheduleRecord]:
 def _next_run_ms(task: ScheduleRecord, now_ms: int) -> int | None:
     if task.paused or task.next_run_at_ms is None:
         return None
-    # A frequent task runs several times between two publications of the schedule.
+    # Beat stores its schedule only periodically, so the stored time may be several runs out of date.
     return now_ms + round((task.next_run_at_ms - now_ms) % (task.interval_seconds * 1000))
 
 

@@ -188,7 +188,8 @@ def register_consumers(
 ) -> list[SessionSuperseded | None]:
     """Register consumers with a single rebalance. Return an error, or None on success, for each.
 
-    A new session replaces and fences the session that holds its name. A reconnecting one is rejected.
+    If another session is using the consumer's name, a new session replaces it, whereas a reconnecting
+    session gets SessionSuperseded.
 
     Raises TermSuperseded or SubscriptionNotFound.
     """

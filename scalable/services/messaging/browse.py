@@ -192,7 +192,10 @@ class _Scan:
         self.unread[segment_id] = range(span.start, position) if self.backward else range(position, span.stop)
 
     def _merge(self) -> Iterator[BatchSummary]:
-        """Merge the segments by storage time. The lineage takes precedence, because clocks can go back."""
+        """Yield the batches of all segments in order of storage time.
+
+        A parent's batches always count as older than its children's, even if the clock went back.
+        """
         lineage = TopologicalSorter(
             {
                 segment_id: segment.child_ids if self.backward else segment.parent_ids

@@ -76,11 +76,11 @@ def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
         for segment_id, indexes in routes.items()
     }
     all_batches = [batch for group in batches.values() for batch in group]
-    # Admit the request as a whole, or its first segment could use up the quota for the others.
+    # Check the quota once for the whole request. Otherwise its first segment could use up the rest of it.
     admission.admit(topic.incarnation, [each.batch for each in all_batches])
     message_ids = {}
     with transaction.atomic():
-        for segment_id in sorted(routes):  # The lock order.
+        for segment_id in sorted(routes):  # Lock segments by ascending id to avoid deadlocks.
             results = streams.append(
                 name=topic.name,
                 incarnation=topic.incarnation,

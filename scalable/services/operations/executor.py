@@ -140,7 +140,7 @@ class _Attempt:
             # Seal last, because the parents' producers block from here until the commit.
             paused_at = perf_counter()
             self._seal_parents()
-        # These durations include the commit, so the next phase saves them.
+        # These durations are known only after the commit, so the next phase saves them.
         timings = {Phase.COMMITTED.value: _elapsed_ms(started_at), WRITE_PAUSE: _elapsed_ms(paused_at)}
         self.operation = replace(operation, timings={**operation.timings, **timings})
         self.probe(Phase.COMMITTED, ProbePoint.AFTER_RECORDING)

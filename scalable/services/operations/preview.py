@@ -87,7 +87,9 @@ def preview_rebucket(
 
 
 def find_split_points(*, name: TopicName, segment_id: int, parts: int) -> tuple[tuple[int, ...], str]:
-    """Return boundaries that divide a segment's incoming messages equally, and their basis: history or width.
+    """Return split points that divide a segment's incoming messages equally, and how they were chosen.
+
+    The second value is "history" if recent load was used, or "width" if the range was divided evenly.
 
     Raises TopicNotFound, SegmentNotFound, SegmentNotActive or SegmentTooNarrow.
     """

@@ -98,7 +98,7 @@ def resolve_retention(*, incarnation: int) -> Resolved[int]:
 
 
 def extend_default_retention(*, incarnation: int, seconds: int) -> None:
-    """Set a new topic's retention, if the server default applies and would delete unread messages sooner."""
+    """Raise a new topic's retention to `seconds` if it inherits a shorter, positive server default."""
     current = resolve_retention(incarnation=incarnation)
     if current.source is SettingSource.DEFAULT and 0 < current.value < seconds:
         metadata.write_topic_retention(incarnation, seconds)

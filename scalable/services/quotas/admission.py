@@ -24,11 +24,11 @@ from scalable.storage.postgres import disk
 CACHE_SECONDS = 1.0
 MAX_CACHE_ENTRIES = 10_000
 SHARES = 8
-"""The number of nodes that can use their allowances at once without exceeding a limit."""
+"""After measuring, a node may write 1/SHARES of the remaining space, so this many can write at once."""
 EVICTION_ROUNDS = 2
 
 rejections = Counter(storage=0, backlog=0, total_storage=0, disk=0)
-"""The appends that this process found no space for, by limit."""
+"""The number of appends that this process rejected, keyed by the limit that was reached."""
 
 
 @dataclass(slots=True)

@@ -40,7 +40,7 @@ def expire_messages(incarnation: int) -> None:
 
 
 def enforce_size(incarnation: int, *, max_rounds: int = MAX_ROUNDS) -> None:
-    """Bring a topic below its storage and backlog quotas, as far as its action allows."""
+    """Delete a topic's oldest messages to meet its storage and backlog quotas, if its settings allow that."""
     _evict(incarnation, _plan_size, counter="dropped_messages", max_rounds=max_rounds)
 
 
@@ -88,7 +88,8 @@ def _oldest_acknowledged(topic: QuotaRecord, size_bytes: int) -> Offsets:
         segments = subscriptions.read_layout(topic.incarnation).segments
         ends = {segment_id: unretained.trim_point(segment) for segment_id, segment in segments.items()}
     elif topic.unsubscribed_at_ms is not None:
-        # Deleting the last subscription gave up its backlog. Later messages wait for a new subscriber.
+        # The topic has no subscriptions. Messages stored before the last one was deleted are no longer
+        # needed. Later messages are kept for a future subscriber.
         ends = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms)
     return _oldest(topic, {segment_id: (0, end) for segment_id, end in ends.items()}, size_bytes)
 

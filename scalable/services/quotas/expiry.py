@@ -27,7 +27,7 @@ def expire_subscriptions(topic: QuotaRecord) -> None:
         return
     for subscription in subscriptions.list_for_topic(topic.incarnation):
         if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
-            continue  # It retains no messages, and without it the next redrive would publish duplicates.
+            continue  # This subscription keeps the next redrive from publishing duplicates.
         if _has_consumers(subscription):
             activity.mark_active(subscription.subscription_id)
         elif _is_overdue(subscription, topic):

@@ -23,7 +23,7 @@ from scalable.storage.postgres import disk
 LARGEST_TOPICS = 20
 
 Changes = Mapping[str, Any] | None
-"""New values by `Quota` field. A value of None removes one setting, and None itself removes all."""
+"""New values by `Quota` field. A None value removes that setting. None instead of a mapping removes all."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,10 @@ MAX_SUBSCRIPTIONS = 6
 
 
 class Point(NamedTuple):
-    """The mean rates of a step and the levels at its end. `rates` is None until the nodes have reported."""
+    """One point of a chart: the mean rates during a time step, and the topics' size at its end.
+
+    `rates` is None until the nodes have reported their traffic for the step.
+    """
 
     time_ms: int
     rates: Rates | None

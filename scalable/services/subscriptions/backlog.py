@@ -140,7 +140,7 @@ def _backlog(
             segments[segment_id] = _segment_backlog(subscription.incarnation, segment, cursors, scanner)
     pending = {key: segment.messages for key, segment in segments.items()}
     drained = drained_segments(layout, pending)
-    if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors do not track reading.
+    if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
         drained = ended.get(subscription.subscription_id, frozenset())
     ordered = subscription.type is not SubscriptionType.QUEUE
     waiting = blocking_ancestors(layout, pending, drained, limit=WAITS_LIMIT) if ordered else {}

@@ -1,4 +1,4 @@
-"""Hand segments over between multi-topic consumers until their totals are even."""
+"""Move segments between multi-topic consumers until each owns about the same number across all topics."""
 
 from django.conf import settings
 from django.db import transaction
@@ -10,7 +10,7 @@ from scalable.metadata.subscriptions.groups import list_groups
 from scalable.services.subscriptions.reconcile import AssignmentPlan, apply_plans
 
 MAX_TRANSFERS = 200
-"""The limit per group and call."""
+"""The most handovers that one call starts for a group of subscriptions with the same name."""
 
 
 def balance_groups() -> None:

@@ -189,7 +189,8 @@ def verify_ownership(
     Raises SessionSuperseded, SegmentNotOwned, GenerationSuperseded, PositionInvalid or SegmentStoreMissing.
     """
     owned = metadata.ownership(subscription.subscription_id, BucketKey(segment_id, bucket))
-    # Check the session second. A takeover after this check invalidates the generation that was just read.
+    # Check the session after reading the ownership. If another instance takes over the consumer's name later,
+    # it raises the generation, so this consumer's acknowledgements are still rejected.
     verify_session(subscription.subscription_id, consumer, session_id)
     if owned is None or generation > owned.generation:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)

@@ -53,7 +53,10 @@ class Topology:
         return url if url and url.startswith("https://") else None
 
     def is_equivalent(self, other: "Topology") -> bool:
-        """Return whether the states differ only in counters, so that watchers need no update."""
+        """Return whether the states are equal apart from `revision` and `next_segment_id`.
+
+        Watchers need no update in that case.
+        """
         return self == replace(other, revision=self.revision, next_segment_id=self.next_segment_id)
 
 

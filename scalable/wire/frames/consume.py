@@ -50,7 +50,11 @@ class Flow(Frame, frozen=True, tag="flow"):
 
 
 class Window(Frame, frozen=True, tag="window"):
-    """Client limit on the total uncompressed size of the batches delivered since the socket opened."""
+    """Client request to limit deliveries by size.
+
+    `limit_bytes` applies to the total uncompressed size of all batches since the socket opened, so the
+    client keeps raising it as it consumes messages.
+    """
 
     limit_bytes: Number
 

@@ -95,7 +95,7 @@ class Committed(ServerSent, frozen=True, tag="committed"):
 
 
 class Progress(Frame, frozen=True, tag="progress"):
-    """Client request to be removed from the subscription unless it sends another within `timeout_ms`."""
+    """Client heartbeat. The server removes the consumer unless another arrives within `timeout_ms`."""
 
     timeout_ms: TimeMs
 

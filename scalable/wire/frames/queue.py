@@ -80,7 +80,7 @@ class Renew(Frame, frozen=True, tag="renew"):
     ranges: Ranges
     request_id: Number = 0
     attempt: bool = False
-    """True if the application is about to process the messages, so that a crash counts against them."""
+    """True if the application is about to process the messages. A crash then counts as a failed delivery."""
 
 
 class Renewed(ServerSent, frozen=True, tag="renewed"):

@@ -52,7 +52,8 @@ class Hello(Frame, frozen=True, tag="hello"):
 class Close(Frame, frozen=True, tag="close", omit_defaults=True):
     """Client request to end the session. The server closes the socket with code 1000.
 
-    A producer sets `final` if none of its batches can arrive again.
+    A producer sets `final` if it is closing for good and has no batches in flight on any connection. The
+    server can then delete deduplication state that is set to expire on close.
     """
 
     final: bool = False
