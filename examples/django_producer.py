@@ -10,7 +10,7 @@ from django.http import HttpRequest, JsonResponse
 from django.urls import path
 from django.views.decorators.http import require_POST
 
-from scalable.client import JSON, ConnectionLost, Producer
+from scalable.client import JSON, ConnectionLost, Producer, install_sigterm_handler
 from scalable.domain.errors import ScalableError
 
 _producers: dict[str, Producer] = {}
@@ -50,4 +50,5 @@ if __name__ == "__main__":
     settings.configure(
         ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1", "localhost"], SECRET_KEY=get_random_secret_key()
     )
+    install_sigterm_handler()  # Views run in other threads, which cannot set signal handlers.
     execute_from_command_line()

@@ -28,6 +28,7 @@ from scalable.client.credentials import TokenFile
 from scalable.client.errors import DeserializationError, SendTimeout, SerializationError, UsedAfterFork
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
+from scalable.client.producer.shutdown import install_sigterm_handler
 from scalable.client.serializers import JSON, TEXT, Serializer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
@@ -233,5 +234,6 @@ __all__ = [
     "UserProtected",
     "WeakPassword",
     "checkpoint_from_text",
+    "install_sigterm_handler",
     "merge_checkpoints",
 ]

@@ -435,7 +435,11 @@ class CheckpointConsumer(_BlockingGroupMember):
 
     @property
     def skipped(self) -> tuple[Skipped, ...]:
-        """The segments whose unread messages were deleted, each with the segments where reading resumed."""
+        """The segments whose unread messages were deleted, each with the segments where reading resumed.
+
+        This can omit messages that were deleted before their segment was assigned to this consumer. The
+        group's `missedMessages` in `Admin.get_quota` counts those that a TTL or quota deleted.
+        """
         return self._portal.call(lambda: tuple(self._consumer.skipped))
 
 

@@ -13,6 +13,7 @@ from anyio.from_thread import BlockingPortal
 
 from scalable.client.connection import ConnectionLost
 from scalable.client.fork import current_process, require_process
+from scalable.client.producer.shutdown import PORTAL_THREAD_NAME
 
 
 class Startable(Protocol):
@@ -57,7 +58,7 @@ class Portal:
 
         # `start_blocking_portal` waits for its thread when it is finalized. That would hang the exit of a
         # program that never calls `close`, so the portal runs in a plain daemon thread instead.
-        self._thread = threading.Thread(target=run_loop, name="scalable-client", daemon=True)
+        self._thread = threading.Thread(target=run_loop, name=PORTAL_THREAD_NAME, daemon=True)
         self._thread.start()
         self._portal = ready.result()
         self._lock = threading.RLock()

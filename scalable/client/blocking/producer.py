@@ -104,7 +104,7 @@ class Producer:
             client = start_client(self._create, name=self._name)
         else:
             client = start_client(self._create, name=None, deduplication_expiry="close")
-        exit_flusher.get().update_signal_handler()  # The portal's thread cannot set signal handlers.
+        exit_flusher.get().handle_sigterm_or_warn()  # The portal's thread cannot set signal handlers.
         return client
 
     @property

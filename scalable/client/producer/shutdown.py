@@ -21,6 +21,7 @@ FLUSH_SECONDS = 10.0
 """The time for flushing after an exception, a cancellation or a signal, and at exit."""
 POLL_INTERVAL_SECONDS = 0.01
 TERMINATION_SECONDS = 1.0
+PORTAL_THREAD_NAME = "scalable-client"
 
 
 class OpenProducer(NamedTuple):
@@ -43,10 +44,12 @@ class ExitFlusher:
     `submit` waits for its receipt.
     """
 
+    keep_handler = False  # Set on the class, so that forked children inherit it.
+
     def __init__(self) -> None:
         self.producers: dict[object, OpenProducer] = {}
         self.exiting = False
-        self._hooked = self._terminating = self._flushed = False
+        self._hooked = self._terminating = self._flushed = self._warned = False
 
     def add(self, key: object, producer: OpenProducer) -> None:
         self.producers[key] = producer
@@ -57,7 +60,19 @@ class ExitFlusher:
             multiprocessing.util.register_after_fork(self, _add_finalizer)  # A child drops its finalizers.
             if celery_signals := sys.modules.get("celery.signals"):
                 celery_signals.worker_process_shutdown.connect(_flush_at_exit)
+        # A blocking producer does this in its caller's thread.
+        if threading.current_thread().name != PORTAL_THREAD_NAME:
+            self.handle_sigterm_or_warn()
+
+    def handle_sigterm_or_warn(self) -> None:
+        """Install the handler for a new producer, or warn once if this thread cannot."""
         self.update_signal_handler()
+        if self.producers and not self._warned and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            self._warned = True
+            logger.warning(
+                "A producer was started outside the main thread, so SIGTERM will lose its pending messages. "
+                "Call scalable.client.install_sigterm_handler() in the main thread at startup."
+            )
 
     def remove(self, key: object) -> None:
         self.producers.pop(key, None)
@@ -66,7 +81,8 @@ class ExitFlusher:
     def update_signal_handler(self) -> None:
         """Handle SIGTERM while a producer is open, unless the application handles it."""
         if _in_main_thread() and signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, _on_sigterm):
-            signal.signal(signal.SIGTERM, _on_sigterm if self.producers else signal.SIG_DFL)
+            needed = self.keep_handler or self.producers
+            signal.signal(signal.SIGTERM, _on_sigterm if needed else signal.SIG_DFL)
 
     def flush(self) -> None:
         """Wait up to FLUSH_SECONDS for all producers together, and report the messages that remain."""
@@ -107,6 +123,22 @@ class ExitFlusher:
 
 
 exit_flusher = PerProcess(ExitFlusher)
+
+
+def install_sigterm_handler() -> None:
+    """Flush the producers of all threads for up to 10 seconds before SIGTERM ends the process.
+
+    Call this at startup if you start producers outside the main thread, where Python cannot set signal
+    handlers. The handler stays installed, also in forked children. It does not replace a handler that your
+    application has set.
+
+    Raises:
+        RuntimeError: The caller is not the main thread.
+    """
+    if not _in_main_thread():
+        raise RuntimeError("Call install_sigterm_handler() in the main thread.")
+    ExitFlusher.keep_handler = True
+    exit_flusher.get().update_signal_handler()
 
 
 def _wait_for_receipts(producer: OpenProducer, started_at: float) -> None:

@@ -11,6 +11,8 @@ DELIVERIES = "deliveries"
 ORIGIN_PROPERTIES = frozenset({ORIGINAL_TOPIC, ORIGINAL_SUBSCRIPTION, ORIGINAL_MESSAGE_ID, DELIVERIES})
 REDRIVE_PREFIX = "dlq-redrive-"
 TOPIC_SUFFIX = "-DLQ"
+TOPIC_PROPERTY = "dead-letter-topic"
+"""A topic created with this property set to "true" gets the dead-letter retention, whatever its name."""
 RETENTION_SECONDS = 14 * 86_400
 """Dead letters usually have no subscription, and must last until a person has looked at them."""
 RESERVE_BYTES = 64 * 1024 * 1024
@@ -35,7 +37,10 @@ def is_default_topic(candidate: TopicName, topic: TopicName, subscription: str) 
 
 
 def redrive_subscription(topic: TopicName, subscription: str) -> str:
-    """Return the name of the subscription that tracks redrives. Origins can share a dead-letter topic."""
+    """Return the name of the subscription that records which dead letters have been republished.
+
+    Each original subscription needs its own, because several can share a dead-letter topic.
+    """
     return REDRIVE_PREFIX + sha256(f"{topic}/{subscription}".encode()).hexdigest()[:16]
 
 

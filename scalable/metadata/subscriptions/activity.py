@@ -1,6 +1,7 @@
 """Track since when a subscription has had no consumer.
 
 The expiry sweep starts the clock. Every consumer that connects resets it, however briefly it stays.
+So does a seek or skip, because REST clients can consume that way without connecting.
 """
 
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds

@@ -16,6 +16,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.subscriptions import activity
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
@@ -158,6 +159,7 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, verb: str, p
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
         move_cursors(plan.moves)
+        activity.mark_active(locked.subscription_id)
         if locked.type is SubscriptionType.STREAM:
             reconcile_after_seek(locked, segment_ids={cursor.key.segment_id for cursor in plan.moves})
         else:

@@ -69,7 +69,8 @@ def create_topic(
         if tombstones.delete(name) and not recreate:
             raise TopicDeleted(topic=str(name))
         create_stores(topic, layout.active)
-        if dead_letters.is_dead_letter_topic(name):
+        has_marker = (properties or {}).get(dead_letters.TOPIC_PROPERTY) == "true"
+        if has_marker or dead_letters.is_dead_letter_topic(name):
             extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
         audit_log.record(
             "topic.create",

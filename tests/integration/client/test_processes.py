@@ -14,7 +14,7 @@ from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 
 PRELUDE = """
-import asyncio, gc, multiprocessing, os, signal, sys, time
+import asyncio, gc, multiprocessing, os, signal, sys, threading, time
 from scalable.client import *
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -34,6 +34,11 @@ async def inside(action):
         await producer.submit("k", "v")
         action()
         await asyncio.sleep(3600)
+
+def in_thread(target):
+    thread = threading.Thread(target=target)
+    thread.start()
+    thread.join()
 
 def in_child(target):
     child = multiprocessing.get_context("fork").Process(target=target)
@@ -55,6 +60,12 @@ ENDINGS = {
     "SIGINT": ("asyncio.run(inside(lambda: signal.raise_signal(signal.SIGINT)))", -signal.SIGINT),
     "SIGTERM": ("blocking(); signal.raise_signal(signal.SIGTERM); time.sleep(3600)", -signal.SIGTERM),
     "SIGTERM in loop": ("asyncio.run(inside(lambda: signal.raise_signal(signal.SIGTERM)))", -signal.SIGTERM),
+    "SIGTERM with installed handler": (
+        "install_sigterm_handler(); Producer(topic=topic).close(); "
+        "in_child(lambda: sys.exit(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)); "
+        "in_thread(blocking); signal.raise_signal(signal.SIGTERM)",
+        -signal.SIGTERM,
+    ),
     "multiprocessing": ("in_child(blocking)", 0),
 }
 FORK = """
@@ -105,6 +116,13 @@ def test_submitted_message_is_stored(live_node: LiveNode, admin: Admin, topic: s
     assert result.returncode == status, result.stderr
     assert len(stored_records(admin, topic)) == 1, result.stderr
     assert "unconfirmed" not in result.stderr
+    assert "outside the main thread" not in result.stderr
+
+
+@pytest.mark.parametrize("target", ["blocking", "lambda: asyncio.run(unclosed())"])
+def test_missing_sigterm_handler_is_reported_once(live_node: LiveNode, topic: str, target: str) -> None:
+    result = run(f"for _ in range(2): in_thread({target})", live_node, topic)
+    assert result.stderr.count("install_sigterm_handler()") == 1
 
 
 def test_exit_reports_messages_that_cannot_be_flushed(live_node: LiveNode, topic: str) -> None:

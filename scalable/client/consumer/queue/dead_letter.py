@@ -19,6 +19,7 @@ from scalable.domain.subscriptions.dead_letters import (
     ORIGINAL_MESSAGE_ID,
     ORIGINAL_SUBSCRIPTION,
     ORIGINAL_TOPIC,
+    TOPIC_PROPERTY,
 )
 
 MAX_RETRY_SECONDS = 30.0
@@ -141,6 +142,6 @@ class DeadLetterPublisher:
     def _create_topic(self) -> None:
         with Admin(self._url, self._token) as admin:
             try:
-                admin.create_topic(self.topic, recreate=False)
+                admin.create_topic(self.topic, properties={TOPIC_PROPERTY: "true"}, recreate=False)
             except TopicExists:
                 return

@@ -23,7 +23,7 @@ from tests.integration.client.consumer.test_queue import (
 )
 from tests.integration.client.consumer.test_stream import fill
 from tests.support.client.proxy import TcpProxy
-from tests.support.processes import LiveNode
+from tests.support.processes import LiveNode, ProcessFactory
 
 
 async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -61,6 +61,22 @@ async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin
     async with member(live_node, topic, "late") as late:
         with pytest.raises(TimeoutError):
             await late.receive(timeout_seconds=0.5)
+
+
+def test_custom_topic_gets_dead_letter_retention(processes: ProcessFactory) -> None:
+    node = processes.node(SCALABLE_RETENTION_SECONDS="86400")
+    topic, failed = "topic://public/default/payments", "topic://public/default/failed-payments"
+
+    async def reject_message(admin: Admin) -> None:
+        await fill(node, topic, 0, 1)
+        async with member(node, topic, "a", max_deliveries=1, dead_letter_topic=failed) as consumer:
+            consumer.negative_acknowledge(*await take(consumer, 1))
+            await wait_for_topic(admin, failed)
+
+    with Admin(node.url, node.admin_token) as admin:
+        admin.create_topic(topic)
+        asyncio.run(reject_message(admin))
+        assert admin.get_retention(failed)["retentionSeconds"] == 14 * 86_400
 
 
 async def test_large_dead_letter_omits_origin_properties(

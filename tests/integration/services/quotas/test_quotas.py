@@ -262,3 +262,20 @@ def test_idle_subscriptions_expire_and_release_their_backlog(rest: Rest, topic: 
     assert list(events.values_list("before__backlogMessages", flat=True)) == [1] * len(KINDS)
     send(topic, 1)
     assert stored(topic) == [1]
+
+
+def test_skip_and_seek_postpone_expiry(rest: Rest, topic: TopicRecord) -> None:
+    requests = {
+        "skipped": "skip?count=1",
+        "moved": "seek?timestamp=0",
+        "cleared": "skip-all",
+        "previewed": "skip-all?preview=true",
+    }
+    limit(subscriptionExpirySeconds=600)
+    for name, action in requests.items():
+        subscribe(topic, name)
+        Subscription.objects.filter(name=name).update(idle_since=F("created_at") - timedelta(hours=1))
+        response = rest.call("POST", f"{NAMESPACE}/limited/subscriptions/{name}/{action}")
+        assert response.status_code in {200, 204}, action
+    sweep()
+    assert set(Subscription.objects.values_list("name", flat=True)) == {"skipped", "moved", "cleared"}
