@@ -20,6 +20,8 @@ class DiskSpace:
     max_wal_bytes: int
     reusable_heap_bytes: int = 0
     reusable_toast_bytes: int = 0
+    is_vacuuming: bool = False
+    """Whether a vacuum is freeing pages. They count as reusable before inserts can find them."""
 
     @property
     def margin_bytes(self) -> int:
@@ -40,6 +42,10 @@ class DiskSpace:
     def available_bytes(self, *, heap: bool = True, toast: bool = True) -> int:
         """Return the space for appends that write to the heap, to the TOAST table or to both."""
         if self.spare_bytes < -self.margin_bytes * 3 // 4:  # Reusable space cannot hold the WAL.
+            return 0
+        # Inserts extend the table until the vacuum ends. Files do not shrink, so stop well before the limit
+        # above, which would otherwise reject writes permanently.
+        if self.is_vacuuming and self.spare_bytes < -self.margin_bytes // 4:
             return 0
         # A table may grow into half of the margin while the other has space. Otherwise, deleting large
         # messages would not make space for small ones.

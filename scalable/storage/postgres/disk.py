@@ -23,6 +23,12 @@ FROM pg_class, unnest(ARRAY[oid, reltoastrelid]) WITH ORDINALITY AS tables (rela
      LATERAL (SELECT pages / 4096 + 1 AS step) AS sample
 WHERE oid = 'segment_batch'::regclass ORDER BY number
 """
+_IS_VACUUMING = """
+SELECT EXISTS (
+    SELECT FROM pg_stat_progress_vacuum JOIN pg_class ON relid IN (oid, reltoastrelid)
+    WHERE oid = 'segment_batch'::regclass AND phase = 'vacuuming heap'
+)
+"""
 
 
 def is_monitored() -> bool:
@@ -38,7 +44,14 @@ def measure() -> DiskSpace:
     with connection.cursor() as cursor:
         cursor.execute(_REUSABLE)
         (heap_bytes,), (toast_bytes,) = cursor.fetchall()
-    return replace(_measure_files(), reusable_heap_bytes=heap_bytes, reusable_toast_bytes=toast_bytes)
+        cursor.execute(_IS_VACUUMING)
+        (is_vacuuming,) = cursor.fetchone()
+    return replace(
+        _measure_files(),
+        reusable_heap_bytes=heap_bytes,
+        reusable_toast_bytes=toast_bytes,
+        is_vacuuming=is_vacuuming,
+    )
 
 
 def is_tight() -> bool:
