@@ -162,9 +162,13 @@ def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[s
 @pytest.fixture
 def reset_database(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
     """Restore the freshly migrated state after the test."""
+    from scalable.metadata import timelines  # needs Django to be set up
+
     yield
     with django_db_blocker.unblock(), transaction.atomic(), connection.cursor() as cursor:
         _restore_tables(cursor, tables)
+    # Unlike a real restore, this one leaves the connections open, and each has cached its timeline.
+    timelines._direct_connections.clear()
 
 
 def _restore_tables(cursor: CursorWrapper, tables: tuple[str, ...]) -> None:

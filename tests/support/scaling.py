@@ -1,4 +1,4 @@
-"""Give a topic in public/default a recorded load, without the load pipeline."""
+"""Record load for a topic in public/default without running the load pipeline."""
 
 from collections.abc import Sequence
 

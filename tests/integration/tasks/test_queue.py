@@ -66,6 +66,8 @@ def test_beat_schedules_only_registered_tasks() -> None:
                 "autoscale_tick",
                 "daily_load_report",
                 "sweep_spark_jobs",
+                "collect_stats",
+                "expire_producers",
             ),
         )
     }

@@ -1,4 +1,4 @@
-"""Which queue messages the application receives after a worker has crashed, and which attempts count."""
+"""Delivery and attempt counting for queue messages after a worker crash."""
 
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.wire.frames import NegativeAck, Renew
