@@ -104,4 +104,9 @@ def topic_list(bench: Bench) -> Iterator[Comparison]:
             page = client.get(path).raise_for_status().json()
             if (len(page["topics"]), page["nextOffset"]) != (PAGE, PAGE):
                 raise RuntimeError(f"{path} did not return one page of {PAGE} topics")
-            yield bench.compare(f"all namespaces, {label}", baseline=one, product=request_timer(client, path))
+            yield bench.compare(
+                f"all namespaces, {label}",
+                baseline=one,
+                product=request_timer(client, path),
+                note="The sort indexes are per namespace, so this list sorts all visible topics.",
+            )

@@ -17,6 +17,7 @@ from tasks.app import app
 from tests.support.topology import make_topic, request
 
 NON_TOPIC_TASKS = {
+    "run_requested",  # calls another task, which applies its own conditions
     "delete_expired_audit_events",
     "delete_expired_idempotency_keys",
     "run_spark_job",
@@ -34,6 +35,7 @@ SKIPPED_IF_READ_ONLY = [
     "reclaim_disk_space",
 ]
 RUN_IF_READ_ONLY = [
+    "run_requested",
     "collect_stats",
     *("drive", "delete_expired_audit_events", "delete_expired_idempotency_keys", "run_spark_job"),
     *("sweep_operations", "sweep_spark_jobs", "sweep_stores", "trim_topic_changes"),
