@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 import uuid
 from functools import partial
@@ -21,6 +22,7 @@ from scalable.domain.strict_json import load_json, load_shallow_json
 ROOT = "/admin/v2/scalable"
 LOAD_ROOT = "/admin/v2/scalable-load"
 TOKENS_PATH = "/admin/v2/tokens"
+SUBSCRIPTION_PATH = re.compile(ROOT + r"(/[^/]+){3}/subscriptions/[^/]+")
 KEY_HEADER = "Idempotency-Key"
 MIN_RETRIES = 1
 """Retries after a lost response. With several nodes, each other node is tried once."""
@@ -90,7 +92,7 @@ class RestClient:
         return response
 
     def _send_with_backoff(self, method: str, path: str, request: Json) -> httpx.Response:
-        """Retry reads and load reports after transient failures, for up to `retry_timeout_seconds`."""
+        """Retry idempotent requests after transient failures, for up to `retry_timeout_seconds`."""
         deadline = time.monotonic() + (self._retry_timeout_seconds if _is_idempotent(method, path) else 0)
         delay = MIN_BACKOFF_SECONDS
         while True:
@@ -177,7 +179,12 @@ class RestClient:
 
 
 def _is_idempotent(method: str, path: str) -> bool:
-    """Return whether a request is safe to repeat without a key. Load reports carry absolute values."""
+    """Return whether a request is safe to repeat without a key.
+
+    Load reports carry absolute values. Creating a subscription leaves an existing one unchanged.
+    """
+    if method == "PUT" and SUBSCRIPTION_PATH.fullmatch(path):
+        return True
     return method == "GET" or path.startswith(LOAD_ROOT)
 
 

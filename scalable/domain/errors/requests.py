@@ -67,9 +67,7 @@ class IdempotencyKeyBusy(ScalableError):
     """The request with idempotency key {key!r} is still in progress."""
 
     code = "idempotency_key_busy"
-    hint_template = (
-        "Retry shortly to get its response. If its node crashed, the key is released after three minutes."
-    )
+    hint_template = "Retry shortly with the same key to get its response."
     key: str
 
 

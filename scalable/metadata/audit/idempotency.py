@@ -39,6 +39,12 @@ UPDATE scalable_idempotentrequest
        expires_at = clock_timestamp() + make_interval(secs => %(seconds)s)
  WHERE id = %(id)s AND status IS NULL
 """
+# The delete waits for a request that is committing its change, and then no longer matches.
+_REVOKE = """
+DELETE FROM scalable_idempotentrequest
+ WHERE role = %(role)s AND key = %(key)s AND fingerprint = %(fingerprint)s AND status IS NULL AND NOT is_done
+   AND expires_at <= clock_timestamp() + make_interval(secs => %(expiring_within_seconds)s)
+"""
 _EXPIRE = """
 UPDATE scalable_idempotentrequest SET expires_at = clock_timestamp() WHERE id = %(id)s AND status IS NULL
 """
@@ -123,6 +129,12 @@ def release(row_id: int) -> None:
     """Free the key if the request had no effect. Otherwise, only end its in-progress state."""
     IdempotentRequest.objects.filter(pk=row_id, status=None, is_done=False).delete()
     _execute(_EXPIRE, id=row_id)
+
+
+def revoke(*, role: str, key: str, fingerprint: str, expiring_within_seconds: float) -> bool:
+    """Delete the reservation of a request that has changed nothing. Return whether there was one."""
+    values = {"role": role, "key": key, "fingerprint": fingerprint}
+    return _execute(_REVOKE, **values, expiring_within_seconds=expiring_within_seconds) == 1
 
 
 def count(role: str) -> int:

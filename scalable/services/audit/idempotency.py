@@ -4,8 +4,8 @@ The response is stored for a day and replayed for an identical request. A differ
 key is rejected.
 
 `audit.log.record` marks the key in the transaction that makes the change, so a lost response never causes
-a second execution. A request that changed nothing releases its key on a server error, or a few minutes
-after a crash.
+a second execution. A request that changed nothing releases its key on a server error. After a crash,
+a retry takes the key over.
 """
 
 import json
@@ -28,6 +28,8 @@ MAX_KEYS = 10_000
 """The maximum number of keys per role."""
 MAX_BODY_CHARACTERS = 256 * 1024
 RESERVATION_SECONDS = 180
+TAKEOVER_SECONDS = 15
+"""The age at which a retry replaces a request that has changed nothing. Clients wait longer than this."""
 RETENTION_SECONDS = 24 * 3600
 MIN_RETENTION_SECONDS = 3600
 """The minimum retention of a response, even if its role has reached the key limit."""
@@ -58,7 +60,7 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
         problem = f"it must contain 1 to {MAX_KEY_CHARACTERS} printable ASCII characters"
         raise InvalidParameter(parameter="Idempotency-Key", value=key[:MAX_KEY_CHARACTERS], problem=problem)
     stored = metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
-    if stored is None or stored.is_reusable:
+    if stored is None or stored.is_reusable or _take_over(role=role, key=key, fingerprint=fingerprint):
         if stored is None:
             _enforce_quota(role)
         row_id = metadata.begin(
@@ -112,6 +114,14 @@ def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -
 def delete_expired_keys() -> int:
     """Delete one batch of expired keys and return the number deleted."""
     return metadata.trim(limit=DELETE_BATCH_SIZE, retention_seconds=RETENTION_SECONDS)
+
+
+def _take_over(*, role: str, key: str, fingerprint: str) -> bool:
+    """Free the key of a stalled request. If that request is still running, `mark_done` rejects it."""
+    remaining_seconds = RESERVATION_SECONDS - TAKEOVER_SECONDS
+    return metadata.revoke(
+        role=role, key=key, fingerprint=fingerprint, expiring_within_seconds=remaining_seconds
+    )
 
 
 def _enforce_quota(role: str) -> None:

@@ -46,6 +46,14 @@ def test_retry_needs_a_timeout_and_a_transient_error(
         admin.get_topic(TOPIC)
 
 
+def test_subscription_is_created_without_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key that a crashed node had reserved would keep a queue consumer from starting."""
+    requests = respond_with(monkeypatch, 204)
+    with Admin(URLS, "token") as admin:
+        admin.create_subscription(TOPIC, "workers", kind="QUEUE")
+    assert "Idempotency-Key" not in requests[0].headers
+
+
 def test_change_is_not_retried_after_server_error(monkeypatch: pytest.MonkeyPatch) -> None:
     respond_with(monkeypatch, 503, 200)
     with Admin(URLS, "token", retry_timeout_seconds=60) as admin, pytest.raises(ConnectionLost):

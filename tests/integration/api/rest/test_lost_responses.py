@@ -118,6 +118,23 @@ def test_timed_out_request_is_fenced_after_takeover(rest: Rest) -> None:
     assert (kept.pk, kept.status, kept.is_done) == (other, None, False)
 
 
+def test_retry_replaces_only_a_request_that_changed_nothing(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(idempotency, "TAKEOVER_SECONDS", 0)
+    reserve()
+    stalled = copy_context()
+    retry = reserve()
+    with pytest.raises(IdempotencyKeyBusy), transaction.atomic():
+        stalled.run(audit_log.record, "topic.create", "orders")
+    with transaction.atomic():
+        audit_log.record("topic.create", "orders")
+    with pytest.raises(IdempotencyKeyBusy):
+        reserve()
+    idempotency.finish(retry, status=204, body="", headers={})
+    assert AuditEvent.objects.filter(target="orders").count() == 1
+
+
 def test_work_after_response_does_not_mark_key(rest: Rest) -> None:
     row_id = reserve()
     background = copy_context()  # Like a thread started during the request.
