@@ -3,6 +3,7 @@
 import asyncio
 import uuid
 
+import httpx
 import pytest
 import redis
 from django.db import transaction
@@ -34,6 +35,7 @@ from tests.support.ws.topic_watcher import (
     split,
     watching,
 )
+from tests.system.faults.waiting import until
 
 NAME = TopicName("public", "default", "watched")
 HEAL_SECONDS = 20.0
@@ -170,9 +172,11 @@ async def test_redis_reconnect_triggers_reread(
 ) -> None:
     """The node catches up without polling, and receives later notifications again."""
     node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS=NEVER)
+    # The first subscription and a late notification of the creation would each trigger a reread too.
+    until(lambda: "pubsub: ok" in httpx.get(f"{node.url}/readyz").text, what="the node to subscribe")
+    settings.SCALABLE_PUBSUB_ENABLED = False
     await run_sync(create, NAME)
     async with watching(node, NAME) as watcher:
-        settings.SCALABLE_PUBSUB_ENABLED = False
         await run_sync(split, NAME, 0)
         assert await watcher.stays_silent(0.5)
         with redis.Redis.from_url(redis_url) as server:
