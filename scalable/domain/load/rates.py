@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from dataclasses import dataclass
+from typing import Any
 
 from scalable.domain.errors import MalformedLoadReport
 
@@ -51,10 +52,14 @@ class SegmentRates:
 
 @dataclass(frozen=True, slots=True)
 class LoadRecord:
-    """A segment's last stored rates, which have not changed materially since `modified_at_ms`."""
+    """A segment's last stored rates, which have not changed materially since `modified_at_ms`.
+
+    The trend is more recent, because it has its own, finer filter. It is None if the reporter sent none.
+    """
 
     rates: SegmentRates
     modified_at_ms: int
+    trend: Trend | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +98,9 @@ def is_material(
     if previous is None:
         return True
     pairs = zip(previous.by_metric().values(), current.by_metric().values(), strict=True)
-    return any(_has_changed(before, after, threshold) for before, after in pairs)
+    return any(exceeds_change(before, after, threshold) for before, after in pairs)
 
 
-def _has_changed(before: float, after: float, threshold: float) -> bool:
-    if before == 0:
-        return after != 0
+def exceeds_change(before: Any, after: Any, threshold: float) -> Any:
+    """Return whether a rate moved by more than `threshold` of its value. Arrays are compared by element."""
     return abs(after - before) > threshold * before

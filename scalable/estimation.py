@@ -1,0 +1,144 @@
+"""Turn load samples into window rates and trends, and select the changes that are worth reporting.
+
+The Spark job and the replay both use this module, so a simulated policy gets the service's inputs. It is
+pure, but it is not part of the domain layer, because the client wheel does not depend on NumPy.
+
+An *estimate* is a row of 12 numbers: the window rates, the trend's rates and the trend's slopes, each in
+the order of METRICS. A row of NaN means that the load is unknown.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, METRICS, exceeds_change
+
+Floats = NDArray[np.float64]
+Integers = NDArray[np.int64]
+Mask = NDArray[np.bool_]
+
+ESTIMATE_WIDTH = 12
+RATES, TREND_RATES, TREND_SLOPES, TREND = slice(0, 4), slice(4, 8), slice(8, 12), slice(4, 12)
+
+KNOWN_AFTER_SHARE = 0.5
+"""The share of its window for which a segment must be observed before its load is known."""
+TREND_POINTS = 6
+TREND_CHANGE_THRESHOLD = 0.04
+TREND_CHANGE_SECONDS = 30
+"""Two trends are compared now and this far ahead, so that a changed slope counts too."""
+
+
+class Samples(NamedTuple):
+    """Deduplicated samples of any nodes, in any order, with one entry per sample.
+
+    Attributes:
+        segment: The index of the sample's segment in the arrays that describe the segments.
+        start_ms: The start of the sampled period. It must be before `end_ms`.
+        counts: Messages in, bytes in, messages out and bytes out, with the shape (samples, 4).
+    """
+
+    segment: Integers
+    start_ms: Integers
+    end_ms: Integers
+    counts: Floats
+
+
+class Changes(NamedTuple):
+    """The result of the material-change filter, with one entry per segment.
+
+    Attributes:
+        changed: Whether the segment must be reported.
+        outgoing: The estimates to send, for a change or a periodic refresh.
+        reported: The filter's state for the next call.
+    """
+
+    changed: Mask
+    outgoing: Floats
+    reported: Floats
+
+
+def estimate_loads(samples: Samples, *, born_ms: Integers, end_ms: Integers, window_ms: Integers) -> Floats:
+    """Return the estimate of each segment, with the shape (segments, 12).
+
+    A sample's traffic is spread evenly over its period, and time without a sample counts as idle.
+
+    Args:
+        samples: At least the samples that overlap each segment's window.
+        born_ms: The start of each segment's first sample. A younger segment has a shorter window.
+        end_ms: The end of each segment's window. Every node must have reported up to this time.
+        window_ms: The length of each segment's window.
+    """
+    start_ms = np.maximum(end_ms - window_ms, born_ms)
+    span_ms = np.maximum(end_ms - start_ms, 1)
+    rates = _mean_rates(samples, start_ms, span_ms, parts=1)[0]
+    points = _mean_rates(samples, start_ms, span_ms, parts=TREND_POINTS)
+    estimates = np.hstack([rates, *_fit_trend(points, rates, span_ms / 1000)])
+    estimates[end_ms - start_ms < np.maximum(window_ms * KNOWN_AFTER_SHARE, 1)] = np.nan
+    return estimates
+
+
+def _mean_rates(samples: Samples, start_ms: Integers, span_ms: Integers, *, parts: int) -> Floats:
+    """Return the rates in equal parts of each segment's span, with the shape (parts, segments, 4)."""
+    origin_ms, width_ms = start_ms[samples.segment], span_ms[samples.segment] / parts
+    since_ms, until_ms = samples.start_ms - origin_ms, samples.end_ms - origin_ms
+    totals = np.empty((parts, len(start_ms), len(METRICS)))
+    for part in range(parts):
+        overlap_ms = np.minimum(until_ms, (part + 1) * width_ms) - np.maximum(since_ms, part * width_ms)
+        inside = np.flatnonzero(overlap_ms > 0)
+        segments, shares = samples.segment[inside], overlap_ms[inside] / (until_ms - since_ms)[inside]
+        for metric, counts in enumerate(samples.counts[inside].T):
+            totals[part, :, metric] = np.bincount(segments, counts * shares, len(start_ms))
+    return totals * (1000 * parts) / span_ms[:, None]
+
+
+def _fit_trend(points: Floats, means: Floats, span_seconds: Floats) -> tuple[Floats, Floats]:
+    """Fit a line to the points. Return its rates at the end of the span, and its slopes."""
+    times = (np.arange(TREND_POINTS) + 0.5) / TREND_POINTS - 0.5
+    rise = (times[:, None, None] * (points - means)).sum(axis=0) / np.sum(times**2)
+    return np.maximum(means + rise / 2, 0), rise / span_seconds[:, None]
+
+
+def select_changes(reported: Floats, current: Floats, threshold: float = DEFAULT_CHANGE_THRESHOLD) -> Changes:
+    """Compare estimates with the `reported` state of the previous call, which is NaN for a new segment.
+
+    Rates and trends are filtered independently, so a changed trend never restarts PIP-483's merge window.
+    """
+    new_rates, new_trend = rates_changed(reported, current, threshold), trend_changed(reported, current)
+    rates = np.where(new_rates[:, None], current[:, RATES], reported[:, RATES])
+    trend = np.where(new_trend[:, None], current[:, TREND], reported[:, TREND])
+    # The server filters the rates again, against its own record, so it gets the current ones.
+    return Changes(new_rates | new_trend, np.hstack([current[:, RATES], trend]), np.hstack([rates, trend]))
+
+
+def is_known(estimates: Floats) -> Mask:
+    """Return whether each estimate has a value."""
+    known: Mask = ~np.isnan(estimates[:, 0])
+    return known
+
+
+def rates_changed(reported: Floats, current: Floats, threshold: float) -> Mask:
+    """Return whether each segment's window rates changed materially (PIP-483)."""
+    moved = exceeds_change(reported[:, RATES], current[:, RATES], threshold)
+    return _new_or_moved(reported, current, moved)
+
+
+def trend_changed(reported: Floats, current: Floats) -> Mask:
+    """Return whether each segment's trend changed materially."""
+    now, ahead = (
+        exceeds_change(forecast(reported, seconds), forecast(current, seconds), TREND_CHANGE_THRESHOLD)
+        for seconds in (0, TREND_CHANGE_SECONDS)
+    )
+    return _new_or_moved(reported, current, now | ahead)
+
+
+def forecast(estimates: Floats, seconds: float) -> Floats:
+    """Extrapolate each trend by `seconds`. The result has the shape (segments, 4)."""
+    return np.maximum(estimates[:, TREND_RATES] + estimates[:, TREND_SLOPES] * seconds, 0)
+
+
+def _new_or_moved(reported: Floats, current: Floats, moved: Mask) -> Mask:
+    changed: Mask = is_known(current) & (~is_known(reported) | moved.any(axis=1))
+    return changed
