@@ -67,10 +67,12 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
         "connect_timeout": 5,
         "application_name": "scalable",
     }
-    if env.bool("SCALABLE_TRANSACTION_POOLING", False):
+    uses_pooler = env.bool("SCALABLE_TRANSACTION_POOLING", False)
+    # The ORM binds parameters on the client, so its queries are never prepared.
+    options["prepare_threshold"] = 5 if env.bool("SCALABLE_PREPARED_STATEMENTS", not uses_pooler) else None
+    if uses_pooler:
         # Each transaction may run in another session. The pooler sets the timeouts; the engine checks them.
         config["DISABLE_SERVER_SIDE_CURSORS"] = True
-        options["prepare_threshold"] = None
     else:
         options["options"] = " ".join(f"-c {name}={value}" for name, value in timeouts_ms.items())
     if pool_size:

@@ -23,6 +23,8 @@ ACQUIRE_TIMEOUT_SECONDS = 10.0
 """The maximum wait for a connection when the pool is exhausted."""
 RECONNECT_SECONDS = 5.0
 """How long the pool keeps reconnecting in the background. After that, the next caller triggers a retry."""
+MAX_PREPARED_STATEMENTS = 256
+"""The limit per connection. psycopg prepares a statement once for each combination of parameter types."""
 
 ServerAddress = tuple[str, str]
 _failing_servers: set[ServerAddress] = set()
@@ -42,6 +44,7 @@ class PoolConnection(psycopg.Connection[Any]):
             _failing_servers.add(address)
             raise
         _failing_servers.discard(address)
+        connection.prepared_max = MAX_PREPARED_STATEMENTS
         return connection
 
 

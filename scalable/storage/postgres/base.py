@@ -1,5 +1,7 @@
 """Query helpers shared by the PostgreSQL storage roles."""
 
+import functools
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -9,8 +11,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
 from scalable.storage.base import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
 from scalable.storage.postgres import queries
+from scalable.utils.prepared import PreparedCursor
 
 Row = tuple[Any, ...]
+_FAST_GROWING_TABLES = re.compile(r"\bsegment_(batch|pending|position|producer|sequence)\b")
 
 
 class PostgresBase:
@@ -22,8 +26,8 @@ class PostgresBase:
         connection.ensure_connection()
         connection.validate_no_broken_transaction()
         with connection.wrap_database_errors:
-            cursor = psycopg.Cursor(connection.connection)
-            return cursor.execute(statement, values, prepare=True, binary=True)
+            cursor = PreparedCursor(connection.connection)
+            return cursor.execute(statement, values, prepare=_has_stable_plan(statement))
 
     def _call(self, statement: str, key: SegmentKey, **values: object) -> Row:
         """Call a SQL function on one store and return its result row."""
@@ -52,6 +56,16 @@ class PostgresBase:
     def _raise_missing(self, key: SegmentKey, subscription: str) -> None:
         self._require_cursor(key, subscription)
         raise SubscriptionNotFound(subscription=subscription)
+
+
+@functools.lru_cache(maxsize=256)
+def _has_stable_plan(statement: str) -> bool:
+    """Return whether PostgreSQL can safely keep the statement's plan.
+
+    A plan that was made for an empty table scans the whole table until the next ANALYZE. The SQL functions
+    forbid such plans, but a statement that reads a table directly cannot.
+    """
+    return _FAST_GROWING_TABLES.search(statement) is None
 
 
 def key_parameters(key: SegmentKey) -> dict[str, object]:
