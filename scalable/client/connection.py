@@ -45,11 +45,11 @@ from scalable.wire.frames import (
     QUEUE_DELIVERY,
     SUBPROTOCOL,
     Close,
-    Delivery,
+    Deliveries,
     ErrorFrame,
     Frame,
     Hello,
-    QueueDelivery,
+    QueueDeliveries,
     ServerFrame,
     TopicDeletedFrame,
     Welcome,
@@ -278,18 +278,18 @@ class Connection:
         except ConnectionClosed as closed:
             raise self._handle_close(closed) from closed
 
-    async def receive(self) -> Frame | Delivery | QueueDelivery:
+    async def receive(self) -> Frame | Deliveries | QueueDeliveries:
         """Return the next frame. If the socket closes, raise the server's error or ConnectionLost."""
         frame = await self._read_frame()
         self._observe(frame)
         return frame
 
-    def _observe(self, frame: Frame | Delivery | QueueDelivery) -> None:
+    def _observe(self, frame: Frame | Deliveries | QueueDeliveries) -> None:
         if self.welcome.timeline != self._history.timeline:
             raise ConnectionLost(1006, "the database was restarted")
         self._history.record(frame)
 
-    async def _read_frame(self) -> Frame | Delivery | QueueDelivery:
+    async def _read_frame(self) -> Frame | Deliveries | QueueDeliveries:
         try:
             data = await self._socket.recv()
         except ConnectionClosed as closed:

@@ -6,12 +6,12 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.timelines import Counters, counter_offsets, offset_counters
 from scalable.wire.frames import (
     Assignment,
-    Delivery,
+    Deliveries,
     Delta,
     EndOfSegment,
     Frame,
-    QueueDelivery,
-    Receipt,
+    QueueDeliveries,
+    Receipts,
     SendError,
     Skipped,
     Snapshot,
@@ -49,7 +49,7 @@ class ObservedHistory:
         if timeline != self.timeline and verified == self.snapshot():
             self.timeline, self.timeline_changed = timeline, bool(self.timeline)
 
-    def record(self, frame: Frame | Delivery | QueueDelivery) -> None:
+    def record(self, frame: Frame | Deliveries | QueueDeliveries) -> None:
         if isinstance(frame, Welcome | Assignment | Snapshot):
             self._incarnation = self._incarnation or frame.incarnation
         if isinstance(frame, Welcome | Assignment):
@@ -62,14 +62,24 @@ class ObservedHistory:
             self._counters.popitem(last=False)
 
 
-def _counters(frame: Frame | Delivery | QueueDelivery, subscription_id: int) -> Counters:
+def _counters(frame: Frame | Deliveries | QueueDeliveries, subscription_id: int) -> Counters:
     counters: dict[str, int] = {}
     match frame:
-        case Receipt() | Delivery() | QueueDelivery():
-            # A batch is stored atomically, so its first message stands for all of them.
-            counters = offset_counters({frame.segment_id: frame.base_offset + 1})
-            if isinstance(frame, QueueDelivery):
-                counters[f"cursor:{subscription_id}:{frame.segment_id}"] = frame.incarnation
+        case Receipts():
+            receipts = sorted(frame.receipts, key=lambda receipt: receipt.base_offset)
+            counters = offset_counters({each.segment_id: each.base_offset + 1 for each in receipts})
+        case QueueDeliveries():
+            # A batch is stored atomically, so its first message stands for all of them. The last batch of a
+            # segment has the highest offset.
+            counters = offset_counters({each.segment_id: each.base_offset + 1 for each in frame.deliveries})
+            counters |= {
+                f"cursor:{subscription_id}:{each.segment_id}": each.incarnation for each in frame.deliveries
+            }
+        case Deliveries():
+            # Sorting leaves the highest offset of each segment in the dict.
+            counters = offset_counters(
+                dict(sorted((each.segment_id, each.base_offset + 1) for each in frame.batches))
+            )
         case Skipped():
             counters = offset_counters({frame.segment_id: frame.position})
         case EndOfSegment() | SendError(code="segment_terminated"):

@@ -10,10 +10,14 @@ transaction usable.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
+import msgspec
+
+from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.wire.records.header import BatchHeader
 
 MAX_ACKNOWLEDGED_RANGES = 1_000
 """The maximum length of `CursorState.acknowledged`."""
@@ -65,8 +69,24 @@ class ProducerSequence:
     last_sequence: int
 
 
-@dataclass(frozen=True, slots=True)
-class AppendResult:
+class NewBatch(msgspec.Struct, frozen=True):
+    """An encoded batch for a segment. `header` comes from `check_batch`, which verifies the payload."""
+
+    segment_id: int
+    payload: bytes
+    header: BatchHeader
+
+
+class AppendRequest(msgspec.Struct, frozen=True):
+    """One or more batches for the segments of one topic, to be stored atomically and in order."""
+
+    incarnation: int
+    batches: Sequence[NewBatch]
+    producer: str | None = None
+    expiry: DeduplicationExpiry = "idle"
+
+
+class AppendResult(msgspec.Struct, frozen=True):
     """The first offset of an appended batch, and whether it was dropped as a duplicate.
 
     A duplicate has offset -1 if the original was batched differently, trimmed or stored in an ancestor
@@ -77,13 +97,39 @@ class AppendResult:
     duplicate: bool
 
 
-@dataclass(frozen=True, slots=True)
-class StoredBatch:
+class LogLocked(Exception):
+    """A request was skipped, because another transaction has locked one of its logs."""
+
+
+AppendOutcome = list[AppendResult] | ScalableError | LogLocked
+"""A result for each batch of a request, or the reason why none was stored."""
+
+LockWait = Literal["never", "briefly", "fully"]
+
+
+class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     """A record batch. `payload` is encoded as described in `scalable.wire.records.batch`."""
 
     base_offset: int
     count: int
     payload: bytes
+
+
+class ReadRequest(NamedTuple):
+    """Where to read. The page ends with the batch that brings it to `max_messages`, unless that is None."""
+
+    segment_id: int
+    offset: int
+    max_messages: int | None = None
+
+
+class CumulativeAck(NamedTuple):
+    """An acknowledgement of all messages below `position`."""
+
+    segment_id: int
+    cursor: str
+    generation: int
+    position: int
 
 
 class BatchSummary(NamedTuple):
@@ -173,6 +219,23 @@ class SegmentLag(NamedTuple):
     oldest_at_ms: int | None
 
 
+class ClaimRequest(NamedTuple):
+    """A session's request for up to `max_messages` of a segment."""
+
+    segment_id: int
+    session: str
+    max_messages: int
+    lease_seconds: float
+
+
+class ClaimAck(NamedTuple):
+    """Non-empty offset ranges to acknowledge, and the incarnation of the cursor that delivered them."""
+
+    segment_id: int
+    incarnation: int
+    ranges: Sequence[tuple[int, int]]
+
+
 class ClaimedRange(NamedTuple):
     """A claimed offset range [first, end) and its delivery count.
 
@@ -202,7 +265,7 @@ class ClaimResult:
     Pass `incarnation` when acknowledging the messages. For a terminated segment, `at_end` means that every
     message was claimed or deferred at least once, and `drained` that every message is acknowledged. If
     nothing was claimed, `next_due_seconds` is the wait for the next pending message, or None if there is
-    none.
+    none. `has_more` means that a limit ended the claim, so more messages may be available at once.
     """
 
     batches: tuple[ClaimedBatch, ...]
@@ -210,6 +273,7 @@ class ClaimResult:
     at_end: bool
     drained: bool
     next_due_seconds: float | None
+    has_more: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,8 +330,26 @@ class SegmentLog(Protocol):
         because storage does not know the layout.
         """
 
+    def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
+        """Store independent requests with one statement. The errors of `append` are returned, not raised.
+
+        `wait` applies to the logs of the first request. The other requests never wait for a log.
+        """
+
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
         """Read batches, starting with the one that contains `offset`. The first may exceed the limits."""
+
+    def read_many(
+        self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
+    ) -> list[ReadResult | None]:
+        """Read a page per request from one snapshot. A missing store gives None.
+
+        The limits apply to all pages together, and only the very first batch may exceed them. The result
+        ends early once they are reached.
+        """
+
+    def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
+        """Return the ids of the terminated segments whose given position is at their end."""
 
     def retained_offsets(self, *, incarnation: int) -> Mapping[int, range]:
         """Map each segment id to the offsets of its retained messages."""
@@ -325,6 +407,12 @@ class CursorStore(Protocol):
 
         Raises GenerationSuperseded if the cursor has another generation, CursorReset if `incarnation` is
         set and differs from the cursor's, and PositionInvalid if the position is negative or past the end.
+        """
+
+    def try_acknowledge(self, *, incarnation: int, acks: Sequence[CumulativeAck]) -> list[int | None]:
+        """Acknowledge on several cursors without waiting for locks, and return their new positions.
+
+        None means that the cursor was locked or rejected the request. Pass that request to `acknowledge`.
         """
 
     def acknowledge_ranges(
@@ -386,6 +474,39 @@ class QueueDispatch(Protocol):
         Redeliveries and delayed messages come first, in the order they became due, followed by new
         messages. If any message is due, at least one is claimed despite the limits. No new messages are
         claimed while the cursor has `MAX_PENDING_RANGES` unacknowledged ranges.
+        """
+        return self.claim_segments(
+            [ClaimRequest(key.segment_id, session, max_messages, lease_seconds)],
+            incarnation=key.incarnation,
+            subscription=subscription,
+            consumer=consumer,
+            max_messages=max_messages,
+            max_bytes=max_bytes,
+        )[key.segment_id]
+
+    def claim_segments(
+        self,
+        requests: Sequence[ClaimRequest],
+        *,
+        incarnation: int,
+        subscription: str,
+        consumer: str,
+        max_messages: int,
+        max_bytes: int,
+    ) -> Mapping[int, ClaimResult]:
+        """Like `claim`, for distinct segments in one commit. Return the results by segment id.
+
+        The first request is always served, or raises its error. A later one is left out if its cursor is
+        busy or missing, or once the total reaches `max_messages` or `max_bytes`.
+        """
+
+    def acknowledge_claims(
+        self, acks: Sequence[ClaimAck], *, incarnation: int, subscription: str
+    ) -> Sequence[int]:
+        """Acknowledge messages of distinct segments in one commit. Return the ids of the written segments.
+
+        A segment is left out if its cursor is missing or reset, or if a message was never dispatched. Use
+        `acknowledge_ranges` for it. Any segment but the first can also be left out because of contention.
         """
 
     def renew(

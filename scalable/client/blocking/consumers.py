@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Generic, Literal, Self
 
 from scalable.client.admin.subscriptions import Edge
-from scalable.client.blocking.portal import Portal, start_client
+from scalable.client.blocking.consumer_portal import ConsumerPortal, start_consumer
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.consumer.base import (
+    DEFAULT_BATCH_MESSAGES,
     DEFAULT_RECEIVE_BUFFER_BYTES,
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
     MessageT,
     Start,
+    validate_max_messages,
 )
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
@@ -35,7 +38,6 @@ from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
-from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
@@ -46,7 +48,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 class BlockingConsumer(Generic[MessageT]):
     """Base class of the blocking consumers. Iterating over one yields messages until it is closed."""
 
-    _portal: Portal
+    _portal: ConsumerPortal
     _consumer: BaseConsumer[MessageT]
 
     def __enter__(self) -> Self:
@@ -81,7 +83,35 @@ class BlockingConsumer(Generic[MessageT]):
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        return self._portal.run(self._consumer.receive, timeout_seconds)
+        return self._portal.receive(self._consumer, timeout_seconds)
+
+    def receive_batch(
+        self, max_messages: int = DEFAULT_BATCH_MESSAGES, timeout_seconds: float | None = None
+    ) -> list[MessageT]:
+        """Wait for a message, and return it with the messages that are already buffered.
+
+        The call never waits to fill the batch. It therefore returns early at the end of a sealed segment,
+        whose children follow only after its messages are processed.
+
+        Args:
+            max_messages: The most messages to return.
+            timeout_seconds: How long to wait for the first message. `None` waits indefinitely.
+
+        Returns:
+            At least one message. They can come from several segments.
+
+        Raises:
+            TimeoutError: No message arrived in time.
+            ValueError: `max_messages` is not a positive integer.
+            DeserializationError: The serializer could not decode the next message. A batch ends before such
+                a message, and the following call raises the error.
+            ConnectionLost: The consumer is closed.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        validate_max_messages(max_messages)
+        return self._portal.call(
+            lambda: self._consumer._fill_batch(self.receive(timeout_seconds), max_messages)
+        )
 
     def close(self, timeout_seconds: float = 10.0) -> None:
         """Flush acknowledgements, leave the subscription and disconnect.
@@ -164,7 +194,7 @@ class StreamConsumer(_BlockingGroupMember):
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
-        self._portal, self._consumer = start_client(
+        self._portal, self._consumer = start_consumer(
             AsyncStreamConsumer,
             url,
             topic,
@@ -191,6 +221,17 @@ class StreamConsumer(_BlockingGroupMember):
                 acknowledgement is then ignored.
         """
         return self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+        """Acknowledge several messages and all earlier messages in their segments.
+
+        Args:
+            messages: Messages received from this consumer, such as a result of `receive_batch`.
+
+        Returns:
+            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
+        """
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
 
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
@@ -269,7 +310,7 @@ class KeySharedConsumer(_BlockingGroupMember):
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
-        self._portal, self._consumer = start_client(
+        self._portal, self._consumer = start_consumer(
             AsyncKeySharedConsumer,
             url,
             topic,
@@ -293,6 +334,17 @@ class KeySharedConsumer(_BlockingGroupMember):
             `False` if the bucket was reassigned. Its new owner receives the message again.
         """
         return self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+        """Acknowledge several messages and all earlier messages in their entry buckets.
+
+        Args:
+            messages: Messages received from this consumer, such as a result of `receive_batch`.
+
+        Returns:
+            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
+        """
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
 
     def acknowledge_individually(self, message: Message) -> bool:
         """Acknowledge a single message.
@@ -375,7 +427,7 @@ class CheckpointConsumer(_BlockingGroupMember):
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
         auto_commit_interval_seconds: float | None = None,
     ) -> None:
-        self._portal, self._consumer = start_client(
+        self._portal, self._consumer = start_consumer(
             AsyncCheckpointConsumer,
             url,
             topic,
@@ -503,7 +555,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float | None = None,
     ) -> None:
-        self._portal, self._consumer = start_client(
+        self._portal, self._consumer = start_consumer(
             AsyncQueueConsumer,
             url,
             topic,
@@ -531,6 +583,14 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             message: A message received from this consumer.
         """
         self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_batch(self, messages: Iterable[QueueMessage]) -> None:
+        """Acknowledge each of the messages, and no others. `flush()` waits until that is durable.
+
+        Args:
+            messages: Messages received from this consumer, in any order and from any segments.
+        """
+        self._portal.call(self._consumer.acknowledge_batch, list(messages))
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
@@ -657,7 +717,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
     ) -> None:
-        self._portal, self._consumer = start_client(
+        self._portal, self._consumer = start_consumer(
             AsyncMultiTopicStreamConsumer,
             url,
             namespace,
@@ -683,6 +743,17 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
                 is then redelivered.
         """
         return self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_batch(self, messages: Iterable[MultiTopicMessage]) -> bool:
+        """Acknowledge several messages and all earlier messages in their segments.
+
+        Args:
+            messages: Messages received from this consumer, such as a result of `receive_batch`.
+
+        Returns:
+            `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
+        """
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
@@ -779,7 +850,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float | None = None,
     ) -> None:
-        self._portal, self._consumer = start_client(
+        self._portal, self._consumer = start_consumer(
             AsyncMultiTopicQueueConsumer,
             url,
             namespace,
@@ -809,6 +880,17 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
                 may then be redelivered.
         """
         return self._portal.call(self._consumer.acknowledge, message)
+
+    def acknowledge_batch(self, messages: Iterable[MultiTopicQueueMessage]) -> bool:
+        """Acknowledge each of the messages, and no others. `flush()` waits until that is durable.
+
+        Args:
+            messages: Messages received from this consumer, in any order and from any topics.
+
+        Returns:
+            `False` if `acknowledge` would have returned `False` for any of them.
+        """
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
 
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Request redelivery of a message after the `negative_ack_backoff` delay.

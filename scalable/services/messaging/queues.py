@@ -4,8 +4,9 @@ Claims expire, so the messages of a crashed consumer are redelivered. Any node c
 because the cursor lock serializes claims.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from scalable import events
 from scalable.domain.errors import (
@@ -19,10 +20,12 @@ from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
-from scalable.storage.base import ClaimResult, SegmentKey
+from scalable.storage.base import ClaimAck, ClaimRequest, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
 
 NO_SEGMENT = -1
+MAX_SEGMENTS = 128
+"""The most cursors that one statement locks."""
 Ranges = Sequence[tuple[int, int]]
 
 
@@ -30,29 +33,53 @@ def claim(
     *,
     topic: TopicName,
     subscription: SubscriptionRecord,
-    segment_id: int,
     consumer: str,
-    session: str,
+    requests: Sequence[ClaimRequest],
     max_messages: int,
     max_bytes: int,
-    lease_seconds: float,
-) -> ClaimResult:
-    """Claim the next deliverable messages for `lease_seconds`.
+) -> Mapping[int, ClaimResult]:
+    """Claim the next deliverable messages of several segments. See `QueueDispatch.claim_segments`.
 
-    Raises SegmentNotFound, TopicDeleted or SubscriptionNotFound.
+    Raises SegmentNotFound (for the first request only), TopicDeleted or SubscriptionNotFound.
     """
     try:
-        return get_storage().claim(
-            SegmentKey(subscription.incarnation, segment_id),
+        return get_storage().claim_segments(
+            requests,
+            incarnation=subscription.incarnation,
             subscription=subscription.name,
             consumer=consumer,
-            session=session,
             max_messages=max_messages,
             max_bytes=max_bytes,
-            lease_seconds=lease_seconds,
         )
     except (SegmentStoreMissing, SubscriptionNotFound) as error:
-        raise _not_found_error(topic, subscription, segment_id) from error
+        raise _not_found_error(topic, subscription, requests[0].segment_id) from error
+
+
+def acknowledge_all(
+    *, subscription: SubscriptionRecord, acks: Sequence[ClaimAck]
+) -> dict[int, ScalableError]:
+    """Acknowledge messages of many segments, normally in one statement.
+
+    Return the errors of `acknowledge` by index in `acks`. A rejected entry does not affect the others.
+    """
+    waiting, errors = dict(enumerate(acks)), {}
+    while waiting:
+        indexes: dict[int, int] = {}
+        for index, ack in islice(waiting.items(), MAX_SEGMENTS):
+            indexes.setdefault(ack.segment_id, index)
+        first = next(iter(waiting))
+        for segment_id in get_storage().acknowledge_claims(
+            [acks[index] for index in indexes.values()],
+            incarnation=subscription.incarnation,
+            subscription=subscription.name,
+        ):
+            del waiting[indexes[segment_id]]
+        if first in waiting:
+            try:
+                acknowledge(subscription=subscription, **waiting.pop(first)._asdict())
+            except ScalableError as error:
+                errors[first] = error
+    return errors
 
 
 def acknowledge(

@@ -26,16 +26,18 @@ WHERE incarnation = coalesce(%(incarnation)s::bigint, incarnation) ORDER BY inca
 
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
-SELECT error, error_index, base_offsets, duplicates FROM segment_append(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(producer)s::text, %(expiry)s::text,
-    %(counts)s::integer[],
-    %(hash_lows)s::integer[], %(hash_highs)s::integer[], %(firsts)s::bigint[], %(lasts)s::bigint[],
-    %(sizes)s::integer[], %(deliver_ats_ms)s::bigint[], %(payloads)b::bytea[])
+SELECT errors, base_offsets, duplicates FROM segment_append(
+    %(logs)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
 """
 READ = """
-SELECT start_offset, end_offset, terminated, base_offset, count, payload FROM segment_read(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint, %(max_bytes)s::bigint,
-    %(max_batches)s::integer)
+SELECT at_offset, end_offset, terminated, payload FROM segment_read(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
+    %(max_bytes)s::bigint, %(max_batches)s::integer)
+"""
+FINAL_OFFSETS = """
+SELECT segment_id, end_offset FROM segment_log
+WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])
+  AND end_offset IS NOT NULL
 """
 RETAINED_OFFSETS = """
 SELECT l.segment_id, l.start_offset, segment_end_offset(l)
@@ -126,6 +128,11 @@ SELECT rejected, cursor_position, cursor_incarnation FROM segment_acknowledge(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(generation)s::bigint,
     %(cursor_incarnation)s::bigint, %(position)s::bigint)
 """
+TRY_ACKNOWLEDGE = """
+SELECT * FROM segment_try_acknowledge(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[],
+    %(positions)s::bigint[])
+"""
 ACKNOWLEDGE_RANGES = """
 SELECT rejected, too_far_offset, cursor_position, cursor_incarnation, cursor_generation
 FROM segment_acknowledge_ranges(
@@ -152,16 +159,15 @@ SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM seg
 # Queues
 
 CLAIM = """
-SELECT rejected, claimed_log_id, batch_offsets, firsts, ends, delivery_counts, unreported_counts,
-       cursor_incarnation, at_end, drained, next_due_seconds
-FROM segment_claim(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
-    %(consumer)s::text, %(max_messages)s::bigint, %(max_bytes)s::bigint, %(lease_seconds)s::float8,
-    %(max_ranges)s::integer, %(max_ahead)s::integer)
+SELECT * FROM segment_claim(
+    %(incarnation)s::bigint, %(subscription)s::text, %(consumer)s::text, %(segment_ids)s::bigint[],
+    %(sessions)s::text[], %(permits)s::bigint[], %(lease_seconds)s::float8[],
+    %(max_messages)s::bigint, %(max_bytes)s::bigint, %(max_ranges)s::integer, %(max_ahead)s::integer)
 """
-BATCHES = """
-SELECT base_offset, count, payload FROM segment_batch
-WHERE log_id = %(log_id)s AND base_offset = ANY(%(offsets)s::bigint[]) ORDER BY base_offset
+ACKNOWLEDGE_CLAIMS = """
+SELECT segment_acknowledge_claims(
+    %(incarnation)s::bigint, %(subscription)s::text, %(segment_ids)s::bigint[],
+    %(cursor_incarnations)s::bigint[], %(offsets)s::int8multirange[])
 """
 UPDATE_CLAIMS = """
 SELECT rejected, messages FROM segment_update_claims(
@@ -214,20 +220,7 @@ SELECT segment_id, max(end_offset) FROM (
     ORDER BY b.appended_at, l.segment_id, b.end_offset LIMIT %(max_batches)s
 ) AS oldest WHERE older_bytes < %(size_bytes)s::bigint GROUP BY segment_id
 """
-# If the position was trimmed, count only the acknowledged messages that are still retained.
-BACKLOGS = """
-SELECT l.segment_id, c.subscription, at.position,
-       CASE WHEN at.position >= l.start_offset THEN at.frontier - at.position - at.pending
-            ELSE greatest(0, at.frontier - l.start_offset) - coalesce((
-                SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
-                WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0)::bigint END,
-       l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL
-FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
-CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
-WHERE l.incarnation = %(incarnation)s
-  AND (%(subscription)s::text IS NULL OR split_part(c.subscription, '/', 1) = %(subscription)s)
-ORDER BY l.segment_id, c.subscription
-"""
+BACKLOGS = "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscription)s::text)"
 LAGS = """
 SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_end),
        max(greatest(0, log_end - greatest(at.frontier, l.start_offset))

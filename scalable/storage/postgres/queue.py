@@ -1,11 +1,13 @@
 """The PostgreSQL implementation of `QueueDispatch`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from scalable.storage.base import (
     MAX_PENDING_RANGES,
+    ClaimAck,
     ClaimedBatch,
     ClaimedRange,
+    ClaimRequest,
     ClaimResult,
     QueueDispatch,
     Ranges,
@@ -17,35 +19,59 @@ from scalable.storage.validation import MAX_BATCHES_AHEAD
 
 
 class PostgresQueueDispatch(PostgresBase, QueueDispatch):
-    def claim(
+    def claim_segments(
         self,
-        key: SegmentKey,
+        requests: Sequence[ClaimRequest],
         *,
+        incarnation: int,
         subscription: str,
         consumer: str,
-        session: str,
         max_messages: int,
         max_bytes: int,
-        lease_seconds: float,
-    ) -> ClaimResult:
-        rejected, log_id, batch_offsets, firsts, ends, deliveries, unreported, *state = self._call(
-            queries.CLAIM,
-            key,
-            subscription=subscription,
-            consumer=consumer,
-            session=session,
-            max_messages=max_messages,
-            max_bytes=max_bytes,
-            lease_seconds=lease_seconds,
-            max_ranges=MAX_PENDING_RANGES,
-            max_ahead=MAX_BATCHES_AHEAD,
-        )
-        if rejected:
-            self._raise_missing(key, subscription)
-        ranges: dict[int, list[ClaimedRange]] = {}
-        for batch_offset, *bounds in zip(batch_offsets, firsts, ends, deliveries, unreported, strict=True):
-            ranges.setdefault(batch_offset, []).append(ClaimedRange(*bounds))
-        return ClaimResult(self._fetch_claimed(log_id, ranges), *state)
+    ) -> Mapping[int, ClaimResult]:
+        parameters = {
+            "incarnation": incarnation,
+            "subscription": subscription,
+            "consumer": consumer,
+            "segment_ids": [each.segment_id for each in requests],
+            "sessions": [each.session for each in requests],
+            "permits": [each.max_messages for each in requests],
+            "lease_seconds": [float(each.lease_seconds) for each in requests],
+            "max_messages": max_messages,
+            "max_bytes": max_bytes,
+            "max_ranges": MAX_PENDING_RANGES,
+            "max_ahead": MAX_BATCHES_AHEAD,
+        }
+        results: dict[int, ClaimResult] = {}
+        batches: dict[int, tuple[int, bytes, list[ClaimedRange]]] = {}
+        for row in self._execute(queries.CLAIM, parameters).fetchall():
+            (segment_id, base_offset, count, payload), claimed_range, cursor = row[:4], row[4:8], row[8:]
+            if base_offset is not None:
+                *_, ranges = batches.setdefault(base_offset, (count, payload, []))
+                ranges.append(ClaimedRange(*claimed_range))
+                continue
+            claimed = [
+                ClaimedBatch(offset, count, payload, tuple(sorted(ranges)))
+                for offset, (count, payload, ranges) in sorted(batches.items())
+            ]
+            results[segment_id] = ClaimResult(tuple(claimed), *cursor)
+            batches.clear()
+        if not results:
+            self._raise_missing(SegmentKey(incarnation, requests[0].segment_id), subscription)
+        return results
+
+    def acknowledge_claims(
+        self, acks: Sequence[ClaimAck], *, incarnation: int, subscription: str
+    ) -> Sequence[int]:
+        parameters = {
+            "incarnation": incarnation,
+            "subscription": subscription,
+            "segment_ids": [ack.segment_id for ack in acks],
+            "cursor_incarnations": [ack.incarnation for ack in acks],
+            "offsets": [_multirange(ack.ranges) for ack in acks],
+        }
+        ((written,),) = self._execute(queries.ACKNOWLEDGE_CLAIMS, parameters).fetchall()
+        return list(written)
 
     def renew(
         self,
@@ -83,17 +109,6 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             delivery_decrement=delivery_decrement,
         )
 
-    def _fetch_claimed(
-        self, log_id: int, ranges: Mapping[int, list[ClaimedRange]]
-    ) -> tuple[ClaimedBatch, ...]:
-        if not ranges:
-            return ()
-        rows = self._execute(queries.BATCHES, {"log_id": log_id, "offsets": list(ranges)}).fetchall()
-        return tuple(
-            ClaimedBatch(offset, count, payload, tuple(sorted(ranges[offset])))
-            for offset, count, payload in rows
-        )
-
     def _update_claims(
         self,
         key: SegmentKey,
@@ -120,3 +135,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         if rejected:
             self._raise_missing(key, subscription)
         return int(messages)
+
+
+def _multirange(ranges: Ranges) -> str:
+    return "{" + ",".join(f"[{first},{end})" for first, end in ranges) + "}"

@@ -9,10 +9,12 @@ from scalable.wire.frames.consume import (
     Ack,
     Acked,
     Attach,
+    Confirmations,
     Detach,
     Detached,
     EndOfSegment,
     Flow,
+    Requests,
     Skipped,
     Window,
 )
@@ -34,6 +36,7 @@ from scalable.wire.frames.data import (
     DELIVERY,
     PARTS,
     PUBLISH,
+    Deliveries,
     Delivery,
     Publish,
     count_parts,
@@ -44,7 +47,7 @@ from scalable.wire.frames.data import (
 )
 from scalable.wire.frames.lookup import Delta, SegmentFrame, Snapshot, TopicDetail
 from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot, WatchTopics
-from scalable.wire.frames.produce import Receipt, SendError
+from scalable.wire.frames.produce import Receipt, Receipts, SendError
 from scalable.wire.frames.queue import (
     MAX_ATTACHED,
     MAX_RANGES,
@@ -54,9 +57,12 @@ from scalable.wire.frames.queue import (
     QueueAck,
     QueueAcked,
     QueueAttach,
+    QueueBatch,
+    QueueDeliveries,
     QueueDelivery,
     QueueDetach,
     QueueFlow,
+    QueueRequest,
     Renew,
     Renewed,
     SegmentDone,
@@ -94,9 +100,11 @@ __all__ = [
     "Close",
     "Commit",
     "Committed",
+    "Confirmations",
     "ConsumeClientFrame",
     "ControllerClientFrame",
     "DeliveredRange",
+    "Deliveries",
     "Delivery",
     "Delta",
     "Detach",
@@ -118,15 +126,20 @@ __all__ = [
     "QueueAck",
     "QueueAcked",
     "QueueAttach",
+    "QueueBatch",
     "QueueClientFrame",
+    "QueueDeliveries",
     "QueueDelivery",
     "QueueDetach",
     "QueueFlow",
+    "QueueRequest",
     "Receipt",
+    "Receipts",
     "Register",
     "Released",
     "Renew",
     "Renewed",
+    "Requests",
     "Restore",
     "SegmentDone",
     "SegmentEnded",
@@ -161,10 +174,8 @@ ControllerClientFrame = (
     Hello | Register | Released | SegmentEnded | Commit | Restore | Progress | Leave | Close
 )
 ProduceClientFrame = Hello | Close
-ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Close
-QueueClientFrame = (
-    Hello | QueueAttach | QueueDetach | QueueFlow | Window | QueueAck | NegativeAck | Renew | Close
-)
+ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
+QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
 ServerFrame = (
     Welcome
     | ErrorFrame
@@ -175,10 +186,11 @@ ServerFrame = (
     | TopicsDiff
     | Assignment
     | Committed
-    | Receipt
+    | Receipts
     | SendError
     | Detached
     | Acked
+    | Confirmations
     | Skipped
     | EndOfSegment
     | QueueAcked

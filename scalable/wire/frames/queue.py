@@ -5,12 +5,14 @@ acknowledges the message, negatively acknowledges it, or the claim expires.
 """
 
 import struct
-from typing import Annotated, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.wire.frames.base import MAX_BIGINT, Frame, Number, ServerSent
+from scalable.wire.frames.consume import Window
 
 QUEUE_DELIVERY = 0x03
 MAX_RANGES = 1_000
@@ -19,10 +21,11 @@ MAX_ATTACHED = 4_096
 MAX_DELAY_MS = 7 * 24 * 3_600_000
 MIN_ACK_TIMEOUT_MS = 100
 MAX_ACK_TIMEOUT_MS = 24 * 3_600_000
-_HEADER = struct.Struct(">BHQQQ")
-_RANGE = struct.Struct(">QQII")
+_HEADER = struct.Struct(">QQQHI")
+_RANGE = struct.Struct(">HHII")
 _MAX_DELIVERIES = 2**32 - 1
 
+T = TypeVar("T")
 Offsets = tuple[Number, Number]
 Ranges = Annotated[list[Offsets], msgspec.Meta(min_length=1, max_length=MAX_RANGES)]
 
@@ -83,6 +86,15 @@ class Renew(Frame, frozen=True, tag="renew"):
     """True if the application is about to process the messages. A crash then counts as a failed delivery."""
 
 
+QueueRequest = QueueAttach | QueueDetach | QueueFlow | Window | QueueAck | NegativeAck | Renew
+
+
+class QueueBatch(Frame, frozen=True, tag="queue_batch"):
+    """Several client frames in one. The server applies them in order."""
+
+    frames: Annotated[list[QueueRequest], msgspec.Meta(min_length=1, max_length=MAX_RANGES)]
+
+
 class Renewed(ServerSent, frozen=True, tag="renewed"):
     """Confirmation of a renewal. `complete` is false if some of the claims had already been lost."""
 
@@ -94,9 +106,8 @@ class Renewed(ServerSent, frozen=True, tag="renewed"):
 class QueueAcked(ServerSent, frozen=True, tag="queue_acked"):
     """Confirmation that messages are durably acknowledged."""
 
-    segment_id: int
-    incarnation: int
-    ranges: list[Offsets]
+    acks: list[tuple[int, int, list[Offsets]]]
+    """Each entry is a segment id, a cursor incarnation and the ranges."""
 
 
 class SegmentDone(ServerSent, frozen=True, tag="segment_done"):
@@ -124,8 +135,9 @@ class DeliveredRange(NamedTuple):
 
 
 class QueueDelivery(msgspec.Struct, frozen=True):
-    """An encoded batch for a queue consumer, which owns only the messages in `ranges`.
+    """The claimed messages of the stored batch that starts at `base_offset`.
 
+    `batch` holds only the messages in `ranges`, in offset order, unless the node could not cut it.
     A seek increments the cursor's `incarnation`, which invalidates acknowledgements of earlier deliveries.
     """
 
@@ -136,36 +148,66 @@ class QueueDelivery(msgspec.Struct, frozen=True):
     batch: bytes
 
 
-def encode_queue_delivery(frame: QueueDelivery) -> bytes:
-    """Encode a queue delivery frame.
+class QueueDeliveries(msgspec.Struct, frozen=True):
+    """The data frame of the queue socket. It holds the deliveries of one claim, from any segments."""
 
-    The fields are kind (u8), range count (u16), segment ID, incarnation and base offset (u64 each), the
-    ranges (u64, u64, u32, u32 each) and the batch.
+    deliveries: list[QueueDelivery]
+
+
+def group_by_ranges(items: Iterable[T], count_ranges: Callable[[T], int]) -> Iterator[list[T]]:
+    """Group consecutive items into lists of at most MAX_RANGES ranges, which bounds the size of a frame."""
+    group: list[T] = []
+    total = 0
+    for item in items:
+        count = count_ranges(item)
+        if group and total + count > MAX_RANGES:
+            yield group
+            group, total = [], 0
+        group.append(item)
+        total += count
+    if group:
+        yield group
+
+
+def encode_queue_delivery(*deliveries: QueueDelivery) -> bytes:
+    """Encode a queue delivery frame: the kind (u8), followed by the deliveries.
+
+    Each has a segment ID, incarnation and base offset (u64 each), a range count (u16), the batch length
+    (u32), the ranges (u16, u16, u32, u32 each, with bounds relative to the base offset) and the batch.
     """
-    header = _HEADER.pack(
-        *(QUEUE_DELIVERY, len(frame.ranges), frame.segment_id, frame.incarnation, frame.base_offset)
-    )
-    ranges = [
-        _RANGE.pack(claim.first, claim.end, min(claim.deliveries, _MAX_DELIVERIES), claim.unreported)
-        for claim in frame.ranges
-    ]
-    return b"".join((header, *ranges, frame.batch))
+    parts = [bytes([QUEUE_DELIVERY])]
+    for each in deliveries:
+        base = each.base_offset
+        parts.append(_HEADER.pack(each.segment_id, each.incarnation, base, len(each.ranges), len(each.batch)))
+        for first, end, count, unreported in each.ranges:
+            parts.append(_RANGE.pack(first - base, end - base, min(count, _MAX_DELIVERIES), unreported))
+        parts.append(each.batch)
+    return b"".join(parts)
 
 
-def decode_queue_delivery(data: bytes) -> QueueDelivery:
+def decode_queue_delivery(data: bytes) -> QueueDeliveries:
     """Decode a queue delivery frame, or raise FrameInvalid or FrameUnknownType."""
-    if len(data) < _HEADER.size:
-        raise FrameInvalid(problem=f"a delivery frame must have at least {_HEADER.size} bytes")
-    kind, count, segment_id, incarnation, base_offset = _HEADER.unpack_from(data)
-    if kind != QUEUE_DELIVERY:
-        raise FrameUnknownType(problem=f"binary frame kind {kind}")
-    end = _HEADER.size + count * _RANGE.size
-    if not count or len(data) < end or max(segment_id, incarnation, base_offset) > MAX_BIGINT:
-        raise FrameInvalid(
-            problem=f"invalid range count ({count}), segment ID ({segment_id}) or offset ({base_offset})"
+    if data and data[0] != QUEUE_DELIVERY:
+        raise FrameUnknownType(problem=f"binary frame kind {data[0]}")
+    deliveries: list[QueueDelivery] = []
+    start = 1
+    while start < len(data) or not deliveries:
+        ranges_start = start + _HEADER.size
+        if len(data) < ranges_start:
+            raise FrameInvalid(problem=f"a delivery must have at least {_HEADER.size} bytes")
+        segment_id, incarnation, base, count, size = _HEADER.unpack_from(data, start)
+        batch_start = ranges_start + count * _RANGE.size
+        start = batch_start + size
+        if not count or len(data) < start or max(segment_id, incarnation, base) > MAX_BIGINT:
+            raise FrameInvalid(
+                problem=f"invalid length, range count ({count}), segment ID ({segment_id}) or offset ({base})"
+            )
+        ranges = tuple(
+            DeliveredRange(base + first, base + end, *counts)
+            for first, end, *counts in _RANGE.iter_unpack(data[ranges_start:batch_start])
         )
-    ranges = tuple(DeliveredRange(*values) for values in _RANGE.iter_unpack(data[_HEADER.size : end]))
-    return QueueDelivery(segment_id, incarnation, base_offset, ranges, data[end:])
+        deliveries.append(QueueDelivery(segment_id, incarnation, base, ranges, data[batch_start:start]))
+    return QueueDeliveries(deliveries)
 
 
 QueueServerFrame = QueueAcked | Renewed | SegmentDone | SegmentReopened

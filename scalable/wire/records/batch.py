@@ -8,8 +8,9 @@ is compressed and checksummed separately and can be decoded on its own.
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate, pairwise
-from operator import lt
+from io import BytesIO
+from itertools import accumulate, chain
+from operator import itemgetter, lt
 from typing import Self, TypeVar
 
 import msgspec
@@ -51,6 +52,7 @@ __all__ = [
     "decode_batch",
     "decode_block",
     "decode_bucket",
+    "decode_columns",
     "decode_header",
     "decode_keys",
     "encode_batch",
@@ -63,8 +65,8 @@ MAX_SHOWN_CHARACTERS = 100
 """Property names are truncated to this length in error messages."""
 _COMPRESSION_LEVEL = 1
 Item = TypeVar("Item")
-_HAS_PROPERTIES = 0x01
-_NULL_LENGTH = 0xFFFFFFFF
+HAS_PROPERTIES = 0x01
+NULL_LENGTH = 0xFFFFFFFF
 """The value length that marks a null value."""
 _FIXED_BYTES = 2 + 8 + 4
 """The per-record size of the mandatory columns: position, event time and value length."""
@@ -83,6 +85,17 @@ class Record(msgspec.Struct, frozen=True):
     def key_hash(self) -> int | None:
         """The unsigned key hash. Its high 16 bits select the segment and its low 16 the entry bucket."""
         return None if self.key is None else key_hash(self.key)
+
+
+class Columns(msgspec.Struct, frozen=True):
+    """Decoded records, with one sequence per field. Sequence deltas are relative to the batch's first."""
+
+    positions: Sequence[int]
+    keys: Sequence[str | None]
+    values: Sequence[bytes | None]
+    sequence_deltas: Sequence[int]
+    event_times_ms: Sequence[int]
+    properties: Sequence[Mapping[str, str]]
 
 
 def encode_batch(
@@ -121,7 +134,7 @@ def encode_batch(
         groups = _group(hashes, len(records), _check_starts(bucket_starts))
         for start, end, positions in groups:
             plain = _pack_block(_pick(records, positions), _pick(keys, positions), positions, first)
-            stored = _compress(plain, codec)
+            stored = compress(plain, codec)
             blocks.append(stored)
             entries.append(BucketEntry(start, end, len(positions), len(stored), len(plain), crc32c(stored)))
         header = encode_header(
@@ -144,16 +157,23 @@ def encode_batch(
 def decode_batch(data: bytes | memoryview) -> list[Record]:
     """Decode all records in publish order, or raise BatchInvalid."""
     header = decode_header(data)
-    if len(header.buckets) == 1:
-        return _decode_block(header, 0, data)[1]
-    records: list[Record | None] = [None] * header.count
-    for index in range(len(header.buckets)):
-        for position, record in zip(*_decode_block(header, index, data), strict=True):
-            records[position] = record
-    decoded = [record for record in records if record is not None]
-    if len(decoded) != header.count:
+    return _to_records(decode_columns(header, data), header)
+
+
+def decode_columns(header: BatchHeader, data: bytes | memoryview) -> Columns:
+    """Decode the fields of all records in publish order, or raise BatchInvalid."""
+    blocks, start = [], header.size
+    for entry in header.buckets:
+        blocks.append(_decode_columns(header, entry, bytes(data[start : start + entry.stored_bytes])))
+        start += entry.stored_bytes
+    if len(blocks) == 1:
+        return blocks[0]
+    fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
+    positions, *others = (list(chain.from_iterable(parts)) for parts in fields)
+    if len(set(positions)) != header.count:
         raise BatchInvalid(problem="two records have the same position")
-    return decoded
+    in_order = itemgetter(*sorted(range(header.count), key=positions.__getitem__))
+    return Columns(range(header.count), *map(in_order, others))
 
 
 def decode_bucket(data: bytes | memoryview, index: int) -> list[tuple[int, Record]]:
@@ -248,12 +268,12 @@ def _pack_block(
 ) -> bytes:
     count = len(records)
     values = [record.value or b"" for record in records]
-    value_lengths = [_NULL_LENGTH if record.value is None else len(record.value) for record in records]
+    value_lengths = [NULL_LENGTH if record.value is None else len(record.value) for record in records]
     properties = (
         [_pack_properties(record.properties) for record in records] if _any_properties(records) else []
     )
     parts = [
-        bytes([_HAS_PROPERTIES if properties else 0]),
+        bytes([HAS_PROPERTIES if properties else 0]),
         struct.pack(f">{count}H", *positions),
         struct.pack(f">{count}q", *[record.event_time_ms for record in records]),
         struct.pack(f">{count}I", *value_lengths),
@@ -279,13 +299,13 @@ def _pack_properties(properties: Mapping[str, str]) -> bytes:
     return b"".join(parts)
 
 
-def _compress(plain: bytes, codec: Codec) -> bytes:
+def compress(plain: bytes, codec: Codec) -> bytes:
     if codec is Codec.NONE:
         return plain
     return zstandard.ZstdCompressor(level=_COMPRESSION_LEVEL).compress(plain)
 
 
-def _decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
+def decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
     if codec is Codec.NONE:
         plain = stored
     else:
@@ -312,10 +332,21 @@ def _decode_block(
 
 def decode_block(header: BatchHeader, index: int, stored: bytes) -> tuple[tuple[int, ...], list[Record]]:
     """Decode a stored sub-block into its batch positions and records, or raise BatchInvalid."""
-    entry = header.buckets[index]
+    columns = _decode_columns(header, header.buckets[index], stored)
+    return tuple(columns.positions), _to_records(columns, header)
+
+
+def _to_records(columns: Columns, header: BatchHeader) -> list[Record]:
+    sequences = [header.first_sequence + delta for delta in columns.sequence_deltas]
+    return list(
+        map(Record, columns.keys, columns.values, sequences, columns.event_times_ms, columns.properties)
+    )
+
+
+def _decode_columns(header: BatchHeader, entry: BucketEntry, stored: bytes) -> Columns:
     check_block(entry, stored)
     try:
-        return _unpack_block(_decompress(stored, entry, header.codec), header, entry.count)
+        return _unpack_block(decompress(stored, entry, header.codec), header, entry.count)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
@@ -327,38 +358,36 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
     """
     start, end = header.block_bounds(index)
     entry = header.buckets[index]
-    plain = _decompress(bytes(data[start:end]), entry, header.codec)
+    plain = decompress(bytes(data[start:end]), entry, header.codec)
     fixed = _FIXED_BYTES + (0 if header.first_sequence == NO_SEQUENCE else 4)
     try:
-        columns = _Columns(plain, entry.count, offset=1 + fixed * entry.count)
+        columns = ColumnReader(plain, entry.count, offset=1 + fixed * entry.count)
         lengths = columns.numbers("H", 2)
         return columns.texts(lengths) if not plain[0] else columns.skip(4).texts(lengths)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
 
-def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> tuple[tuple[int, ...], list[Record]]:
+def _unpack_block(plain: bytes, header: BatchHeader, count: int) -> Columns:
     flags = plain[0]
-    if flags & ~_HAS_PROPERTIES:
+    if flags & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
-    columns = _Columns(plain, count)
+    columns = ColumnReader(plain, count)
     positions = columns.numbers("H", 2)
     event_times = columns.numbers("q", 8)
     value_lengths = columns.numbers("I", 4)
-    if header.first_sequence == NO_SEQUENCE:
-        sequences: Sequence[int] = (NO_SEQUENCE,) * count
-    else:
-        sequences = [header.first_sequence + delta for delta in columns.numbers("I", 4)]
+    deltas = (0,) * count if header.first_sequence == NO_SEQUENCE else columns.numbers("I", 4)
     key_lengths = columns.numbers("H", 2) if header.mode is Mode.KEYED else None
     property_lengths = columns.numbers("I", 4) if flags else None
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
     values = columns.nullable_slices(value_lengths)
-    extra = (
-        [] if property_lengths is None else [list(map(_unpack_properties, columns.slices(property_lengths)))]
-    )
+    if property_lengths is None:
+        properties: list[dict[str, str]] = [{} for _ in positions]
+    else:
+        properties = list(map(_unpack_properties, columns.slices(property_lengths)))
     columns.check_end()
     _check_order(positions, header)
-    return positions, list(map(Record, keys, values, sequences, event_times, *extra))
+    return Columns(positions, keys, values, deltas, event_times, properties)
 
 
 def _check_order(positions: tuple[int, ...], header: BatchHeader) -> None:
@@ -380,7 +409,7 @@ def _unpack_properties(packed: bytes) -> dict[str, str]:
     return dict(zip(texts[::2], texts[1::2], strict=True))
 
 
-class _Columns:
+class ColumnReader:
     """A sequential, bounds-checked reader for the columns of a sub-block."""
 
     def __init__(self, plain: bytes, count: int, *, offset: int = 1) -> None:
@@ -399,26 +428,27 @@ class _Columns:
         return column
 
     def slices(self, lengths: Sequence[int]) -> list[bytes]:
-        plain, bounds = self._plain, list(accumulate(lengths, initial=self._offset))
-        self._offset = bounds[-1]
-        if self._offset > len(plain):
+        stream = BytesIO(self._plain)  # Its `read` cuts the slices without running Python code for each.
+        stream.seek(self._offset)
+        self._offset += sum(lengths)
+        if self._offset > len(self._plain):
             raise BatchInvalid(problem="a sub-block is shorter than its declared lengths")
-        return [plain[start:end] for start, end in pairwise(bounds)]
+        return list(map(stream.read, lengths))
+
+    def bounds(self, lengths: Sequence[int]) -> list[int]:
+        """Skip fields of these lengths. Return the offset of each, followed by the end of the last."""
+        bounds = list(accumulate(lengths, initial=self._offset))
+        self._offset = bounds[-1]
+        return bounds
 
     def nullable_slices(self, lengths: Sequence[int]) -> Sequence[bytes | None]:
-        if _NULL_LENGTH not in lengths:
+        if NULL_LENGTH not in lengths:
             return self.slices(lengths)
-        present = iter(self.slices([length for length in lengths if length != _NULL_LENGTH]))
-        return [None if length == _NULL_LENGTH else next(present) for length in lengths]
+        present = iter(self.slices([length for length in lengths if length != NULL_LENGTH]))
+        return [None if length == NULL_LENGTH else next(present) for length in lengths]
 
     def texts(self, lengths: Sequence[int]) -> list[str]:
-        total = sum(lengths)
-        raw = self._plain[self._offset : self._offset + total]
-        if not raw.isascii() or len(raw) < total:
-            return [text.decode() for text in self.slices(lengths)]
-        self._offset += total
-        text = raw.decode("ascii")  # Decode all keys at once: in ASCII, byte and character offsets match.
-        return [text[start:end] for start, end in pairwise(accumulate(lengths, initial=0))]
+        return list(map(bytes.decode, self.slices(lengths)))
 
     def check_end(self) -> None:
         if self._offset != len(self._plain):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from hypothesis import strategies as st
 
 from scalable.domain.errors import CursorReset
-from scalable.storage.base import SegmentKey, SegmentStorage
+from scalable.storage.base import ClaimAck, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import decode_header
 from tests.support.storage import batch, delayed, get_backlog, get_cursor_incarnation, new_store
 
@@ -82,6 +82,14 @@ class ClaimModel:
             self.key, subscription="s", generation=None, ranges=[(first, end)], incarnation=self.incarnation
         )
         self._set_acknowledged(first, end)
+
+    def acknowledge_claims(self, ranges: list[tuple[int, int]]) -> None:
+        ack = ClaimAck(self.key.segment_id, self.incarnation, ranges)
+        if self.storage.acknowledge_claims([ack], incarnation=self.key.incarnation, subscription="s"):
+            for first, end in ranges:
+                self._set_acknowledged(first, end)
+        else:
+            assert not self.messages[max(end for _, end in ranges) - 1].deliveries
 
     def acknowledge_up_to(self, position: int) -> None:
         self.storage.acknowledge(self.key, subscription="s", generation=0, position=position)
@@ -198,7 +206,7 @@ def _step(model: ClaimModel, data: st.DataObject) -> None:
         st.sampled_from(
             [
                 *("append", "claim", "claim", "acknowledge", "return", "renew"),
-                *("up to", "skip", "skip to", "seek"),
+                *("acknowledge claims", "acknowledge claims", "up to", "skip", "skip to", "seek"),
             ]
         )
     )
@@ -208,6 +216,8 @@ def _step(model: ClaimModel, data: st.DataObject) -> None:
         model.claim(data.draw(SESSIONS), data.draw(st.integers(1, 12)), data.draw(LEASES))
     elif kind == "acknowledge":
         model.acknowledge(*_range(data, end))
+    elif kind == "acknowledge claims":
+        model.acknowledge_claims([_range(data, end), _range(data, end)])
     elif kind == "up to":
         model.acknowledge_up_to(data.draw(st.integers(0, end)))
     elif kind == "return":

@@ -106,15 +106,23 @@ class Load:
             "cursor_incarnation": None,
             "position": self.sequence,
         }
-        read = {"offset": self.sequence - 1, "max_bytes": 1, "max_batches": 1}
+        read = {
+            "segment_ids": [names["segment_id"]],
+            "offsets": [self.sequence - 1],
+            "max_messages": [1],
+            "max_bytes": 1,
+            "max_batches": 1,
+        }
         ranges = {"firsts": [1], "ends": [2], "max_ahead": 1_000}
         claim = {
             "subscription": "shared",
-            "session": "x",
+            "segment_ids": [self.key.segment_id],
+            "sessions": ["x"],
+            "permits": [10],
             "consumer": "c",
             "max_messages": 10,
             "max_bytes": 10_000,
-            "lease_seconds": 60,
+            "lease_seconds": [60],
             "max_ranges": 1_000,
             "max_ahead": 1_000,
         }

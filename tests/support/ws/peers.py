@@ -1,6 +1,7 @@
 """A minimal WebSocket test client that sends and receives individual frames."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import ParamSpec, TypeVar
@@ -21,7 +22,9 @@ from scalable.wire.frames import (
     Frame,
     Hello,
     Publish,
-    QueueDelivery,
+    QueueDeliveries,
+    Receipt,
+    Receipts,
     ServerFrame,
     decode,
     decode_delivery,
@@ -44,6 +47,7 @@ _decoder = decoder(ServerFrame)
 class Peer:
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
+        self._receipts: deque[Receipt] = deque()
 
     async def send(self, frame: Frame | Publish) -> None:
         data = encode_publish(frame) if isinstance(frame, Publish) else encode(frame)
@@ -52,12 +56,18 @@ class Peer:
     async def send_raw(self, data: str | bytes) -> None:
         await self.connection.send(data)
 
-    async def receive(self) -> Frame | Delivery | QueueDelivery:
+    async def receive(self) -> Frame | Delivery | QueueDeliveries | Receipt:
+        if self._receipts:
+            return self._receipts.popleft()
         async with asyncio.timeout(WAIT_SECONDS):
             data = await self.connection.recv()
         if isinstance(data, bytes):
             return decode_queue_delivery(data) if data[0] == QUEUE_DELIVERY else decode_delivery(data)
-        return decode(_decoder, data)
+        frame = decode(_decoder, data)
+        if isinstance(frame, Receipts):  # How receipts share frames depends on timing.
+            self._receipts.extend(frame.receipts)
+            return self._receipts.popleft()
+        return frame
 
     async def expect(self, kind: type[F]) -> F:
         """Receive a frame and assert its type."""

@@ -16,7 +16,7 @@ from scalable.wire.frames import (
     QueueAck,
     QueueAcked,
     QueueAttach,
-    QueueDelivery,
+    QueueDeliveries,
     Welcome,
 )
 from scalable.wire.records.batch import decode_batch
@@ -54,7 +54,7 @@ class QueuePeer:
         """Receive `count` messages, buffering control frames in `frames`."""
         while len(self._taken) < count:
             frame = await self.peer.receive()
-            if isinstance(frame, QueueDelivery):
+            if isinstance(frame, QueueDeliveries):
                 self._taken += unpack_delivery(frame)
             elif isinstance(frame, Frame):
                 self.frames.append(frame)
@@ -83,7 +83,9 @@ class QueuePeer:
         left = {each.offset for each in taken}
         while left:
             frame = await self.wait_for(QueueAcked)
-            left -= {offset for first, end in frame.ranges for offset in range(first, end)}
+            left -= {
+                offset for *_, ranges in frame.acks for first, end in ranges for offset in range(first, end)
+            }
 
     async def negative_ack(self, *taken: ReceivedMessage, delay_ms: int = 0, counted: bool = True) -> None:
         """Negatively acknowledge messages of one segment."""
@@ -102,26 +104,22 @@ class QueuePeer:
                     self.frames.remove(frame)
                     return frame
             received = await self.peer.receive()
-            if isinstance(received, QueueDelivery):
+            if isinstance(received, QueueDeliveries):
                 self._taken += unpack_delivery(received)
             elif isinstance(received, Frame):
                 self.frames.append(received)
 
 
-def unpack_delivery(delivery: QueueDelivery) -> list[ReceivedMessage]:
-    """Return the messages in a delivery's claimed ranges."""
-    records = decode_batch(delivery.batch)
-    return [
-        ReceivedMessage(
-            delivery.segment_id,
-            offset,
-            deliveries,
-            delivery.incarnation,
-            non_null(records[offset - delivery.base_offset].value),
-        )
-        for first, end, deliveries, _ in delivery.ranges
-        for offset in range(first, end)
-    ]
+def unpack_delivery(frame: QueueDeliveries) -> list[ReceivedMessage]:
+    """Return a frame's messages. Fail if it carries any that the consumer did not claim."""
+    messages = []
+    for each in frame.deliveries:
+        claimed = [(offset, count) for first, end, count, _ in each.ranges for offset in range(first, end)]
+        messages += [
+            ReceivedMessage(each.segment_id, offset, count, each.incarnation, non_null(record.value))
+            for (offset, count), record in zip(claimed, decode_batch(each.batch), strict=True)
+        ]
+    return messages
 
 
 def offsets(taken: Iterable[ReceivedMessage]) -> list[int]:

@@ -31,8 +31,9 @@ from scalable.wire.frames import (
 )
 
 numbers = st.integers(0, 2**63 - 1)
+positions = st.integers(0, 2**16 - 1)
 ranges = st.lists(
-    st.builds(DeliveredRange, numbers, numbers, st.integers(1, 2**32 - 1), st.integers(0, 2**32 - 1)),
+    st.builds(DeliveredRange, positions, positions, st.integers(1, 2**32 - 1), st.integers(0, 2**32 - 1)),
     min_size=1,
     max_size=9,
 )
@@ -42,8 +43,9 @@ ranges = st.lists(
 def test_delivery_frame_round_trip(
     segment_id: int, incarnation: int, base: int, delivered: list[DeliveredRange], batch: bytes
 ) -> None:
+    delivered = [each._replace(first=base + each.first, end=base + each.end) for each in delivered]
     frame = QueueDelivery(segment_id, incarnation, base, tuple(delivered), batch)
-    assert decode_queue_delivery(encode_queue_delivery(frame)) == frame
+    assert decode_queue_delivery(encode_queue_delivery(frame, frame)).deliveries == [frame, frame]
 
 
 @given(st.binary(max_size=120))
@@ -78,7 +80,7 @@ def test_client_frames_round_trip(frame: Frame) -> None:
 @pytest.mark.parametrize(
     "frame",
     [
-        QueueAcked(segment_id=1, incarnation=0, ranges=[(0, 1)]),
+        QueueAcked(acks=[(1, 0, [(0, 1)])]),
         SegmentDone(segment_id=4),
         SegmentReopened(segment_id=4),
     ],

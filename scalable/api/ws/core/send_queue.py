@@ -87,6 +87,12 @@ class SendQueue:
             await self._wait_for_capacity()
         self.put(frame, force=True)
 
+    async def wait_until_ready(self) -> None:
+        """Wait for capacity, for a caller that decides only then what to queue."""
+        if self._close_request is None and (self._waiters or not self.has_capacity):
+            await self._wait_for_capacity()
+            self._wake_waiter()  # This caller may queue nothing, and then no `take` would wake the next.
+
     def end(self, close_request: CloseRequest, *, drop: bool = False) -> None:
         """Close after the queued frames, or discard them if `drop` is set. The first close code wins."""
         if drop:

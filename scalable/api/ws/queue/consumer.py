@@ -6,7 +6,7 @@ it is returned or the claim expires. A disconnect returns all of the consumer's 
 
 import asyncio
 import uuid
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from functools import partial
 
 from django.conf import settings
@@ -16,14 +16,14 @@ from scalable.api.ws.core.ack_batch import AckBatch, Range, merge_ranges
 from scalable.api.ws.core.concurrency import run_limited
 from scalable.api.ws.core.consumer import TopicSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, SendQueue
-from scalable.api.ws.core.send_window import SendWindow
-from scalable.api.ws.queue.dispatcher import PageLimiter, QueueContext, QueueReader, dispatch_queues
+from scalable.api.ws.queue.dispatcher import QueueDispatcher, queue_dispatchers
+from scalable.api.ws.queue.reader import Attachment, QueueReader
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     FrameInvalid,
     PermitsExceeded,
     ScalableError,
-    SubscriptionNotFound,
+    SegmentNotFound,
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
@@ -33,6 +33,7 @@ from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messaging import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.storage.base import ClaimAck
 from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,
@@ -43,6 +44,7 @@ from scalable.wire.frames import (
     QueueAck,
     QueueAcked,
     QueueAttach,
+    QueueBatch,
     QueueClientFrame,
     QueueDetach,
     QueueFlow,
@@ -53,11 +55,10 @@ from scalable.wire.frames import (
     Window,
     decoder,
 )
+from scalable.wire.frames.queue import group_by_ranges
 
-BATCH_DELAY_SECONDS = 0.003
 RECHECK_SECONDS = 30.0
 GOING_AWAY, SERVICE_RESTART = 1001, 1012
-MAX_PAGES = 4
 MAX_WAITING_RANGES = 100_000
 """At this many unwritten ranges the socket flushes before it reads another frame."""
 
@@ -68,21 +69,20 @@ class QueueSocket(TopicSocket):
     permission = Permission.CONSUME
     frames = decoder(QueueClientFrame)
     subscription: SubscriptionRecord
+    _dispatcher: QueueDispatcher
+    _reader: QueueReader
 
     def __init__(self) -> None:
         super().__init__()
-        self._readers: dict[int, QueueReader] = {}
-        self._leaving: set[QueueReader] = set()
+        self._leaving: set[Attachment] = set()
         self._done: set[int] = set()
-        self._ack_batches: dict[tuple[int, QueueReader | None], AckBatch] = {}
+        self._ack_batches: dict[tuple[int, Attachment | None], AckBatch] = {}
         self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None
         self._waiting_ranges = 0
         self._session = uuid.uuid4().hex
         self._attachments = 0
-        self._window = SendWindow()
-        self._context: QueueContext | None = None
         self._node_stopping = False
 
     def make_send_queue(self) -> SendQueue:
@@ -98,15 +98,9 @@ class QueueSocket(TopicSocket):
             incarnation=hello.incarnation,
             subscription_id=hello.joined_subscription_id,
         )
-        self._window.set_limit(hello.window_bytes)
-        self._context = QueueContext(
-            topic=self.topic,
-            subscription=self.subscription,
-            consumer=consumer,
-            pages=PageLimiter(MAX_PAGES),
-            window=self._window,
-            deliver=self.push_when_ready,
-        )
+        self._dispatcher, self._reader = queue_dispatchers.join(self, consumer)
+        self._reader.window.set_limit(hello.window_bytes)
+        self._writer = self.spawn_detached(self._flush_loop())
         await node.presence.add(
             self,
             name=consumer,
@@ -115,7 +109,6 @@ class QueueSocket(TopicSocket):
         )
         self.follow(self.subscription.incarnation)
         self.spawn(self._watch_subscription())
-        self._writer = self.spawn_detached(self._flush_loop())
         self.welcome(
             permits=settings.SCALABLE_CONSUME_MAX_PERMITS,
             ack_timeout_ms=_default_timeout_ms(),
@@ -124,17 +117,22 @@ class QueueSocket(TopicSocket):
         )
 
     async def frame_received(self, frame: Frame) -> None:
-        if self._waiting_ranges >= MAX_WAITING_RANGES:
-            await self._flush()
+        for request in frame.frames if isinstance(frame, QueueBatch) else [frame]:
+            if self._waiting_ranges >= MAX_WAITING_RANGES:
+                await self._flush()
+            self._apply(request)
+
+    def _apply(self, frame: Frame) -> None:
         match frame:
             case QueueAttach():
                 self._attach(frame)
             case QueueFlow():
-                reader = self._readers.get(frame.segment_id)
-                if reader is not None:  # The segment may have been detached while the frame was in flight.
-                    self._grant(reader, frame.permits)
+                # The segment may have been detached while the frame was in flight.
+                if attachment := self._reader.attachments.get(frame.segment_id):
+                    self._grant(attachment, frame.permits)
             case Window():
-                self._window.set_limit(frame.limit_bytes)
+                self._reader.window.set_limit(frame.limit_bytes)
+                self._dispatcher.wake()
             case QueueDetach():
                 self._detach(frame.segment_id)
             case QueueAck():
@@ -147,96 +145,77 @@ class QueueSocket(TopicSocket):
     async def disconnect(self, code: int) -> None:
         """Detect a node shutdown, which must not increase delivery counts."""
         self._node_stopping = code in {GOING_AWAY, SERVICE_RESTART}
+        self.end()  # Take no more turns.
 
     async def closed(self) -> None:
         """Return the consumer's remaining claims. If this fails, they expire on their own."""
+        if self._writer is None:
+            return
+        self.end()  # The reader may be waiting for the send queue.
+        attachments = [*self._dispatcher.leave(self._reader), *self._leaving]
         await self._flush()  # Flush first, or acknowledged messages would be redelivered.
-        if self._writer is not None:
-            self._writer.cancel()
-        readers = [*self._readers.values(), *self._leaving]
+        self._writer.cancel()
         counted = not self._node_stopping
-        await run_limited(partial(reader.return_claims, count_delivery=counted) for reader in readers)
+        await run_limited(
+            partial(self._reader.return_claims, each, count_delivery=counted) for each in attachments
+        )
+
+    def segment_drained(self, segment_id: int) -> None:
+        self._dispatcher.detach(self._reader, segment_id)
+        self._done.add(segment_id)
+        self.push(SegmentDone(segment_id=segment_id))
+
+    def claim_failed(self, error: Exception) -> None:
+        if isinstance(error, SegmentNotFound):
+            self.send_error(error, segment_id=error.segment_id)
+            self._remove_attachment(error.segment_id, confirm=True)
+        elif isinstance(error, TopicDeleted):
+            self.end_with_topic()
+        else:
+            self.fail(error)
 
     def _attach(self, frame: QueueAttach) -> None:
-        if self._context is None:
-            raise FrameInvalid(problem="the socket is not open")
-        self._remove_reader(frame.segment_id)
-        if len(self._readers) >= MAX_ATTACHED:
+        self._remove_attachment(frame.segment_id)
+        if len(self._reader.attachments) >= MAX_ATTACHED:
             raise PermitsExceeded(limit=MAX_ATTACHED)
         self._attachments += 1
         timeout_ms = frame.ack_timeout_ms or _default_timeout_ms()
-        reader = QueueReader(
-            self._context,
-            segment_id=frame.segment_id,
-            session=f"{self._session}-{self._attachments}",
-            lease_seconds=timeout_ms / 1_000,
-        )
-        self._grant(reader, frame.permits)
+        attachment = Attachment(frame.segment_id, f"{self._session}-{self._attachments}", timeout_ms / 1_000)
+        self._grant(attachment, frame.permits)
         self._done.discard(frame.segment_id)
-        self._readers[frame.segment_id] = reader
-        reader.task = self.spawn(self._read(reader))
+        self._dispatcher.attach(self._reader, attachment)
 
-    def _grant(self, reader: QueueReader, permits: int) -> None:
-        if reader.permits + permits > settings.SCALABLE_CONSUME_MAX_PERMITS:
+    def _grant(self, attachment: Attachment, permits: int) -> None:
+        if attachment.permits + permits > settings.SCALABLE_CONSUME_MAX_PERMITS:
             raise PermitsExceeded(limit=settings.SCALABLE_CONSUME_MAX_PERMITS)
-        reader.grant(permits)
+        attachment.permits += permits
+        self._dispatcher.wake()
 
     def _detach(self, segment_id: int) -> None:
-        if not self._remove_reader(segment_id, confirm=True):
+        if not self._remove_attachment(segment_id, confirm=True):
             self.push(Detached(segment_id=segment_id))
 
-    def _remove_reader(self, segment_id: int, *, confirm: bool = False) -> bool:
-        reader = self._readers.pop(segment_id, None)
-        if reader is None:
+    def _remove_attachment(self, segment_id: int, *, confirm: bool = False) -> bool:
+        if segment_id not in self._reader.attachments:
             return False
-        self._leaving.add(reader)
-        self.spawn(self._close_reader(reader, confirm=confirm))
+        attachment = self._dispatcher.detach(self._reader, segment_id)
+        self._leaving.add(attachment)
+        self.spawn(self._close_attachment(attachment, confirm=confirm))
         return True
 
-    async def _close_reader(self, reader: QueueReader, *, confirm: bool) -> None:
-        if reader.task is not None:
-            reader.task.cancel()
-            await asyncio.wait([reader.task])
+    async def _close_attachment(self, attachment: Attachment, *, confirm: bool) -> None:
         # Finish writing pending acknowledgements before returning the remaining claims.
         await asyncio.shield(self.spawn_detached(self._flush()))
-        await reader.return_claims()
-        self._leaving.discard(reader)
+        await self._reader.return_claims(attachment)
+        self._leaving.discard(attachment)
         if confirm:
-            self.push(Detached(segment_id=reader.segment_id))
-
-    async def _read(self, reader: QueueReader) -> None:
-        try:
-            if await self._run_unless_deleted(reader.run()):
-                await self._finish(reader)
-        except ScalableError as error:
-            self.send_error(error, segment_id=reader.segment_id)
-            if self._readers.get(reader.segment_id) is reader:
-                self._detach(reader.segment_id)
-
-    async def _run_unless_deleted(self, work: Awaitable[None]) -> bool:
-        """Await `work` and return True. If the topic or subscription was deleted, close and return False."""
-        try:
-            await work
-        except TopicDeleted:
-            self.end_with_topic()
-        except SubscriptionNotFound as error:
-            self.fail(error)
-        else:
-            return True
-        return False
-
-    async def _finish(self, reader: QueueReader) -> None:
-        """Report a drained segment to the client and to the other consumers."""
-        if self._readers.get(reader.segment_id) is reader:
-            del self._readers[reader.segment_id]
-            self._done.add(reader.segment_id)
-            self.push(SegmentDone(segment_id=reader.segment_id))
-            await node.call(
-                queues.publish_drained, subscription=self.subscription, segment_id=reader.segment_id
-            )
+            self.push(Detached(segment_id=attachment.segment_id))
 
     async def _watch_subscription(self) -> None:
-        await self._run_unless_deleted(self._report_reopened())
+        try:
+            await self._report_reopened()
+        except TopicDeleted:
+            self.end_with_topic()
 
     async def _report_reopened(self) -> None:
         """Notify the client when a seek reopens a drained segment."""
@@ -258,12 +237,13 @@ class QueueSocket(TopicSocket):
             raise FrameInvalid(problem="the end of a range must be greater than its start")
         self._waiting_ranges += len(ranges)
         self._has_pending.set()
-        return self._ack_batches.setdefault((segment_id, self._readers.get(segment_id)), AckBatch())
+        return self._ack_batches.setdefault(
+            (segment_id, self._reader.attachments.get(segment_id)), AckBatch()
+        )
 
     async def _flush_loop(self) -> None:
         while True:
             await self._has_pending.wait()
-            await asyncio.sleep(BATCH_DELAY_SECONDS)
             await self._flush()
 
     async def _flush(self) -> None:
@@ -271,23 +251,30 @@ class QueueSocket(TopicSocket):
             self._has_pending.clear()
             acks, self._ack_batches = self._ack_batches, {}
             self._waiting_ranges = 0
-            writes = (partial(self._write, *key, each) for key, each in acks.items())
-            for failure in await run_limited(writes):
+            await self._acknowledge(
+                [
+                    ClaimAck(segment_id, incarnation, merge_ranges(ranges))
+                    for (segment_id, _), each in acks.items()
+                    for incarnation, ranges in each.acknowledged.items()
+                ]
+            )
+            updates = (
+                partial(self._update_claims, *key, each)
+                for key, each in acks.items()
+                if each.returned or each.renewals
+            )
+            for failure in await run_limited(updates):
                 raise failure
 
-    async def _write(self, segment_id: int, reader: QueueReader | None, acks: AckBatch) -> None:
-        for incarnation, ranges in acks.acknowledged.items():
-            await self._report_errors(
-                segment_id, self._acknowledge(segment_id, incarnation, merge_ranges(ranges))
-            )
-        if reader is None:  # The claims were already returned, or the segment is drained.
+    async def _update_claims(self, segment_id: int, attachment: Attachment | None, acks: AckBatch) -> None:
+        if attachment is None:  # The claims were already returned, or the segment is drained.
             for renewals in acks.renewals.values():
                 self._confirm_renewals(renewals, complete=False)
             return
         for (delay_ms, counted), ranges in acks.returned.items():
-            await self._report_errors(segment_id, self._return_claims(reader, ranges, delay_ms, counted))
+            await self._report_errors(segment_id, self._return_claims(attachment, ranges, delay_ms, counted))
         for attempt, renewals in acks.renewals.items():
-            await self._report_errors(segment_id, self._renew(reader, renewals, attempt=attempt))
+            await self._report_errors(segment_id, self._renew(attachment, renewals, attempt=attempt))
 
     async def _report_errors(self, segment_id: int, writing: Awaitable[None]) -> None:
         try:
@@ -297,41 +284,48 @@ class QueueSocket(TopicSocket):
         except Exception as error:
             self.send_error(internal_error(error), segment_id=segment_id)
 
-    async def _acknowledge(self, segment_id: int, incarnation: int, ranges: list[Range]) -> None:
-        await node.call(
-            queues.acknowledge,
-            subscription=self.subscription,
-            segment_id=segment_id,
-            incarnation=incarnation,
-            ranges=ranges,
-        )
-        dispatch_queues.acknowledged(self.subscription, segment_id)
-        for start in range(0, len(ranges), MAX_RANGES):
-            page = ranges[start : start + MAX_RANGES]
-            self.push(QueueAcked(segment_id=segment_id, incarnation=incarnation, ranges=page))
+    async def _acknowledge(self, acks: Sequence[ClaimAck]) -> None:
+        if not acks:
+            return
+        try:
+            errors = await node.call(queues.acknowledge_all, subscription=self.subscription, acks=acks)
+        except Exception as error:
+            known = error if isinstance(error, ScalableError) else internal_error(error)
+            errors = dict.fromkeys(range(len(acks)), known)
+        for index, rejection in errors.items():
+            self.send_error(rejection, segment_id=acks[index].segment_id)
+        written = [ack for index, ack in enumerate(acks) if index not in errors]
+        self._dispatcher.acknowledged(ack.segment_id for ack in written)
+        pages = [
+            (segment_id, incarnation, list(ranges[start : start + MAX_RANGES]))
+            for segment_id, incarnation, ranges in written
+            for start in range(0, len(ranges), MAX_RANGES)
+        ]
+        for group in group_by_ranges(pages, lambda page: len(page[2])):
+            self.push(QueueAcked(acks=group))
 
     async def _return_claims(
-        self, reader: QueueReader, ranges: list[Range], delay_ms: int, count_delivery: bool
+        self, attachment: Attachment, ranges: list[Range], delay_ms: int, count_delivery: bool
     ) -> None:
         await node.call(
             queues.release,
             subscription=self.subscription,
-            segment_id=reader.segment_id,
-            session=reader.session,
+            segment_id=attachment.segment_id,
+            session=attachment.session,
             ranges=merge_ranges(ranges),
             delay_seconds=delay_ms / 1_000,
             count_delivery=count_delivery,
         )
 
-    async def _renew(self, reader: QueueReader, renewals: list[Renew], *, attempt: bool) -> None:
+    async def _renew(self, attachment: Attachment, renewals: list[Renew], *, attempt: bool) -> None:
         ranges = merge_ranges(each for frame in renewals for each in frame.ranges)
         held = await node.call(
             queues.renew,
             subscription=self.subscription,
-            segment_id=reader.segment_id,
-            session=reader.session,
+            segment_id=attachment.segment_id,
+            session=attachment.session,
             ranges=ranges,
-            lease_seconds=reader.lease_seconds,
+            lease_seconds=attachment.lease_seconds,
             attempt=attempt,
         )
         self._confirm_renewals(renewals, complete=held == sum(end - first for first, end in ranges))

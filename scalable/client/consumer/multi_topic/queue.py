@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
 
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
@@ -23,11 +22,10 @@ from scalable.domain.names import NamespaceName, TopicName
 DEAD_LETTER_SUFFIX = "-DLQ"
 
 
-@dataclass(frozen=True, slots=True)
-class MultiTopicQueueMessage(QueueMessage):
+class MultiTopicQueueMessage(QueueMessage, frozen=True, kw_only=True):
     """A `QueueMessage` received by a multi-topic consumer."""
 
-    consumer: int = field(kw_only=True)
+    consumer: int
     """Identifies the per-topic consumer that acknowledgements are routed to."""
 
 
@@ -90,6 +88,11 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             consumer.acknowledge(message)
         return consumer is not None
 
+    def acknowledge_batch(self, messages: Iterable[MultiTopicQueueMessage]) -> bool:
+        """Acknowledge each of the messages. See `MultiTopicQueueConsumer.acknowledge_batch`."""
+        accepted = [self.acknowledge(message) for message in messages]
+        return all(accepted)
+
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
 
@@ -128,6 +131,9 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             self._ready[self._consumers[number]] = None
         self._held_back.clear()
         return super()._next_message()
+
+    def _next_messages(self, limit: int) -> list[MultiTopicQueueMessage]:
+        return self._isolation.fill_batch(self._next_message, limit)
 
     def _discard_state(self, number: int) -> None:
         self._held_back.pop(number, None)

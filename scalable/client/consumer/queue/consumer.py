@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from collections.abc import Iterable
+from functools import partial
+from time import monotonic
 from typing import NamedTuple
 
 from scalable.client._utils import time_limit
@@ -230,41 +233,50 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
     # Messages
 
     def _next_message(self) -> QueueMessage | None:
-        message = None if self._leaving else self._receive_queue.next_message(_now())
+        message = None if self._leaving else self._receive_queue.next_message(monotonic())
         if message is not None:
-            self._wake_fetcher(message)
+            segment = self._receive_queue.segments[message.message_id.segment_id]
+            self._fetchers[segment.socket].on_taken(segment)
         elif self._receive_queue.isolation.is_active:
             self._wake_fetchers()
         return message
 
+    def _next_messages(self, limit: int) -> list[QueueMessage]:
+        if self._leaving:
+            return []
+        queue = self._receive_queue
+        messages = queue.isolation.fill_batch(partial(queue.next_message, monotonic()), limit)
+        if messages or queue.isolation.is_active:
+            self._wake_fetchers()
+        return messages
+
     def acknowledge(self, message: QueueMessage) -> None:
         """Acknowledge a single message. See `QueueConsumer.acknowledge`."""
-        require_process(self._process, "consumer")
-        self._poll_timer.reset()
-        self._receive_queue.acknowledge(message)
-        self._wake_fetcher(message)
+        self.acknowledge_batch((message,))
+
+    def acknowledge_batch(self, messages: Iterable[QueueMessage]) -> None:
+        """Acknowledge each of the messages. See `QueueConsumer.acknowledge_batch`."""
+        self._record_progress()
+        for fetcher in self._fetchers:
+            fetcher.on_acknowledged()
+        for message in messages:
+            self._receive_queue.acknowledge(message)
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
 
         See `QueueConsumer.negative_acknowledge`.
         """
-        require_process(self._process, "consumer")
-        self._poll_timer.reset()
+        self._record_progress()
         last = self._max_deliveries is not None and message.deliveries >= self._max_deliveries
         delay_seconds = 0.0 if last else self._negative_ack_backoff.delay_seconds(message.deliveries)
         self._receive_queue.return_message(message, delay_ms=round(delay_seconds * 1_000))
-        self._wake_fetcher(message)
+        self._wake_fetchers()
         self._notify_if_isolating()
 
     def _notify_if_isolating(self) -> None:
         if self._receive_queue.isolation.is_active:
             self._notify()
-
-    def _wake_fetcher(self, message: QueueMessage) -> None:
-        segment = self._receive_queue.segments.get(message.message_id.segment_id)
-        if segment is not None and segment.socket < len(self._fetchers):
-            self._fetchers[segment.socket].wake()
 
     async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably. See `QueueConsumer.flush`."""
@@ -273,7 +285,8 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             await self._wait_for_acks()
 
     async def _wait_for_acks(self) -> None:
-        self._wake_fetchers()
+        for fetcher in self._fetchers:
+            fetcher.flush()
         while self._receive_queue.has_pending_acks:
             self._raise_failure()
             with self._poll_timer:
@@ -313,13 +326,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
     async def _enforce_deadlines(self) -> None:
         """Report attempts that time out, and give up the prefetched messages if the application stalls."""
-        connected_at = _now()
+        connected_at = monotonic()
         while True:
             tick_seconds = self._receive_queue.lease_seconds * TICK_FRACTION
             await asyncio.sleep(
                 min(tick_seconds, self._poll_interval_seconds / 4, MAX_CHECK_INTERVAL_SECONDS)
             )
-            if self._receive_queue.expire_attempts(_now()):
+            if self._receive_queue.expire_attempts(monotonic()):
                 self._wake_fetchers()
             self._notify_if_isolating()
             if self._dead_letter_tasks and self._is_stalled(connected_at):
@@ -334,7 +347,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         return self._max_poll_interval_seconds or default_seconds
 
     def _is_stalled(self, connected_at: float) -> bool:
-        idle_seconds = min(self._poll_timer.idle_seconds, _now() - connected_at)
+        idle_seconds = min(self._poll_timer.idle_seconds, monotonic() - connected_at)
         prefetched = self._receive_queue.prefetched()
         if idle_seconds >= self._poll_interval_seconds:
             return any(prefetched)
@@ -394,7 +407,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             if await dead_letters.publish(message):
                 # Acknowledge last, so that a crash can duplicate the message but never lose it.
                 self._receive_queue.acknowledge(message)
-                self._wake_fetcher(message)
+                self._wake_fetchers()
         finally:
             del self._dead_letter_tasks[location]
 
@@ -419,7 +432,3 @@ def _validate_backoff(backoff: tuple[float, float, float]) -> NegativeAckBackoff
             "and a multiplier between 1 and 1,000."
         )
     return parsed
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

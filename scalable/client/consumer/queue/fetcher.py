@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from time import monotonic
 
-from scalable.client._utils import time_limit
 from scalable.client.connection import (
     Backoff,
     Connection,
@@ -25,18 +24,26 @@ from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound
 from scalable.wire.frames import (
     Detached,
     ErrorFrame,
+    NegativeAck,
+    QueueAck,
     QueueAcked,
     QueueAttach,
-    QueueDelivery,
+    QueueBatch,
+    QueueDeliveries,
     QueueFlow,
+    QueueRequest,
+    Renew,
     Renewed,
     SegmentDone,
     SegmentReopened,
     Window,
 )
+from scalable.wire.frames.queue import group_by_ranges
 
 ACK_DELAY_SECONDS = 0.005
-"""Acknowledgements made within this interval are sent together."""
+"""After sending acknowledgements, the fetcher collects further ones for this long."""
+FRAME_RANGES = 3
+"""The size of a frame's other fields, measured in ranges."""
 RETRY_SECONDS = 1.0
 TICK_FRACTION = 1 / 32
 """The interval between event loop liveness checks, as a fraction of the lease."""
@@ -65,7 +72,8 @@ class QueueFetcher:
         self._on_change = on_change
         self._wake = asyncio.Event()
         self._backoff = Backoff()
-        self._renew_at = 0.0
+        self._renew_at = self._next_ack_at = 0.0
+        self._holds_acks = self._is_buffer_full = False
         self._last_tick = self._arrived_after = 0.0
         self._leaving = self._suspended = False
         self.has_connected = False
@@ -74,6 +82,20 @@ class QueueFetcher:
     def wake(self) -> None:
         """Wake the send loop."""
         self._wake.set()
+
+    def flush(self) -> None:
+        """Send the queued acknowledgements without waiting for more."""
+        self._next_ack_at = 0.0
+        self._wake.set()
+
+    def on_taken(self, segment: QueueSegment) -> None:
+        """Wake the send loop if a message that left the buffer may have freed permits or the window."""
+        if self._is_buffer_full or segment.owed_permits * 2 >= segment.granted_permits:
+            self._wake.set()
+
+    def on_acknowledged(self) -> None:
+        if not self._holds_acks:
+            self._wake.set()
 
     def leave(self) -> None:
         """Send pending acknowledgements, release prefetched messages and stop."""
@@ -125,8 +147,8 @@ class QueueFetcher:
         self._backoff.reset()
         timeout_seconds = self._ack_timeout_seconds or welcome.ack_timeout_ms / 1_000
         self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
-        self._renew_at = _now() + self._renewal_seconds
-        self._last_tick = self._arrived_after = _now()
+        self._renew_at = monotonic() + self._renewal_seconds
+        self._last_tick = self._arrived_after = monotonic()
         self._on_change()
 
     @property
@@ -136,56 +158,64 @@ class QueueFetcher:
     # Sending
 
     async def _send(self, connection: Connection, window: ReceiveWindow) -> None:
+        queue = self._receive_queue
         while not (self._leaving or self._suspended):
             self._wake.clear()
-            self._receive_queue.budget_bytes = self._prefetch.bytes_per_topic
-            if window.update(self._receive_queue.buffered_bytes):
-                await connection.send(Window(limit_bytes=window.limit_bytes))
-            renew = _now() >= self._renew_at
-            if renew:
-                self._renew_at = _now() + self._renewal_seconds
-            for segment in self._receive_queue.socket_segments(self._socket):
-                await self._sync_segment(connection, segment, renew=renew)
-            next_send_at = _now() + ACK_DELAY_SECONDS
-            with suppress(TimeoutError):
-                async with time_limit(max(0.0, self._renew_at - _now())):
-                    await self._wake.wait()
-                    if not self._receive_queue.isolation.is_active:  # Otherwise the application is waiting.
-                        await asyncio.sleep(next_send_at - _now())
+            prefetch = self._prefetch.within(connection.welcome.permits)
+            await _send_together(connection, self._take_requests(window, prefetch))
+            wake_at = min(self._renew_at, self._next_ack_at) if self._holds_acks else self._renew_at
+            timer = asyncio.get_running_loop().call_later(wake_at - monotonic(), self.wake)
+            try:
+                await self._wake.wait()
+            finally:
+                timer.cancel()
+        queue.fail_attempts(self._socket)
+        queue.return_buffered(self._socket)
+        outcomes = [
+            frame for each in queue.socket_segments(self._socket) for frame in queue.take_outcomes(each)
+        ]
         # Stop deliveries first, or the server could send the released messages straight back.
-        await connection.send(Window(limit_bytes=0))
-        self._receive_queue.fail_attempts(self._socket)
-        self._receive_queue.return_buffered(self._socket)
-        for segment in self._receive_queue.socket_segments(self._socket):
-            await self._send_outcomes(connection, segment)
+        await _send_together(connection, [Window(limit_bytes=0), *outcomes])
 
-    async def _sync_segment(self, connection: Connection, segment: QueueSegment, *, renew: bool) -> None:
-        await self._send_outcomes(connection, segment)
-        if attempt := self._receive_queue.take_attempt(segment, _now()):
-            await connection.send(attempt)
-        if renew:
-            for frame in self._receive_queue.take_renewals(segment, _now()):
-                await connection.send(frame)
-        if not (segment.attached or segment.done or segment.paused):
+    def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
+        queue, now = self._receive_queue, monotonic()
+        segments, buffered_bytes = queue.socket_segments(self._socket), queue.buffered_bytes
+        frames = self._take_outcomes(segments, now)
+        self._is_buffer_full = buffered_bytes * 2 >= self._prefetch.bytes_per_topic
+        if window.update(buffered_bytes):
+            frames.append(Window(limit_bytes=window.limit_bytes))
+        if renew := now >= self._renew_at:
+            self._renew_at = now + self._renewal_seconds
+        for segment in segments:
+            if segment.starting and (attempt := queue.take_attempt(segment, now)):
+                frames.append(attempt)
+            if renew:
+                frames += queue.take_renewals(segment, now)
+            if segment.attached:
+                if permits := segment.take_permits(prefetch):
+                    frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
             # Wait for earlier acknowledgements first, or the server could redeliver their messages.
-            if not segment.has_pending_acks:
-                await self._attach(connection, segment)
-        elif segment.attached and (permits := segment.take_permits(self._prefetch_limit(connection))):
-            await connection.send(QueueFlow(segment_id=segment.segment_id, permits=permits))
+            elif not (segment.done or segment.paused or segment.has_pending_acks):
+                frames.append(self._attach(segment, prefetch))
+        return frames
 
-    async def _send_outcomes(self, connection: Connection, segment: QueueSegment) -> None:
-        for frame in self._receive_queue.take_outcomes(segment):
-            await connection.send(frame)
+    def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
+        changed = [segment for segment in segments if segment.acknowledged or segment.returned]
+        # During isolation, the application is waiting for the confirmation.
+        is_due = now >= self._next_ack_at or self._receive_queue.isolation.is_active
+        self._holds_acks = bool(changed) and not is_due and all(segment.attached for segment in changed)
+        if self._holds_acks or not changed:
+            return []
+        self._next_ack_at = now + ACK_DELAY_SECONDS
+        return [frame for segment in changed for frame in self._receive_queue.take_outcomes(segment)]
 
-    def _prefetch_limit(self, connection: Connection) -> int:
-        return self._prefetch.within(connection.welcome.permits)
-
-    async def _attach(self, connection: Connection, segment: QueueSegment) -> None:
+    def _attach(self, segment: QueueSegment, prefetch: int) -> QueueAttach:
         segment.attached = True
-        permits = segment.initial_permits(self._prefetch_limit(connection))
-        lease_ms = round(self._receive_queue.lease_seconds * 1_000)
-        attach = QueueAttach(segment_id=segment.segment_id, permits=permits, ack_timeout_ms=lease_ms)
-        await connection.send(attach)
+        return QueueAttach(
+            segment_id=segment.segment_id,
+            permits=segment.initial_permits(prefetch),
+            ack_timeout_ms=round(self._receive_queue.lease_seconds * 1_000),
+        )
 
     # Receiving
 
@@ -196,25 +226,27 @@ class QueueFetcher:
         """
         while True:
             await asyncio.sleep(self._receive_queue.lease_seconds * TICK_FRACTION)
-            self._arrived_after, self._last_tick = self._last_tick, _now()
+            self._arrived_after, self._last_tick = self._last_tick, monotonic()
 
     async def _receive(self, connection: Connection, window: ReceiveWindow) -> None:
         while True:
             frame = await connection.receive()
-            if isinstance(frame, QueueDelivery):
-                window.on_delivery(frame.batch)
-                self._receive_queue.deliver(frame, self._arrived_after)
+            if isinstance(frame, QueueDeliveries):
+                for delivery in frame.deliveries:
+                    window.on_delivery(delivery.batch)
+                    self._receive_queue.deliver(delivery, self._arrived_after)
             elif isinstance(frame, QueueAcked):
-                self._receive_queue.on_acked(frame.segment_id, frame.incarnation, frame.ranges)
+                for ack in frame.acks:
+                    self._receive_queue.on_acked(*ack)
             elif isinstance(frame, Renewed):
                 self._receive_queue.on_renewed(frame.segment_id, frame.request_id, complete=frame.complete)
             elif isinstance(frame, ErrorFrame):
                 self._on_error(frame)
             elif isinstance(frame, SegmentDone | SegmentReopened | Detached):
                 self._on_state(frame)
+            self._on_change()
             # Any frame can free permits or require an acknowledgement to be resent.
             self.wake()
-            self._on_change()
 
     def _on_state(self, frame: SegmentDone | SegmentReopened | Detached) -> None:
         segment = self._receive_queue.segments.get(frame.segment_id)
@@ -251,5 +283,10 @@ class QueueFetcher:
         self.wake()
 
 
-def _now() -> float:
-    return asyncio.get_running_loop().time()
+async def _send_together(connection: Connection, frames: list[QueueRequest]) -> None:
+    for group in group_by_ranges(frames, _size_in_ranges):
+        await connection.send(QueueBatch(frames=group) if len(group) > 1 else group[0])
+
+
+def _size_in_ranges(frame: QueueRequest) -> int:
+    return FRAME_RANGES + (len(frame.ranges) if isinstance(frame, QueueAck | NegativeAck | Renew) else 0)

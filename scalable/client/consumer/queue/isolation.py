@@ -7,10 +7,15 @@ last attempt also runs alone, so that a concurrent handler cannot take it down. 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
+from typing import TypeVar
 from weakref import WeakSet
 
 from scalable.client.consumer.queue.segment import Claimed, QueueSegment
+
+T = TypeVar("T")
 
 MAX_WAIT_SECONDS = 30.0
 WAIT_FRACTION = 1 / 4
@@ -43,11 +48,20 @@ class SuspectIsolation:
     def __init__(self) -> None:
         self.segments: WeakSet[QueueSegment] = WeakSet()
         self._attempts: list[Attempt] = []
+        self._filling_batch = False
 
     @property
     def is_active(self) -> bool:
         """Whether buffered messages may be held back."""
         return bool(self._attempts)
+
+    def fill_batch(self, next_message: Callable[[], T | None], limit: int) -> list[T]:
+        """Take up to `limit` more messages for a batch. A suspect never shares its batch, or the blame."""
+        self._filling_batch = True
+        try:
+            return list(islice(iter(next_message, None), limit))
+        finally:
+            self._filling_batch = False
 
     def admit(self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float) -> bool:
         """Return whether the application may receive the message now.
@@ -64,6 +78,8 @@ class SuspectIsolation:
             return False
         if waiting is None and claimed.suspect:
             attempts.append(Attempt(segment, claimed))
+        if self._filling_batch and attempts:
+            return False
         if any(each.claimed.last for each in attempts) and self._wait_for_handlers(now, ack_timeout_seconds):
             return False
         if claimed.suspect and not claimed.recorded:

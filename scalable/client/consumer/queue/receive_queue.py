@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from itertools import count
 
 from scalable.client.consumer.base import (
-    DEFAULT_RECEIVE_BUFFER_BYTES,
     Membership,
     locate_batch_errors,
     message_bytes,
@@ -18,14 +17,13 @@ from scalable.client.producer.batches import MessageId
 from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,
-    Frame,
     NegativeAck,
     QueueAck,
     QueueDelivery,
+    QueueRequest,
     Renew,
 )
-from scalable.wire.records.batch import decode_batch, decode_header
-from scalable.wire.records.header import peek_uncompressed_bytes
+from scalable.wire.records.batch import decode_columns, decode_header
 
 SEGMENTS_PER_SOCKET = MAX_ATTACHED // 2
 """Half the server's limit, because the server may still count segments that the client has dropped."""
@@ -48,10 +46,10 @@ class QueueReceiveQueue:
     def __init__(self, membership: Membership, *, max_deliveries: int | None = None) -> None:
         self._membership = membership
         self._max_deliveries = max_deliveries
-        self._rotation: deque[int] = deque()
+        self._rotation: OrderedDict[QueueSegment, None] = OrderedDict()
+        """The segments that may have prefetched messages, next first."""
         self._request_ids = count(1)
         self.lease_seconds = 0.0
-        self.budget_bytes = DEFAULT_RECEIVE_BUFFER_BYTES
         self.isolation = SuspectIsolation()
         self.segments: dict[int, QueueSegment] = {}
         self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
@@ -73,7 +71,6 @@ class QueueReceiveQueue:
         segment = QueueSegment(segment_id, socket)
         self.segments[segment_id] = self._segments_by_socket[socket][segment_id] = segment
         self.isolation.segments.add(segment)
-        self._rotation.append(segment_id)
 
     def _choose_socket(self) -> int:
         for socket, segments in enumerate(self._segments_by_socket):
@@ -95,7 +92,7 @@ class QueueReceiveQueue:
         if segment is not None:
             segment.on_connection_lost()
             del self._segments_by_socket[segment.socket][segment_id]
-            self._rotation.remove(segment_id)
+            self._rotation.pop(segment, None)
 
     def on_connection_lost(self, socket: int) -> None:
         for segment in self._segments_by_socket[socket].values():
@@ -113,60 +110,78 @@ class QueueReceiveQueue:
             return
         if delivery.incarnation > segment.incarnation:
             self._begin_incarnation(segment, delivery.incarnation)
-        for claimed in self._decode(segment, delivery, since):
-            self._queue(segment, claimed)
-        if peek_uncompressed_bytes(delivery.batch) * len(self.segments) > self.budget_bytes:
-            segment.decoded = None  # Caching a batch of this size for each segment would exceed the budget.
+        for claims in self._decode(delivery, since):
+            buffer = segment.dead if self.is_dead(claims[0].message) else segment.buffer
+            buffer.extend(self._replace_copies(segment, claims))
+        self._rotation[segment] = None
 
-    def _queue(self, segment: QueueSegment, claimed: Claimed) -> None:
-        offset = claimed.offset
-        segment.running.pop(offset, None)
-        acknowledged = segment.is_acknowledged(claimed.message)
-        buffered = segment.buffer.remove(offset) or segment.dead.remove(offset)
-        if not acknowledged:
-            (segment.dead if self.is_dead(claimed.message) else segment.buffer).add(claimed)
-        if acknowledged or buffered:
-            # Discarded messages must free their permits too, or delivery would stall.
-            segment.owed_permits += 1
+    def _replace_copies(self, segment: QueueSegment, claims: list[Claimed]) -> list[Claimed]:
+        """Drop the earlier deliveries of consecutive messages. Return the unacknowledged messages."""
+        is_new = claims[0].offset >= segment.seen_end
+        segment.seen_end = max(segment.seen_end, claims[-1].offset + 1)
+        if is_new:
+            return claims
+        for claimed in claims:
+            segment.running.pop(claimed.offset, None)
+            segment.discard(claimed.offset)
+        unacknowledged = [each for each in claims if not segment.is_acknowledged(each.message)]
+        # Discarded messages must free their permits too, or delivery would stall.
+        segment.owed_permits += len(claims) - len(unacknowledged)
+        return unacknowledged
 
     def _begin_incarnation(self, segment: QueueSegment, incarnation: int) -> None:
         """Drop all claims after a seek. The server redelivers from the new position."""
         segment.incarnation = incarnation
         segment.drop_claims()
 
-    def _decode(self, segment: QueueSegment, delivery: QueueDelivery, since: float) -> Iterator[Claimed]:
-        base = delivery.base_offset
-        if segment.decoded is None or segment.decoded[0] != base:
-            with locate_batch_errors(delivery.segment_id, base):
-                segment.decoded = base, decode_batch(delivery.batch)
-        records = segment.decoded[1]
-        published_at_ms = decode_header(delivery.batch).published_at_ms
+    def _decode(self, delivery: QueueDelivery, since: float) -> Iterator[list[Claimed]]:
+        """Yield the messages of each claimed range."""
+        segment_id, base, incarnation = delivery.segment_id, delivery.base_offset, delivery.incarnation
+        with locate_batch_errors(segment_id, base):
+            header = decode_header(delivery.batch)
+            columns = decode_columns(header, delivery.batch)
+        records = list(
+            zip(columns.keys, columns.values, columns.event_times_ms, columns.properties, strict=True)
+        )
+        is_cut = len(records) == sum(each.end - each.first for each in delivery.ranges)
+        topic, subscription_id = self._membership.topic, self._membership.subscription_id or 0
+        stop = 0
         for first, end, claims, unreported in delivery.ranges:
             suspect = unreported > 0 and self._max_deliveries is not None
             deliveries = claims - unreported if suspect else claims
-            for offset in range(first, end):
-                record = records[offset - base]
-                message = QueueMessage(
-                    topic=self._membership.topic,
-                    key=record.key,
-                    value=record.value,
-                    message_id=MessageId(delivery.segment_id, offset, offset - base),
-                    published_at_ms=published_at_ms,
-                    event_time_ms=record.event_time_ms,
-                    properties=record.properties,
-                    deliveries=deliveries,
-                    incarnation=delivery.incarnation,
-                    subscription_id=self._membership.subscription_id or 0,
+            last = deliveries == self._max_deliveries
+            start = stop if is_cut else first - base
+            stop = start + end - first
+            messages = [
+                QueueMessage(
+                    topic,
+                    key,
+                    value,
+                    MessageId(segment_id, offset, offset - base),
+                    header.published_at_ms,
+                    event_time_ms,
+                    properties,
+                    deliveries,
+                    incarnation,
+                    subscription_id,
                 )
-                size_bytes = message_bytes(record.key, record.value, record.properties)
-                yield Claimed(message, since, size_bytes, suspect, last=deliveries == self._max_deliveries)
+                for offset, (key, value, event_time_ms, properties) in enumerate(records[start:stop], first)
+            ]
+            yield [
+                Claimed(each, since, message_bytes(each.key, each.value, each.properties), suspect, last)
+                for each in messages
+            ]
 
     def next_message(self, now: float) -> QueueMessage | None:
         """Return the next prefetched message, if any, rotating through the segments."""
-        for _ in range(len(self._rotation)):
-            self._rotation.rotate(-1)
-            segment = self.segments[self._rotation[-1]]
+        rotation = self._rotation
+        for _ in range(len(rotation)):
+            segment = next(iter(rotation))
             message = self._take(segment, now)
+            if segment.buffer:
+                rotation.move_to_end(segment)
+            else:
+                del rotation[segment]
             if message is not None:
                 return message
         return None
@@ -200,7 +215,8 @@ class QueueReceiveQueue:
         Message ids repeat across topics, so accepting a foreign message would acknowledge an unread one.
         """
         membership = self._membership
-        if membership.topic != message.topic or membership.subscription_id != message.subscription_id:
+        same_topic = membership.topic is message.topic or membership.topic == message.topic
+        if not same_topic or membership.subscription_id != message.subscription_id:
             return None
         return self.segments.get(message.message_id.segment_id)
 
@@ -211,9 +227,11 @@ class QueueReceiveQueue:
             offset = message.message_id.offset
             segment.running.pop(offset, None)
             segment.acknowledged.add((message.incarnation, offset))
+            if offset >= segment.seen_end:
+                segment.seen_end = offset + 1
             # If the acknowledgement is late, a redelivered copy may already be buffered.
-            buffered = segment.buffer.remove(offset) or segment.dead.remove(offset)
-            segment.owed_permits += buffered is not None
+            if offset in segment.buffer or offset in segment.dead:
+                segment.discard(offset)
 
     def return_message(self, message: QueueMessage, *, delay_ms: int) -> None:
         """Queue a negative acknowledgement that requests redelivery after `delay_ms`."""
@@ -255,9 +273,9 @@ class QueueReceiveQueue:
             segment.buffer.clear()
             segment.dead.clear()
 
-    def take_outcomes(self, segment: QueueSegment) -> list[Frame]:
+    def take_outcomes(self, segment: QueueSegment) -> list[QueueRequest]:
         """Return frames for the queued acknowledgements, followed by the negative ones."""
-        frames: list[Frame] = []
+        frames: list[QueueRequest] = []
         for incarnation in sorted({ack_incarnation for ack_incarnation, _ in segment.acknowledged}):
             offsets = [
                 offset for ack_incarnation, offset in segment.acknowledged if ack_incarnation == incarnation
@@ -278,7 +296,7 @@ class QueueReceiveQueue:
         segment.returned.clear()
         return frames
 
-    def take_renewals(self, segment: QueueSegment, now: float) -> list[Frame]:
+    def take_renewals(self, segment: QueueSegment, now: float) -> list[QueueRequest]:
         """Return frames that renew the claims on buffered messages, unless a renewal is pending."""
         if any(renewal.attempt is None for renewal in segment.renewals.values()):
             return []
@@ -290,7 +308,7 @@ class QueueReceiveQueue:
             for request_id, renewal in renewals.items()
         ]
 
-    def take_attempt(self, segment: QueueSegment, now: float) -> Frame | None:
+    def take_attempt(self, segment: QueueSegment, now: float) -> Renew | None:
         """Return the frame that reports the attempt of a suspect, unless it was sent already."""
         claimed, segment.starting = segment.starting, None
         if claimed is None or claimed.recorded or segment.buffer.get(claimed.offset) is not claimed:
@@ -355,10 +373,8 @@ class QueueReceiveQueue:
 
 def _group_ranges(offsets: Iterable[int]) -> list[list[Range]]:
     """Merge offsets into ranges and group these into lists that each fit one frame."""
-    ranges: list[Range] = []
-    for offset in sorted(offsets):
-        if ranges and ranges[-1][1] == offset:
-            ranges[-1] = ranges[-1][0], offset + 1
-        else:
-            ranges.append((offset, offset + 1))
+    members = set(offsets)
+    firsts = sorted([offset for offset in members if offset - 1 not in members])
+    ends = sorted([offset + 1 for offset in members if offset + 1 not in members])
+    ranges = list(zip(firsts, ends, strict=True))
     return [ranges[start : start + MAX_RANGES] for start in range(0, len(ranges), MAX_RANGES)]

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+
+import msgspec
 
 from scalable.client.consumer.base import permits_due
-from scalable.client.producer.batches import MessageId
-from scalable.domain.names import TopicName
-from scalable.wire.records.batch import Record
+from scalable.client.consumer.message import BaseMessage
 
 Range = tuple[int, int]
 
 
-@dataclass(frozen=True, slots=True)
-class QueueMessage:
+class QueueMessage(BaseMessage, frozen=True):
     """A message received from a QUEUE subscription.
 
     Attributes:
@@ -33,20 +31,12 @@ class QueueMessage:
         subscription_id: The id of the subscription. A recreated subscription has a new id.
     """
 
-    topic: TopicName
-    key: str | None
-    value: Any
-    message_id: MessageId
-    published_at_ms: int
-    event_time_ms: int
-    properties: Mapping[str, str]
     deliveries: int
     incarnation: int
     subscription_id: int = 0
 
 
-@dataclass(slots=True)
-class Claimed:
+class Claimed(msgspec.Struct, eq=False, gc=False):
     """A prefetched message and the start of its lease, in seconds on the local clock."""
 
     message: QueueMessage
@@ -67,13 +57,14 @@ class Claimed:
 
 
 class MessageBuffer(OrderedDict[int, Claimed]):
-    """Messages by offset, oldest first. `add`, `remove` and `clear` keep `size_bytes` up to date."""
+    """Messages by offset, oldest first. `extend`, `remove` and `clear` keep `size_bytes` up to date."""
 
     size_bytes = 0
 
-    def add(self, claimed: Claimed) -> None:
-        self[claimed.offset] = claimed
-        self.size_bytes += claimed.size_bytes
+    def extend(self, claims: Sequence[Claimed]) -> None:
+        for claimed in claims:
+            self[claimed.message.message_id.offset] = claimed
+        self.size_bytes += sum([claimed.size_bytes for claimed in claims])
 
     def remove(self, offset: int) -> Claimed | None:
         claimed = self.pop(offset, None)
@@ -122,13 +113,13 @@ class QueueSegment:
     renewals: dict[int, Renewal] = field(default_factory=dict)
     """Pending renewals by request id."""
     incarnation: int = 0
+    seen_end: int = 0
+    """No message from this offset on has been delivered or acknowledged here."""
     owed_permits: int = 0
     granted_permits: int = 0
     attached: bool = False
     paused: bool = False
     done: bool = False
-    decoded: tuple[int, list[Record]] | None = None
-    """The last decoded batch, cached because consecutive deliveries often share a batch."""
 
     def drop_claims(self) -> None:
         """Discard prefetched messages whose claims the server has released."""
@@ -164,11 +155,14 @@ class QueueSegment:
             self.granted_permits, self.owed_permits = prefetch, 0
         return permits
 
+    def discard(self, offset: int) -> None:
+        """Drop a prefetched message, if there is one, and free its permit."""
+        if self.buffer.remove(offset) or self.dead.remove(offset):
+            self.owed_permits += 1
+
     def return_message(self, offset: int) -> None:
         """Release a prefetched message. The application never saw it, so the delivery does not count."""
-        self.buffer.remove(offset)
-        self.dead.remove(offset)
-        self.owed_permits += 1
+        self.discard(offset)
         self.returned.setdefault((0, False), set()).add(offset)
 
     def fail_attempt(self, offset: int, *, delay_ms: int = 0) -> None:

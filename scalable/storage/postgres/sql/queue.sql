@@ -6,132 +6,269 @@ LANGUAGE sql IMMUTABLE STRICT AS $$
     SELECT to_timestamp(least(deliver_at_ms, 253402300799000) / 1000.0)
 $$;
 
--- Claim messages for a session. The caller fetches the payloads separately, which keeps the lock short.
-CREATE FUNCTION segment_claim(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_session text, p_consumer text,
-    max_messages bigint, max_bytes bigint, lease_seconds float8, max_ranges integer, max_ahead integer,
-    OUT rejected boolean, OUT claimed_log_id bigint, OUT batch_offsets bigint[], OUT firsts bigint[], OUT ends bigint[],
-    OUT delivery_counts integer[], OUT unreported_counts integer[], OUT cursor_incarnation bigint,
-    OUT at_end boolean, OUT drained boolean, OUT next_due_seconds float8
-) LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+-- Lock a subscription's cursors and return their ids in the order of segment_ids, with NULL for a missing or busy one.
+-- Only the first cursor is waited for. The caller holds no other lock at that point, so any order is free of deadlocks.
+CREATE FUNCTION segment_lock_queue_cursors(p_incarnation bigint, p_subscription text, segment_ids bigint[])
+RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
-    log        segment_log;
-    cursor     segment_cursor;
-    before     segment_position;
-    state      segment_position;
-    now_at     timestamptz;
-    lease_end  timestamptz;
-    remaining  bigint := greatest(max_messages, 1);
-    bytes      bigint := max_bytes;
-    last_batch bigint := -1;
-    scanned    integer := 0;
-    claim_end  bigint;
-    candidate  record;
+    first_id bigint;
 BEGIN
-    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
-    SELECT * INTO cursor FROM segment_cursor c
-    WHERE c.log_id = log.log_id AND c.subscription = p_subscription FOR NO KEY UPDATE;
-    rejected := NOT FOUND;
-    IF rejected THEN
-        RETURN;
+    SELECT c.cursor_id INTO first_id FROM segment_cursor c
+    WHERE c.subscription = p_subscription AND c.log_id = (
+        SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[1])
+    FOR NO KEY UPDATE;
+    IF first_id IS NULL OR cardinality(segment_ids) = 1 THEN
+        RETURN ARRAY[first_id];
     END IF;
-    before := segment_current_position(cursor.cursor_id);
-    state := segment_discard_trimmed(before, log);
-    now_at := greatest(clock_timestamp(), state.due_floor);  -- Tolerate a clock that jumps back.
-    lease_end := now_at + make_interval(secs => lease_seconds);
-    claimed_log_id := log.log_id;
-    batch_offsets := '{}';
-    firsts := '{}';
-    ends := '{}';
-    delivery_counts := '{}';
-    unreported_counts := '{}';
-    -- Claim pending ranges that are due.
-    FOR candidate IN
-        SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, octet_length(b.payload) AS size,
-               p.unreported + (NOT p.reported)::integer AS unreported
-        FROM segment_pending p JOIN segment_batch b ON b.log_id = log.log_id AND b.base_offset = p.batch_offset
-        WHERE p.cursor_id = cursor.cursor_id AND p.due_at >= state.due_floor AND p.due_at <= now_at
-        ORDER BY p.due_at, p.first_offset
+    RETURN first_id || ARRAY(
+        SELECT (
+            SELECT c.cursor_id FROM segment_cursor c
+            WHERE c.subscription = p_subscription AND c.log_id = (
+                SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = other.id)
+            FOR NO KEY UPDATE SKIP LOCKED)
+        FROM unnest(segment_ids[2:]) AS other (id));
+END
+$$;
+
+-- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
+--
+-- Return a row for each claimed range, and then a row without a range that describes the segment's cursor. Consecutive
+-- ranges of a batch carry its payload once. Starting a write costs more than a row does, so the segments share the writes.
+CREATE FUNCTION segment_claim(
+    p_incarnation bigint, p_subscription text, p_consumer text,
+    segment_ids bigint[], sessions text[], permits bigint[], lease_seconds float8[],
+    max_messages bigint, max_bytes bigint, max_ranges integer, max_ahead integer
+) RETURNS TABLE (
+    claimed_segment_id bigint, batch_base bigint, batch_count integer, batch_payload bytea,
+    claim_first bigint, claim_end bigint, delivery_count integer, unreported_count integer,
+    cursor_incarnation bigint, at_end boolean, drained boolean, next_due_seconds float8, has_more boolean
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    cursor_ids  bigint[] := segment_lock_queue_cursors(p_incarnation, p_subscription, segment_ids);
+    started_at  timestamptz := clock_timestamp();
+    messages    bigint := greatest(max_messages, 1);
+    bytes       bigint := max_bytes;
+    is_full     boolean := false;
+    new_pending segment_pending[] := '{}';
+    new_states  segment_position[] := '{}';
+    old_states  tid[] := '{}';
+    target      record;
+    candidate   record;
+    log         segment_log;
+    state       segment_position;
+    now_at      timestamptz;
+    lease_end   timestamptz;
+    next_due_at timestamptz;
+    allowed     bigint;
+    remaining   bigint;
+    scanned     integer;
+BEGIN
+    FOR target IN
+        SELECT locked.i, stored.log, newest.state, newest.ctid, newest.ranges > 0 AND (
+            SELECT true FROM segment_pending p
+            WHERE p.cursor_id = locked.id AND p.due_at BETWEEN newest.due_floor AND greatest(started_at, newest.due_floor)
+            ORDER BY p.due_at LIMIT 1) AS has_due
+        FROM unnest(cursor_ids) WITH ORDINALITY AS locked (id, i),
+        LATERAL (SELECT p AS state, p.ctid, p.ranges, p.due_floor FROM segment_position p WHERE p.cursor_id = locked.id
+                 ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS newest,
+        LATERAL (SELECT l AS log FROM segment_log l
+                 WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[locked.i] LIMIT 1) AS stored
     LOOP
-        EXIT WHEN remaining = 0;  -- Leave due_floor alone: the previous range may be only partly claimed.
-        state.due_floor := candidate.due_at;
-        IF candidate.batch_offset <> last_batch THEN
-            IF last_batch >= 0 AND candidate.size > bytes THEN
-                remaining := 0;
-            END IF;
-            bytes := bytes - candidate.size;
-            last_batch := candidate.batch_offset;
+        log := target.log;
+        state := target.state;
+        IF state.position < log.start_offset THEN
+            state := segment_discard_trimmed(state, log);
+            state.position := coalesce((
+                SELECT min(p.first_offset) FROM segment_pending p
+                WHERE p.cursor_id = state.cursor_id AND p.first_offset >= log.start_offset), state.frontier);
         END IF;
-        EXIT WHEN remaining = 0;
-        claim_end := least(candidate.end_offset, candidate.first_offset + remaining);
-        state := segment_split_pending(state, log.log_id, claim_end);
-        UPDATE segment_pending p
-        SET session = p_session, consumer = p_consumer, due_at = lease_end, deliveries = candidate.deliveries + 1,
-            reported = false, unreported = candidate.unreported
-        WHERE p.cursor_id = cursor.cursor_id AND p.first_offset = candidate.first_offset;
-        batch_offsets := batch_offsets || candidate.batch_offset;
-        firsts := firsts || candidate.first_offset;
-        ends := ends || claim_end;
-        delivery_counts := delivery_counts || candidate.deliveries + 1;
-        unreported_counts := unreported_counts || candidate.unreported;
-        remaining := remaining - (claim_end - candidate.first_offset);
-    END LOOP;
-    IF remaining > 0 THEN
-        state.due_floor := now_at;
-    END IF;
-    -- Claim new messages from the frontier. Delayed batches become pending without a claim.
-    FOR candidate IN
-        SELECT b.base_offset, greatest(b.base_offset, state.frontier) AS first_offset,
-               b.base_offset + b.count AS end_offset,
-               octet_length(b.payload) AS size, segment_due_at(b.deliver_at_ms) AS due_at
-        FROM segment_batch b
-        WHERE remaining > 0 AND b.log_id = log.log_id AND b.base_offset >= segment_batch_at(log.log_id, state.frontier)
-          AND b.base_offset + b.count > state.frontier
-        ORDER BY b.base_offset LIMIT max_ahead
-    LOOP
-        EXIT WHEN state.ranges >= max_ranges;
-        claim_end := candidate.end_offset;
-        IF candidate.due_at > now_at THEN
-            INSERT INTO segment_pending
-            VALUES (cursor.cursor_id, candidate.first_offset, claim_end, candidate.base_offset, candidate.due_at,
-                    0, NULL, NULL);
+        now_at := greatest(started_at, state.due_floor);  -- Tolerate a clock that jumps back.
+        lease_end := now_at + make_interval(secs => lease_seconds[target.i]);
+        allowed := least(greatest(permits[target.i], 1), messages);
+        remaining := allowed;
+        scanned := 0;
+        next_due_at := NULL;
+        claimed_segment_id := log.segment_id;
+
+        IF target.has_due THEN
+            FOR candidate IN
+                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, b.payload,
+                       p.unreported + (NOT p.reported)::integer AS unreported
+                FROM segment_pending p, LATERAL (
+                    SELECT * FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = p.batch_offset LIMIT 1) AS b
+                WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor AND p.due_at <= now_at
+                ORDER BY p.due_at, p.first_offset
+            LOOP
+                state.due_floor := candidate.due_at;
+                batch_payload := CASE WHEN candidate.batch_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
+                is_full := bytes < max_bytes AND (octet_length(batch_payload) > bytes) IS TRUE;
+                EXIT WHEN is_full;
+                bytes := bytes - coalesce(octet_length(batch_payload), 0);
+                batch_base := candidate.batch_offset;
+                batch_count := candidate.count;
+                claim_first := candidate.first_offset;
+                claim_end := least(candidate.end_offset, claim_first + remaining);
+                delivery_count := candidate.deliveries + 1;
+                unreported_count := candidate.unreported;
+                state := segment_split_pending(state, log.log_id, claim_end);
+                UPDATE segment_pending p
+                SET session = sessions[target.i], consumer = p_consumer, due_at = lease_end, deliveries = delivery_count,
+                    reported = false, unreported = unreported_count
+                WHERE p.cursor_id = state.cursor_id AND p.first_offset = claim_first;
+                RETURN NEXT;
+                remaining := remaining - (claim_end - claim_first);
+                EXIT WHEN remaining = 0;
+            END LOOP;
+        END IF;
+
+        -- Claim new messages from the frontier. Delayed batches become pending without a claim.
+        IF remaining > 0 AND NOT is_full THEN
+            state.due_floor := now_at;
+            delivery_count := 1;
+            unreported_count := 0;
+            FOR candidate IN
+                SELECT b.base_offset, b.count, b.payload, b.deliver_at_ms FROM segment_batch b
+                WHERE b.log_id = log.log_id AND b.base_offset + b.count > state.frontier AND b.base_offset >= coalesce((
+                    SELECT a.base_offset FROM segment_batch a WHERE a.log_id = log.log_id AND a.base_offset <= state.frontier
+                    ORDER BY a.base_offset DESC LIMIT 1), state.frontier)
+                ORDER BY b.base_offset LIMIT max_ahead
+            LOOP
+                EXIT WHEN state.ranges >= max_ranges;
+                claim_first := greatest(candidate.base_offset, state.frontier);
+                claim_end := candidate.base_offset + candidate.count;
+                IF segment_due_at(candidate.deliver_at_ms) > now_at THEN
+                    next_due_at := least(next_due_at, segment_due_at(candidate.deliver_at_ms));
+                    new_pending := new_pending || ROW(
+                        state.cursor_id, claim_first, claim_end, candidate.base_offset,
+                        segment_due_at(candidate.deliver_at_ms), 0, NULL, NULL, true, 0)::segment_pending;
+                ELSE
+                    batch_payload := CASE WHEN candidate.base_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
+                    is_full := bytes < max_bytes AND (octet_length(batch_payload) > bytes) IS TRUE;
+                    EXIT WHEN is_full;
+                    bytes := bytes - coalesce(octet_length(batch_payload), 0);
+                    batch_base := candidate.base_offset;
+                    batch_count := candidate.count;
+                    claim_end := least(claim_end, claim_first + remaining);
+                    new_pending := new_pending || ROW(
+                        state.cursor_id, claim_first, claim_end, batch_base, lease_end, 1,
+                        sessions[target.i], p_consumer, false, 0)::segment_pending;
+                    RETURN NEXT;
+                    remaining := remaining - (claim_end - claim_first);
+                END IF;
+                state.frontier := claim_end;
+                state.ranges := state.ranges + 1;
+                state.pending := state.pending + claim_end - claim_first;
+                scanned := scanned + 1;
+                EXIT WHEN remaining = 0;
+            END LOOP;
+        END IF;
+
+        IF state.ranges > 0 OR state.position > (target.state).position THEN
+            state.revision := state.revision + 1;
+            new_states := new_states || state;
+            old_states := old_states || target.ctid;
+        END IF;
+        batch_base := NULL;
+        batch_payload := NULL;
+        cursor_incarnation := state.incarnation;
+        at_end := log.end_offset IS NOT NULL AND state.frontier >= log.end_offset;
+        drained := at_end AND state.ranges = 0;
+        has_more := remaining = 0 OR is_full OR scanned = max_ahead;
+        IF remaining < allowed OR state.ranges = 0 THEN
+            next_due_seconds := NULL;
+        ELSIF has_more THEN
+            next_due_seconds := 0;
         ELSE
-            IF candidate.base_offset <> last_batch THEN
-                EXIT WHEN last_batch >= 0 AND candidate.size > bytes;
-                bytes := bytes - candidate.size;
-                last_batch := candidate.base_offset;
-            END IF;
-            claim_end := least(claim_end, candidate.first_offset + remaining);
-            INSERT INTO segment_pending VALUES (
-                cursor.cursor_id, candidate.first_offset, claim_end, candidate.base_offset, lease_end, 1,
-                p_session, p_consumer, false);
-            batch_offsets := batch_offsets || candidate.base_offset;
-            firsts := firsts || candidate.first_offset;
-            ends := ends || claim_end;
-            delivery_counts := delivery_counts || 1;
-            unreported_counts := unreported_counts || 0;
-            remaining := remaining - (claim_end - candidate.first_offset);
+            next_due_seconds := greatest(0, extract(epoch FROM least(next_due_at, (
+                SELECT p.due_at FROM segment_pending p
+                WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor ORDER BY p.due_at LIMIT 1)) - now_at));
         END IF;
-        state.frontier := claim_end;
-        state.ranges := state.ranges + 1;
-        state.pending := state.pending + claim_end - candidate.first_offset;
-        scanned := scanned + 1;
-        EXIT WHEN remaining = 0;
+        RETURN NEXT;
+        messages := messages - (allowed - remaining);
+        EXIT WHEN messages = 0 OR is_full OR cardinality(new_pending) >= max_ahead;
     END LOOP;
-    state := segment_save_position(before, state);
-    cursor_incarnation := state.incarnation;
-    at_end := log.end_offset IS NOT NULL AND state.frontier >= log.end_offset;
-    drained := at_end AND state.ranges = 0;
-    IF cardinality(firsts) > 0 THEN
-        RETURN;
-    ELSIF scanned = max_ahead THEN
-        next_due_seconds := 0;
-    ELSIF state.ranges > 0 THEN
-        next_due_seconds := greatest(0, extract(epoch FROM (
-            SELECT p.due_at FROM segment_pending p
-            WHERE p.cursor_id = cursor.cursor_id AND p.due_at >= state.due_floor ORDER BY p.due_at LIMIT 1) - now_at));
+    IF cardinality(new_states) > 0 THEN
+        INSERT INTO segment_pending SELECT * FROM unnest(new_pending);
+        INSERT INTO segment_position SELECT * FROM unnest(new_states);
+        DELETE FROM segment_position p WHERE p.ctid = ANY (old_states);
     END IF;
+END
+$$;
+
+-- Acknowledge dispatched messages in several distinct segments, and return the ids of the segments that were written.
+-- A segment is left out if its cursor is missing, busy or reset, or if its offsets reach beyond the frontier.
+CREATE FUNCTION segment_acknowledge_claims(
+    p_incarnation bigint, p_subscription text, segment_ids bigint[], cursor_incarnations bigint[], offsets int8multirange[]
+) RETURNS bigint[] LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    cursor_ids  bigint[] := segment_lock_queue_cursors(p_incarnation, p_subscription, segment_ids);
+    written     bigint[] := '{}';
+    old_pending tid[] := '{}';
+    new_pending segment_pending[] := '{}';
+    old_states  tid[] := '{}';
+    new_states  segment_position[] := '{}';
+    hit         record;
+    state       segment_position;
+    piece       segment_pending;
+    rest        int8range;
+BEGIN
+    -- Visit the pending ranges that overlap the offsets, by segment and then by offset.
+    FOR hit IN
+        SELECT locked.i, newest.state, newest.ctid AS state_ctid, overlapping.piece, overlapping.ctid
+        FROM unnest(cursor_ids) WITH ORDINALITY AS locked (id, i)
+        CROSS JOIN LATERAL (
+            SELECT p AS state, p.ctid, p.incarnation, p.position, p.frontier FROM segment_position p
+            WHERE p.cursor_id = locked.id ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS newest
+        LEFT JOIN LATERAL (
+            SELECT matched.* FROM unnest(offsets[locked.i]) AS acknowledged, LATERAL (
+                SELECT p AS piece, p.ctid FROM segment_pending p
+                WHERE p.cursor_id = locked.id AND p.first_offset < upper(acknowledged) AND p.end_offset > lower(acknowledged)
+                  AND p.first_offset >= coalesce((
+                      SELECT a.first_offset FROM segment_pending a
+                      WHERE a.cursor_id = locked.id AND a.first_offset BETWEEN newest.position AND lower(acknowledged)
+                      ORDER BY a.first_offset DESC LIMIT 1), newest.position)
+                ORDER BY p.first_offset) AS matched
+            OFFSET 0) AS overlapping ON true
+        WHERE newest.incarnation = cursor_incarnations[locked.i] AND offsets[locked.i] <@ int8range(0, newest.frontier)
+    LOOP
+        IF state.cursor_id IS DISTINCT FROM cursor_ids[hit.i] THEN
+            state := hit.state;
+            written := written || segment_ids[hit.i];
+            old_states := old_states || hit.state_ctid;
+        END IF;
+        IF hit.ctid IS NOT NULL AND hit.ctid IS DISTINCT FROM old_pending[cardinality(old_pending)] THEN
+            piece := hit.piece;
+            old_pending := old_pending || hit.ctid;
+            state.ranges := state.ranges - 1;
+            state.pending := state.pending - (piece.end_offset - piece.first_offset);
+            IF NOT int8range(piece.first_offset, piece.end_offset) <@ offsets[hit.i] THEN
+                FOR rest IN SELECT unnest(multirange(int8range(piece.first_offset, piece.end_offset)) - offsets[hit.i]) LOOP
+                    piece.first_offset := lower(rest);
+                    piece.end_offset := upper(rest);
+                    new_pending := new_pending || piece;
+                    state.ranges := state.ranges + 1;
+                    state.pending := state.pending + upper(rest) - lower(rest);
+                END LOOP;
+            END IF;
+        END IF;
+        new_states[cardinality(written)] := state;
+    END LOOP;
+    DELETE FROM segment_pending p WHERE p.ctid = ANY (old_pending);
+    IF cardinality(new_pending) > 0 THEN
+        INSERT INTO segment_pending SELECT * FROM unnest(new_pending);
+    END IF;
+    INSERT INTO segment_position (cursor_id, incarnation, revision, frontier, pending, ranges, due_floor, position)
+    SELECT s.cursor_id, s.incarnation, s.revision + 1, s.frontier, s.pending, s.ranges, s.due_floor,
+           CASE WHEN s.ranges = 0 THEN s.frontier ELSE (
+               SELECT p.first_offset FROM segment_pending p
+               WHERE p.cursor_id = s.cursor_id AND p.first_offset >= s.position ORDER BY p.first_offset LIMIT 1) END
+    FROM unnest(new_states) AS s;
+    DELETE FROM segment_position p WHERE p.ctid = ANY (old_states);
+    RETURN written;
 END
 $$;
 

@@ -26,7 +26,7 @@ from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.positions import AtTime
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.base import ClaimedBatch, ClaimResult, SegmentKey
+from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.storage import get_backlog, get_cursor_incarnation
@@ -55,13 +55,11 @@ class Worker:
         return queues.claim(
             topic=self.topic.name,
             subscription=self.subscription,
-            segment_id=segment_id,
             consumer=self.name,
-            session=f"session of {self.name}",
+            requests=[ClaimRequest(segment_id, f"session of {self.name}", count, lease_seconds)],
             max_messages=count,
             max_bytes=MIB,
-            lease_seconds=lease_seconds,
-        )
+        )[segment_id]
 
     def acknowledge(self, *offsets: int, segment_id: int = 0, incarnation: int | None = None) -> None:
         """Acknowledge offsets. The incarnation defaults to the cursor's current one."""

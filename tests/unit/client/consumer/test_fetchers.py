@@ -42,6 +42,7 @@ from scalable.wire.frames import (
     Hello,
     QueueAck,
     QueueAttach,
+    QueueBatch,
     QueueClientFrame,
     QueueFlow,
     Welcome,
@@ -246,10 +247,11 @@ async def test_duplicate_queue_delivery_returns_permit() -> None:
         (message,) = queue.take(receive_queue, asyncio.get_running_loop().time())
         receive_queue.acknowledge(message)
         fetcher.wake()
-        assert isinstance(await node.receive(), QueueAck)
+        ack, flow = QueueAck(segment_id=0, incarnation=1, ranges=[(0, 1)]), QueueFlow(segment_id=0, permits=1)
+        assert await node.receive() == QueueBatch(frames=[ack, flow])
         for _ in range(3):
-            assert await node.receive() == QueueFlow(segment_id=0, permits=1)
             await node.send(encode_queue_delivery(queue.delivery((0, 1, 2))))
+            assert await node.receive() == flow
 
 
 async def test_server_detach_discards_prefetched_messages() -> None:

@@ -1,7 +1,11 @@
 """Delivery and attempt counting for queue messages after a worker crash."""
 
+from functools import partial
+
+from scalable.client import QueueMessage
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.wire.frames import NegativeAck, Renew
+from tests.support.values import non_null
 from tests.unit.client.consumer.test_queue_receive_queue import delivery, make_queue, offsets, outcomes, take
 
 
@@ -52,3 +56,19 @@ def test_timeout_counts_only_against_the_received_message() -> None:
     assert not queue.expire_attempts(34.0)
     assert queue.expire_attempts(36.0)
     assert outcomes(queue) == [NegativeAck(segment_id=0, ranges=[(0, 1)], delay_ms=2_000)]
+
+
+def test_suspect_gets_its_own_batch() -> None:
+    queue = make_queue(0, max_deliveries=5)
+    queue.deliver(delivery((0, 2, 1), (2, 3, 2, 1), (3, 9, 1)), since=0.0)
+    next_message = partial(queue.next_message, 0.0)
+
+    def take_batch() -> list[QueueMessage]:
+        return [non_null(next_message()), *queue.isolation.fill_batch(next_message, 3)]
+
+    assert offsets(take_batch()) == [0, 1]
+    assert queue.take_attempt(queue.segments[0], 0.0) is None  # A crash now is not the suspect's fault.
+    record_attempt(queue)
+    (suspect,) = take_batch()
+    queue.acknowledge(suspect)
+    assert offsets(take_batch()) == [3, 4, 5, 6]

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -10,7 +10,7 @@ import pytest
 
 from launch.sandbox import LiveNode
 from scalable.api.ws.core import send_queue
-from scalable.api.ws.queue import dispatcher
+from scalable.api.ws.queue import reader
 from scalable.node.runtime import node
 from scalable.services.messaging import queues
 from scalable.storage.base import ClaimResult
@@ -49,9 +49,9 @@ def record_claims(monkeypatch: pytest.MonkeyPatch) -> "asyncio.Queue[ClaimResult
     claim, loop = queues.claim, asyncio.get_running_loop()
     claims: asyncio.Queue[ClaimResult] = asyncio.Queue()
 
-    def recording_claim(**arguments: Any) -> ClaimResult:
+    def recording_claim(**arguments: Any) -> Mapping[int, ClaimResult]:
         result = claim(**arguments)
-        loop.call_soon_threadsafe(claims.put_nowait, result)
+        loop.call_soon_threadsafe(claims.put_nowait, result[0])
         return result
 
     monkeypatch.setattr(queues, "claim", recording_claim)
@@ -125,7 +125,7 @@ async def test_idle_consumer_reclaims_late_delivery(
 ) -> None:
     """The delivery spends more than half of its lease in the send queue."""
     waited_seconds, claims, topic = 0.0, record_claims(monkeypatch), await run_sync(make_queue)
-    for module in (send_queue, dispatcher):
+    for module in (send_queue, reader):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + waited_seconds)
     await publish(topic, batch(any_keys(3)))
     await stall(member)
@@ -154,7 +154,7 @@ async def test_waiting_for_messages_does_not_use_up_lease(
     member: StalledPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waited_seconds, claims, topic = 0.0, record_claims(monkeypatch), await run_sync(make_queue)
-    for module in (send_queue, dispatcher):
+    for module in (send_queue, reader):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + waited_seconds)
     member.flowing.set()
     await member.open(consumer="a")

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 from django.conf import settings
@@ -10,19 +10,33 @@ from django.db import connection, transaction
 
 from launch.sandbox import LiveNode, ProcessFactory
 from scalable.api.ws.core.concurrency import MAX_CONCURRENT_CALLS
-from scalable.api.ws.queue.dispatcher import RECHECKS_PER_SECOND, DispatchQueue, DispatchQueues
+from scalable.api.ws.queue.dispatcher import RECHECKS_PER_SECOND, QueueDispatchers
+from scalable.api.ws.queue.reader import Attachment
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.executor import WAITING_PER_THREAD
-from scalable.node.notifier import notifier, queue_key
-from scalable.storage.base import ClaimResult
-from scalable.wire.frames import Detached, QueueDetach
+from scalable.wire.frames import (
+    Detached,
+    ErrorFrame,
+    QueueAck,
+    QueueAcked,
+    QueueAttach,
+    QueueBatch,
+    QueueDeliveries,
+    QueueDetach,
+)
 from tests.support.topology import append_everywhere
 from tests.support.ws.peers import any_keys, batch, run_sync
-from tests.support.ws.queue_members import QueuePeer, ReceivedMessage, make_queue, publish, queue_peer
+from tests.support.ws.queue_members import (
+    QueuePeer,
+    ReceivedMessage,
+    make_queue,
+    publish,
+    queue_peer,
+    unpack_delivery,
+)
 
 SEGMENTS = 40
-"""Far more than a socket reads concurrently."""
 MANY_SEGMENTS = WAITING_PER_THREAD + 100
 """More than the executor of `small_node` can queue."""
 NEVER_MS = 3_600_000
@@ -84,45 +98,31 @@ async def test_idle_segments_do_not_delay_disconnect(processes: ProcessFactory, 
 
 
 async def test_polling_interval_grows_with_segment_count() -> None:
-    dispatch_queues, subscription = (
-        DispatchQueues(),
-        SubscriptionRecord(1, 1, "q", SubscriptionType.QUEUE, 0, 0),
-    )
-    few_seconds, count = dispatch_queues.resync_seconds(), 10 * RECHECKS_PER_SECOND
-    with ExitStack() as joined:
-        for segment_id in range(count):
-            joined.enter_context(dispatch_queues.join(subscription, segment_id))
-        assert dispatch_queues.resync_seconds() == count / RECHECKS_PER_SECOND
-    assert dispatch_queues.resync_seconds() == few_seconds == settings.SCALABLE_WATCH_RESYNC_SECONDS
+    dispatchers, count = QueueDispatchers(), 10 * RECHECKS_PER_SECOND
+    subscription = SubscriptionRecord(1, 1, "q", SubscriptionType.QUEUE, 0, 0)
+    dispatcher, reader = dispatchers.join(Mock(subscription=subscription), "a")
+    for segment_id in range(count):
+        dispatcher.attach(reader, Attachment(segment_id, "session", lease_seconds=1))
+    assert dispatchers.resync_seconds() == count / RECHECKS_PER_SECOND
+    dispatcher.leave(reader)
+    assert dispatchers.resync_seconds() == settings.SCALABLE_WATCH_RESYNC_SECONDS
 
 
-async def test_cancelled_reader_passes_notification_on() -> None:
-    dispatch_queues, subscription = (
-        DispatchQueues(),
-        SubscriptionRecord(1, 1, "q", SubscriptionType.QUEUE, 0, 0),
-    )
-    with dispatch_queues.join(subscription, 0) as queue:
-        await take_turn(queue)  # Marks the segment as empty.
-        for _ in range(2):
-            first, second = asyncio.create_task(take_turn(queue)), asyncio.create_task(take_turn(queue))
-            await asyncio.sleep(0)
-            notifier.fire(queue_key(1, 0))
-            async with asyncio.timeout(settings.SCALABLE_WATCH_RESYNC_SECONDS / 2):
-                await until_woken(queue)
-                first.cancel()
-                await second
-
-
-async def take_turn(queue: DispatchQueue) -> None:
-    """Take a turn that finds no messages."""
-    async with queue.turn() as turn:
-        turn.result = ClaimResult((), 1, at_end=False, drained=False, next_due_seconds=None)
-
-
-async def until_woken(queue: DispatchQueue) -> None:
-    """Wait until the first reader has consumed the notification but not yet claimed."""
-    while queue._empty:  # noqa: ASYNC110 - there is no event to wait for
-        await asyncio.sleep(0)
+async def test_frames_span_segments_and_errors_stay_separate(live_node: LiveNode) -> None:
+    await run_sync(append_everywhere, await run_sync(make_queue, segments=SEGMENTS), "one")
+    async with queue_peer(live_node, "a") as a:
+        await a.peer.send(QueueBatch(frames=[QueueAttach(segment_id=n, permits=1) for n in range(SEGMENTS)]))
+        taken = sorted(unpack_delivery(await a.peer.expect(QueueDeliveries)))
+        assert len(taken) == SEGMENTS
+        acks = [(each.segment_id, each.incarnation, [(0, 1)]) for each in taken]
+        invalid = [(3, taken[3].incarnation + 1, [(0, 1)]), (99, 0, [(0, 1)])]
+        frames = [
+            QueueAck(segment_id=n, incarnation=cursor, ranges=ranges) for n, cursor, ranges in invalid + acks
+        ]
+        await a.peer.send(QueueBatch(frames=[*frames]))
+        assert sorted((await a.wait_for(QueueAcked)).acks) == acks
+        errors = [await a.wait_for(ErrorFrame) for _ in invalid]
+        assert {each.segment_id: each.code for each in errors} == {3: "cursor_reset", 99: "segment_not_found"}
 
 
 async def take_from_all(peer: QueuePeer) -> list[ReceivedMessage]:

@@ -1,0 +1,216 @@
+"""Claim messages for one queue consumer and send them."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Any, NamedTuple, Protocol
+
+from scalable.api.ws.core.send_queue import ExpiringFrame, SendQueue
+from scalable.api.ws.core.send_window import SendWindow
+from scalable.domain.errors import BatchInvalid
+from scalable.domain.names import TopicName
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.node.runtime import node
+from scalable.node.sampling.sampler import sampler
+from scalable.services.messaging import queues
+from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult
+from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
+from scalable.wire.records.selection import select_records
+
+logger = logging.getLogger(__name__)
+
+PAGE_BYTES = 1024 * 1024
+MAX_LEASE_FRACTION = 1 / 2
+"""The fraction of a lease that may pass before delivery. The client's timer only starts on receipt."""
+
+
+@dataclass(slots=True, eq=False)
+class Attachment:
+    """A segment that a consumer reads. `session` uniquely identifies the attachment's claims."""
+
+    segment_id: int
+    session: str
+    lease_seconds: float
+    permits: int = 0
+    may_hold: bool = False
+    """Whether a claim has returned messages, or has failed with an unknown outcome."""
+
+
+class ConsumerSocket(Protocol):
+    """The part of the queue socket that a reader uses."""
+
+    topic: TopicName
+    subscription: SubscriptionRecord
+    send_queue: SendQueue
+
+    def segment_drained(self, segment_id: int) -> None: ...
+
+    def claim_failed(self, error: Exception) -> None: ...
+
+
+class _Claim(NamedTuple):
+    attachment: Attachment
+    delivery: QueueDelivery
+    messages: int
+
+
+class QueueReader:
+    """Delivers the attached segments to one consumer. Calls `on_ready` when it can claim again."""
+
+    def __init__(self, socket: ConsumerSocket, *, consumer: str, on_ready: Callable[[], None]) -> None:
+        self.socket = socket
+        self.window = SendWindow()
+        self.attachments: dict[int, Attachment] = {}
+        self._consumer = consumer
+        self._on_ready = on_ready
+        self._claiming = asyncio.Lock()
+        self._returning: set[asyncio.Task[None]] = set()
+        self._sending: set[asyncio.Task[None]] = set()
+
+    @property
+    def can_claim(self) -> bool:
+        # A pending return would undo a new claim of the same messages.
+        is_busy = self._returning or self._sending
+        return not is_busy and self.window.is_open and self.socket.send_queue.close_request is None
+
+    async def claim(self, attachments: Sequence[Attachment], max_messages: int) -> Mapping[int, ClaimResult]:
+        """Claim with one statement and queue one frame. Never waits for the consumer."""
+        async with self._claiming:
+            try:
+                claimed_at, results, claims = await node.call(
+                    self._claim_in_thread, attachments, max_messages
+                )
+            except Exception:
+                for attachment in attachments:
+                    attachment.may_hold = True
+                raise
+            if claims:
+                self._deliver(claims, claimed_at)
+        for attachment in attachments:
+            result = results.get(attachment.segment_id)
+            if result is not None and result.drained and self._is_attached(attachment):
+                self.socket.segment_drained(attachment.segment_id)
+        return results
+
+    async def return_claims(self, attachment: Attachment, *, count_delivery: bool = True) -> None:
+        """Return all claims of an attachment that has been removed."""
+        async with self._claiming:  # A running claim may add to them.
+            returning = set(self._returning)
+        if returning:
+            await asyncio.wait(returning)
+        if attachment.may_hold:  # A socket can have thousands of idle segments.
+            await self._release(attachment, None, count_delivery=count_delivery)
+
+    def _is_attached(self, attachment: Attachment) -> bool:
+        return self.attachments.get(attachment.segment_id) is attachment
+
+    def _claim_in_thread(
+        self, attachments: Sequence[Attachment], max_messages: int
+    ) -> tuple[float, Mapping[int, ClaimResult], list[_Claim]]:
+        claimed_at = monotonic()
+        results = queues.claim(
+            topic=self.socket.topic,
+            subscription=self.socket.subscription,
+            consumer=self._consumer,
+            requests=[
+                ClaimRequest(each.segment_id, each.session, each.permits, each.lease_seconds)
+                for each in attachments
+            ],
+            max_messages=max_messages,
+            max_bytes=PAGE_BYTES,
+        )
+        for segment_id, result in results.items():
+            if result.drained:
+                queues.publish_drained(subscription=self.socket.subscription, segment_id=segment_id)
+        claims = [
+            _cut(attachment, result.incarnation, batch)
+            for attachment in attachments
+            if (result := results.get(attachment.segment_id))
+            for batch in result.batches
+        ]
+        return claimed_at, results, claims
+
+    def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
+        socket, sent, unsent = self.socket, [], []
+        for claim in claims:
+            attachment, delivery, messages = claim
+            attachment.may_hold = True
+            if not (self.window.is_open and self._is_attached(attachment)) or socket.send_queue.close_request:
+                unsent.append(claim)
+                continue
+            sent.append(claim)
+            attachment.permits -= messages
+            self.window.on_delivery(delivery.batch)
+            sampler.count_out(
+                socket.topic,
+                socket.subscription.incarnation,
+                delivery.segment_id,
+                messages=messages,
+                size=len(delivery.batch),
+            )
+        if unsent:
+            self._pause_for(self._return_unsent(unsent), self._returning)
+        if sent:
+            # After a long pause, another consumer may hold the messages.
+            deadline = claimed_at + min(each.attachment.lease_seconds for each in sent) * MAX_LEASE_FRACTION
+            frame = encode_queue_delivery(*[each.delivery for each in sent])
+            on_late = partial(self._on_send_expired, sent, claimed_at)
+            socket.send_queue.put(ExpiringFrame(frame, deadline, on_late), force=True)
+            if not socket.send_queue.has_capacity:
+                self._pause_for(socket.send_queue.wait_until_ready(), self._sending)
+
+    def _on_send_expired(self, claims: Sequence[_Claim], claimed_at: float) -> None:
+        """Return the claims of messages that missed their send deadline, and refund their permits.
+
+        An expired claim is not returned, because this reader may have claimed the same messages again.
+        """
+        for attachment, delivery, messages in claims:
+            attachment.permits += messages
+            self.window.on_discarded(delivery.batch)
+        held = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
+        self._pause_for(self._return_unsent(held), self._returning)
+
+    async def _return_unsent(self, claims: Sequence[_Claim]) -> None:
+        ranges: dict[Attachment, list[tuple[int, int]]] = {}
+        for attachment, delivery, _ in claims:
+            ranges.setdefault(attachment, []).extend((each.first, each.end) for each in delivery.ranges)
+        try:
+            for attachment, unsent in ranges.items():
+                await self._release(attachment, unsent, count_delivery=False)
+        except Exception as error:
+            logger.info("Could not return unsent messages. Their claims will expire: %r", error)
+
+    async def _release(
+        self, attachment: Attachment, ranges: queues.Ranges | None, *, count_delivery: bool
+    ) -> None:
+        await node.call(
+            queues.release,
+            subscription=self.socket.subscription,
+            segment_id=attachment.segment_id,
+            session=attachment.session,
+            ranges=ranges,
+            count_delivery=count_delivery,
+        )
+
+    def _pause_for(self, work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> None:
+        task = asyncio.create_task(work)
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+        task.add_done_callback(lambda _: self._on_ready())
+
+
+def _cut(attachment: Attachment, incarnation: int, batch: ClaimedBatch) -> _Claim:
+    """Reduce a stored batch to the claimed messages."""
+    base, payload = batch.base_offset, batch.payload
+    messages = sum(each.end - each.first for each in batch.ranges)
+    if messages < batch.count:
+        with suppress(BatchInvalid):  # Send it whole. The consumer reports a corrupt batch with its location.
+            payload = select_records(payload, [(each.first - base, each.end - base) for each in batch.ranges])
+    ranges = tuple(DeliveredRange(*each) for each in batch.ranges)
+    return _Claim(
+        attachment, QueueDelivery(attachment.segment_id, incarnation, base, ranges, payload), messages
+    )
