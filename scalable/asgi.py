@@ -18,8 +18,13 @@ from django.conf import settings  # noqa: E402
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware  # noqa: E402
 
 from scalable.api.core.access_log import AccessLogMiddleware  # noqa: E402
+from scalable.api.core.handler import RestHandler  # noqa: E402
 from scalable.api.core.request import NodeRequest  # noqa: E402
-from scalable.api.middleware.body_limits import BodyLimitMiddleware, ReleaseConnectionMiddleware  # noqa: E402
+from scalable.api.middleware.body_limits import (  # noqa: E402
+    BodyLimitMiddleware,
+    IgnoreDisconnectMiddleware,
+    ReleaseConnectionMiddleware,
+)
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
 
@@ -31,7 +36,8 @@ Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 django_application.request_class = NodeRequest
-http_application = AccessLogMiddleware(BodyLimitMiddleware(ReleaseConnectionMiddleware(django_application)))
+http_handler = RestHandler(fallback=ReleaseConnectionMiddleware(django_application))
+http_application = AccessLogMiddleware(BodyLimitMiddleware(IgnoreDisconnectMiddleware(http_handler)))
 socket_application: Any = URLRouter(websocket_urlpatterns)
 
 

@@ -2,9 +2,10 @@
 
 from datetime import UTC, datetime, timedelta
 
-from django.db import connection
 from django.db.models import BigIntegerField, DateTimeField, Func, Value
 from django.db.models.expressions import CombinedExpression
+
+from scalable.utils import prepared
 
 
 class ClockTimestamp(Func):
@@ -28,10 +29,8 @@ def seconds_from_now(seconds: float) -> CombinedExpression:
 
 def database_now() -> datetime:
     """Return the database time, which serves as the common clock of all processes."""
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT clock_timestamp()")
-        row: tuple[datetime] = cursor.fetchone()
-    return row[0]
+    now: datetime = prepared.execute("SELECT clock_timestamp()")[0][0]
+    return now
 
 
 def to_datetime(time_ms: int) -> datetime:

@@ -6,16 +6,25 @@ Connections with the same name count as one client, because a client can have se
 import uuid
 from collections.abc import Collection
 from dataclasses import asdict, dataclass
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from django.conf import settings
-from django.db.models import Count, Min, Q, QuerySet
+from django.db.models import Count, Q, QuerySet
 
 from scalable.metadata.controller import nodes
 from scalable.metadata.subscriptions import activity
 from scalable.models import ClientConnection
+from scalable.utils import prepared
 
 MAX_LISTED = 1_000
+
+_CLIENTS = """
+SELECT client.subscription_id, client.name, min(client.connected_at_ms)
+  FROM scalable_clientconnection AS client JOIN scalable_node AS node ON node.id = client.node_id
+ WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %s)
+   AND client.incarnation = %s AND {condition}
+ GROUP BY 1, 2 ORDER BY 2 LIMIT {limit}
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,25 +82,23 @@ def count_clients(incarnation: int, *, subscription_id: int | None = None) -> Cl
 
 def list_producers(incarnation: int) -> list[ConnectedClient]:
     """Return a topic's first `MAX_LISTED` connected producers by name."""
-    rows = _select(incarnation).filter(subscription_id=None).values_list("name")
-    return [
-        ConnectedClient(*row) for row in rows.annotate(Min("connected_at_ms")).order_by("name")[:MAX_LISTED]
-    ]
+    return [ConnectedClient(*client) for _, *client in _list_clients(incarnation, "subscription_id IS NULL")]
 
 
 def list_queue_consumers(
     incarnation: int, *, subscription_id: int | None = None
 ) -> dict[int, list[ConnectedClient]]:
     """Return the first `MAX_LISTED` connected queue consumers by name, grouped by subscription id."""
-    rows = (
-        _select(incarnation, subscription_id).exclude(subscription_id=None).values("subscription_id", "name")
-    )
+    rows = _list_clients(incarnation, "subscription_id = coalesce(%s, subscription_id)", subscription_id)
     consumers: dict[int, list[ConnectedClient]] = {}
-    for row in rows.annotate(since=Min("connected_at_ms")).order_by("name")[:MAX_LISTED]:
-        consumers.setdefault(cast("int", row["subscription_id"]), []).append(
-            ConnectedClient(row["name"], row["since"])
-        )
+    for key, *client in rows:
+        consumers.setdefault(key, []).append(ConnectedClient(*client))
     return consumers
+
+
+def _list_clients(incarnation: int, condition: str, *values: object) -> list[prepared.Row]:
+    statement = _CLIENTS.format(condition=condition, limit=MAX_LISTED)
+    return prepared.execute(statement, [settings.SCALABLE_NODE_TIMEOUT_SECONDS, incarnation, *values])
 
 
 def _select(incarnation: int, subscription_id: int | None = None) -> QuerySet[ClientConnection]:

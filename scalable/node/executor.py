@@ -3,12 +3,13 @@
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import ParamSpec, Protocol, TypeVar
+from queue import SimpleQueue
+from typing import Any, ParamSpec, Protocol, TypeVar
 
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from scalable.domain.errors import TooManyRequests
@@ -28,53 +29,83 @@ class Call(Protocol):
 
 
 class ServiceExecutor:
-    """A bounded thread pool. Each thread keeps its database connection and reconnects after an error."""
+    """A bounded thread pool. Each thread keeps its database connection and reconnects after an error.
+
+    Every message passes through here. The threads complete asyncio futures directly, because the second
+    future and the locks of `run_in_executor` cost more than the thread switch itself.
+    """
 
     def __init__(self, *, threads: int) -> None:
-        self._pool = ThreadPoolExecutor(max_workers=threads, thread_name_prefix="service")
+        self._max_threads = threads
         self._limit = threads * WAITING_PER_THREAD
-        self._unfinished = 0
+        self._threads: list[threading.Thread] = []
+        self._queue: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._unfinished: set[asyncio.Future[Any]] = set()
         self._lock = threading.Lock()
-        self._opened: set[BaseDatabaseWrapper] = set()
+        self._closed = False
 
     @property
     def unfinished(self) -> int:
         """The number of running and queued calls."""
-        return self._unfinished
+        return len(self._unfinished)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `function` on a worker thread. Raises TooManyRequests if the queue is full."""
-        if self._unfinished >= self._limit:
+        """Run `function` on a worker thread. Cancellation skips the call unless it has started.
+
+        Raises TooManyRequests if the queue is full, or RuntimeError after `close`.
+        """
+        if self.unfinished >= self._limit:
             raise TooManyRequests(limit=self._limit, retry_after_seconds=RETRY_AFTER_SECONDS)
-        self._unfinished += 1
-        try:
-            loop = asyncio.get_running_loop()
-            call = partial(copy_context().run, self._run, partial(function, *args, **kwargs))
-            return await loop.run_in_executor(self._pool, call)
-        finally:
-            self._unfinished -= 1
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        with self._lock:
+            if self._closed:
+                raise RuntimeError("The service executor is closed.")
+            if len(self._threads) < min(self.unfinished + 1, self._max_threads):
+                thread = threading.Thread(
+                    target=self._work, name=f"service_{len(self._threads)}", daemon=True
+                )
+                thread.start()
+                self._threads.append(thread)
+            self._unfinished.add(future)
+            self._queue.put((future, partial(copy_context().run, partial(function, *args, **kwargs))))
+        return await future
 
     def close(self) -> None:
-        """Block until the running calls finish, then close the database connections."""
-        self._pool.shutdown(wait=True, cancel_futures=True)
-        for connection in self._opened:
-            connection.inc_thread_sharing()
-            connection.close()
-        self._opened.clear()
+        """Cancel the queued calls, wait for the running ones and close the database connections."""
+        with self._lock:
+            self._closed = True
+        for _ in self._threads:
+            self._queue.put(None)
+        for thread in self._threads:
+            thread.join()
 
-    def _run(self, call: Callable[[], T]) -> T:
-        try:
-            return call()
-        finally:
-            for connection in connections.all(initialized_only=True):
-                self._track(connection)
+    def _work(self) -> None:
+        connection = connections[DEFAULT_DB_ALIAS]
+        while item := self._queue.get():
+            self._run(connection, *item)
+            del item  # An idle thread must not keep a batch in memory.
+        connection.close()
 
-    def _track(self, connection: BaseDatabaseWrapper) -> None:
+    def _run(self, connection: BaseDatabaseWrapper, future: asyncio.Future[T], call: Callable[[], T]) -> None:
+        complete: Callable[[], object] = future.cancel
+        if not (self._closed or future.cancelled()):
+            try:
+                complete = partial(future.set_result, _call_with(connection, call))
+            except BaseException as error:
+                complete = partial(future.set_exception, error)
+        self._unfinished.discard(future)
+        with suppress(RuntimeError):  # The loop is closed, so nobody is waiting.
+            future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or complete())
+
+
+def _call_with(connection: BaseDatabaseWrapper, call: Callable[[], T]) -> T:
+    try:
+        return call()
+    except StopIteration as error:  # A future rejects this exception, and its waiter would hang.
+        raise RuntimeError("The service raised StopIteration.") from error
+    finally:
         if connection.errors_occurred:
             drop(connection)
-        if connection not in self._opened:
-            with self._lock:
-                self._opened.add(connection)
 
 
 def drop(connection: BaseDatabaseWrapper) -> None:

@@ -35,7 +35,8 @@ def forward_to_leader(request: Request, url: str | None) -> Response | None:
             headers={**headers, FORWARDED_HEADER: "1"},
             timeout=TIMEOUT_SECONDS,
             trust_env=False,
-            verify=_tls() if str(url).startswith("https:") else True,
+            # Given True, httpx would load the CA bundle for every plain HTTP request.
+            verify=_tls() if str(url).startswith("https:") else False,
         )
         body: Any = response.json()
     except (httpx.HTTPError, ValueError) as error:

@@ -56,6 +56,7 @@ INVALID_VALUES = {
     "file": ("missing.pem",),
 }
 COMPUTED_DEFAULTS = {
+    "SCALABLE_PREPARED_STATEMENTS",
     *("DATABASE_URL", "SCALABLE_DATA_DIR", "SCALABLE_SECURE_COOKIES"),
     *("SCALABLE_REDIRECT_TO_HTTPS", "SCALABLE_HSTS_SECONDS"),
 }
@@ -311,3 +312,20 @@ def test_invalid_public_key_file_is_rejected(
     (file := tmp_path / "key.pem").write_text(content)
     with pytest.raises(EnvError, match=rf"^SCALABLE_TOKEN_PUBLIC_KEY_FILE={file} .*{message}"):
         load(monkeypatch, SCALABLE_TOKEN_PUBLIC_KEY_FILE=str(file))
+
+
+@pytest.mark.parametrize(
+    ("environment", "enabled"),
+    [
+        ({}, True),
+        ({"SCALABLE_PREPARED_STATEMENTS": "false"}, False),
+        ({"SCALABLE_TRANSACTION_POOLING": "true"}, False),
+        ({"SCALABLE_TRANSACTION_POOLING": "true", "SCALABLE_PREPARED_STATEMENTS": "true"}, True),
+    ],
+)
+def test_prepared_statements_are_opt_in_behind_a_pooler(
+    environment: dict[str, str], enabled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    databases = load(monkeypatch, **environment)["DATABASES"]
+    assert isinstance(databases, dict)
+    assert (databases["default"]["OPTIONS"]["prepare_threshold"] is not None) == enabled

@@ -137,6 +137,21 @@ class ReleaseConnectionMiddleware:
         self._application = application
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
+        async def release_and_send(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                await sync_to_async(close_old_connections)()  # Runs in the view's thread.
+            await send(message)
+
+        await self._application(scope, receive, release_and_send)
+
+
+class IgnoreDisconnectMiddleware:
+    """Drops the response if the client has disconnected. The error would make Django skip its cleanup."""
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+
+    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         await self._application(scope, receive, _ResponseSender(send).send)
 
 
@@ -146,12 +161,6 @@ class _ResponseSender:
         self._disconnected = False
 
     async def send(self, message: Message) -> None:
-        """Forward a message, or drop it if the client has disconnected.
-
-        If the error reached Django, it would skip the request's cleanup.
-        """
-        if message["type"] == "http.response.start":
-            await sync_to_async(close_old_connections)()  # Runs in the view's thread.
         if self._disconnected:
             return
         try:

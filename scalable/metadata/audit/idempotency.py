@@ -1,6 +1,5 @@
 """Queries for idempotency keys and their stored responses."""
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 from django.db import connection
 
 from scalable.models.audit import IdempotentRequest
+from scalable.utils import prepared
 
 # A key can be reused once it expires. If the request committed but stored no response, the key stays reserved
 # for another `retention_seconds`.
@@ -29,7 +29,7 @@ ON CONFLICT (role, key) DO UPDATE
 RETURNING id
 """
 _READ = f"""
-SELECT fingerprint, status, body, headers::text, is_done, expires_at <= clock_timestamp(), {_REUSABLE}
+SELECT fingerprint, status, body, headers, is_done, expires_at <= clock_timestamp(), {_REUSABLE}
   FROM scalable_idempotentrequest AS request
  WHERE role = %(role)s AND key = %(key)s
 """
@@ -96,20 +96,13 @@ class RequestRecord:
 def begin(*, role: str, key: str, fingerprint: str, seconds: float, retention_seconds: float) -> int | None:
     """Reserve a key for `seconds` and return the row id, or None if the key is in use."""
     values = {"role": role, "key": key, "fingerprint": fingerprint}
-    with connection.cursor() as cursor:
-        cursor.execute(_BEGIN, {**values, "seconds": seconds, "retention_seconds": retention_seconds})
-        row: tuple[int] | None = cursor.fetchone()
-    return None if row is None else row[0]
+    rows = prepared.execute(_BEGIN, {**values, "seconds": seconds, "retention_seconds": retention_seconds})
+    return rows[0][0] if rows else None
 
 
 def read(role: str, key: str, *, retention_seconds: float) -> RequestRecord | None:
-    with connection.cursor() as cursor:
-        cursor.execute(_READ, {"role": role, "key": key, "retention_seconds": retention_seconds})
-        row = cursor.fetchone()
-    if row is None:
-        return None
-    fingerprint, status, body, headers, is_done, is_expired, is_reusable = row
-    return RequestRecord(fingerprint, status, body, json.loads(headers), is_done, is_expired, is_reusable)
+    rows = prepared.execute(_READ, {"role": role, "key": key, "retention_seconds": retention_seconds})
+    return RequestRecord(*rows[0]) if rows else None
 
 
 def finish(row_id: int, *, status: int, body: str, headers: str, seconds: float) -> None:
@@ -122,7 +115,8 @@ def mark_done(row_id: int) -> bool:
 
     Must run in the transaction that makes the change.
     """
-    return IdempotentRequest.objects.filter(pk=row_id).update(is_done=True) == 1
+    statement = "UPDATE scalable_idempotentrequest SET is_done = true WHERE id = %s RETURNING id"
+    return bool(prepared.execute(statement, [row_id]))
 
 
 def release(row_id: int) -> None:
@@ -138,7 +132,8 @@ def revoke(*, role: str, key: str, fingerprint: str, expiring_within_seconds: fl
 
 
 def count(role: str) -> int:
-    return IdempotentRequest.objects.filter(role=role).count()
+    rows = prepared.execute("SELECT count(*) FROM scalable_idempotentrequest WHERE role = %s", [role])
+    return int(rows[0][0])
 
 
 def evict_completed(role: str, *, expiring_within_seconds: float, limit: int) -> int:

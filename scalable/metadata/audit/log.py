@@ -9,10 +9,12 @@ from typing import Any, Literal
 
 from django.db import connection
 from django.db.models import Q
+from psycopg.types.json import Jsonb
 
 from scalable.domain.names import TOPIC_SCHEME
-from scalable.metadata.clock import ClockTimestamp, milliseconds, to_datetime
+from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models.audit import AuditEvent
+from scalable.utils import prepared
 
 Json = Mapping[str, Any]
 IndexedColumn = Literal["action", "outcome"]
@@ -27,6 +29,11 @@ WITH RECURSIVE found(value) AS (
       FROM found WHERE value IS NOT NULL
 )
 SELECT value FROM found WHERE value IS NOT NULL LIMIT %s
+"""
+
+_INSERT = """
+INSERT INTO scalable_auditevent (at, actor, action, target, before, after, request_id, outcome)
+VALUES (clock_timestamp(), %s, %s, %s, %s, %s, %s, %s)
 """
 
 
@@ -69,16 +76,9 @@ def insert(
     outcome: str,
 ) -> None:
     """Append an event, truncating the actor, action and target to fit their columns."""
-    AuditEvent.objects.create(
-        at=ClockTimestamp(),
-        actor=actor[:300],
-        action=action[:64],
-        target=target.replace("\x00", "%00")[:1024],  # PostgreSQL text cannot contain NUL.
-        before=before,
-        after=after,
-        request_id=request_id,
-        outcome=outcome,
-    )
+    target = target.replace("\x00", "%00")  # PostgreSQL text cannot contain NUL.
+    values = (None if value is None else Jsonb(value) for value in (before, after))
+    prepared.execute(_INSERT, [actor[:300], action[:64], target[:1024], *values, request_id, outcome])
 
 
 def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRecord]:

@@ -14,6 +14,7 @@ from django.db.models import Min
 
 from scalable.metadata.clock import ClockTimestamp, database_now
 from scalable.models import Evaluation as EvaluationRow
+from scalable.utils import prepared
 
 COUNTERS = ("auto_splits", "auto_merges", "auto_rebuckets", "splits_capped", "merges_capped", "flaps")
 MAX_BACKOFF_SECONDS = 60
@@ -28,6 +29,10 @@ UPDATE scalable_evaluation AS evaluation
    SET input_version = input_version + 1, due_at = least(due_at, {due})
   FROM chosen
  WHERE evaluation.topic_id = chosen.topic_id
+"""
+_SCHEDULE_ONE = """
+UPDATE scalable_evaluation SET input_version = input_version + 1, due_at = least(due_at, {due})
+ WHERE topic_id = {topic}
 """
 _FINISH = """
 WITH result AS (
@@ -111,7 +116,7 @@ class EvaluationResult:
 
 def schedule(incarnation: int) -> None:
     """Schedule an immediate evaluation after a topic's consumers, policy or layout changed."""
-    _schedule("topic_id = %s", [incarnation])
+    prepared.execute(_SCHEDULE_ONE.format(topic="%s", due=_IMMEDIATELY), [incarnation])
 
 
 def schedule_after_operation(operation_id: str, *, succeeded: bool) -> None:
@@ -120,7 +125,8 @@ def schedule_after_operation(operation_id: str, *, succeeded: bool) -> None:
     After a failure the evaluation is throttled, so that the autoscaler does not retry in a tight loop.
     """
     due = _IMMEDIATELY if succeeded else _THROTTLED
-    _schedule("topic_id = (SELECT topic_id FROM scalable_operation WHERE id = %s)", [operation_id], due=due)
+    topic = "(SELECT topic_id FROM scalable_operation WHERE id = %s)"
+    prepared.execute(_SCHEDULE_ONE.format(topic=topic, due=due), [operation_id])
 
 
 def schedule_for_loads(incarnations: Collection[int]) -> None:

@@ -11,6 +11,14 @@ from scalable.domain.names import TopicName
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds
 from scalable.metadata.controller.nodes import heartbeat_cutoff
 from scalable.models import ControllerLease
+from scalable.utils import prepared
+
+_READ = """
+SELECT lease.term, lease.node_id, node.url,
+       coalesce(node.heartbeat_at >= clock_timestamp() - make_interval(secs => %s), false)
+  FROM scalable_controllerlease AS lease LEFT JOIN scalable_node AS node ON node.id = lease.node_id
+ WHERE lease.topic_id = %s
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +45,8 @@ NO_LEASE = ControllerLeaseRecord(term=0, node_id=None, url=None, alive=False)
 
 def read(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:
     """Return a topic's lease, or `NO_LEASE` if it has never had a leader."""
-    row = (
-        ControllerLease.objects.filter(topic_id=incarnation)
-        .annotate(alive=_alive(timeout_seconds))
-        .values_list("term", "node_id", "node__url", "alive")
-        .first()
-    )
-    return NO_LEASE if row is None else ControllerLeaseRecord(*row)
+    rows = prepared.execute(_READ, [timeout_seconds, incarnation])
+    return ControllerLeaseRecord(*rows[0]) if rows else NO_LEASE
 
 
 def lock(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRecord:

@@ -1,18 +1,19 @@
-"""Queries for segment loads, reporter watermarks and one-minute load rollups."""
+"""Read segment loads, reporter watermarks and one-minute load rollups."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
 from django.db import connection
-from django.db.models import Exists, Max, OuterRef, Q, Sum
+from django.db.models import Q
 
-from scalable.domain.load.rates import LoadRecord, SegmentRates
+from scalable.domain.load.rates import LoadRecord, SegmentRates, Trend
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import SegmentState
-from scalable.metadata.clock import milliseconds, to_datetime
-from scalable.models import LoadRollup, LoadWatermark, PrunedSegment, Segment, SegmentLoad, Topic
+from scalable.metadata.clock import milliseconds
+from scalable.models import LoadRollup, PrunedSegment, Segment, SegmentLoad, Topic
+from scalable.utils import prepared
 
 SegmentRef = tuple[int, int]
 """A (topic incarnation, segment id) pair."""
@@ -28,7 +29,13 @@ JOIN scalable_loadrollup AS r
 LEFT JOIN unnest(%(active_topics)s::bigint[], %(active_segments)s::bigint[]) AS active (topic_id, segment_id)
   ON active.topic_id = r.topic_id AND active.segment_id = r.segment_id
 """
-_RATE_FIELDS = ["msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out"]
+
+# IS TRUE makes PostgreSQL hash the subquery. A join that was planned for small tables can be quadratic.
+_ACTIVE_LOADS = f"""
+SELECT {", ".join(field.attname for field in SegmentLoad._meta.fields)} FROM scalable_segmentload
+ WHERE topic_id = %(topic)s AND (segment_id IN (
+       SELECT segment_id FROM scalable_segment WHERE topic_id = %(topic)s AND state = 'ACTIVE')) IS TRUE
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,26 +82,9 @@ def find_topic(name: TopicName) -> TopicPolicies | None:
     return TopicPolicies(row.pk, row.auto_scale_policy, row.namespace.auto_scale_policy)
 
 
-def topic_names(incarnations: Collection[int]) -> dict[int, str]:
-    """Map incarnations to full topic names, omitting deleted topics."""
-    rows = Topic.objects.filter(pk__in=incarnations).select_related("namespace").only("name", "namespace")
-    return {row.pk: str(TopicName(row.namespace.tenant, row.namespace.name, row.name)) for row in rows}
-
-
 def active_segments(incarnations: Collection[int]) -> set[SegmentRef]:
     rows = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
     return set(rows.values_list("topic_id", "segment_id"))
-
-
-def existing_segments(refs: Collection[SegmentRef]) -> set[SegmentRef]:
-    """Return the subset of `refs` that are active, sealed or in the history of pruned segments."""
-    filters = {
-        "topic_id__in": {topic_id for topic_id, _ in refs},
-        "segment_id__in": {segment_id for _, segment_id in refs},
-    }
-    rows = Segment.objects.filter(**filters).values_list("topic_id", "segment_id")
-    pruned = PrunedSegment.objects.filter(**filters).values_list("topic_id", "segment_id")
-    return {*rows, *pruned} & set(refs)
 
 
 def load_records(incarnations: Collection[int]) -> dict[SegmentRef, LoadRecord]:
@@ -103,47 +93,15 @@ def load_records(incarnations: Collection[int]) -> dict[SegmentRef, LoadRecord]:
     return {(row.topic_id, row.segment_id): _load_record(row) for row in rows}
 
 
-def messages_in(incarnations: Collection[int]) -> dict[int, float]:
-    """Return each topic's incoming messages per second, summed over its active segments."""
-    active = Segment.objects.filter(
-        topic_id=OuterRef("topic_id"), segment_id=OuterRef("segment_id"), state=SegmentState.ACTIVE
-    )
-    loads = SegmentLoad.objects.filter(Exists(active), topic_id__in=incarnations)
-    return dict(loads.values_list("topic_id").annotate(total=Sum("msg_rate_in")))
-
-
-def write_loads(rates: Mapping[SegmentRef, SegmentRates], *, modified_at: datetime) -> None:
-    """Insert or update segment loads. The caller must hold the topic locks."""
-    SegmentLoad.objects.bulk_create(
-        [_load_row(ref, rates[ref], modified_at) for ref in sorted(rates)],
-        update_conflicts=True,
-        unique_fields=["topic", "segment_id"],
-        update_fields=[*_RATE_FIELDS, "modified_at"],
-    )
-
-
-def lock_topics(incarnations: Collection[int]) -> set[int]:
-    """Lock topics in incarnation order and return the incarnations that still exist."""
-    rows = Topic.objects.select_for_update(no_key=True).filter(pk__in=incarnations).order_by("pk")
-    return set(rows.values_list("pk", flat=True))
-
-
-def lock_watermark(reporter: str, *, at: datetime) -> datetime | None:
-    """Lock and return a reporter's watermark. For a new reporter, create the row and return None."""
-    row, created = LoadWatermark.objects.select_for_update(no_key=True).get_or_create(
-        reporter=reporter, defaults={"watermark": to_datetime(0), "updated_at": at}
-    )
-    return None if created else row.watermark
-
-
-def move_watermark(reporter: str, *, watermark: datetime, at: datetime) -> None:
-    """Update a watermark that was locked with `lock_watermark`."""
-    LoadWatermark.objects.filter(reporter=reporter).update(watermark=watermark, updated_at=at)
+def active_loads(incarnation: int) -> dict[int, LoadRecord]:
+    """Return the last reported load of a topic's active segments, by segment id."""
+    rows = (SegmentLoad(*values) for values in prepared.execute(_ACTIVE_LOADS, {"topic": incarnation}))
+    return {row.segment_id: _load_record(row) for row in rows}
 
 
 def newest_watermark_ms() -> int | None:
     """Return the latest watermark of any reporter in Unix milliseconds, if there is one."""
-    newest = LoadWatermark.objects.aggregate(newest=Max("watermark"))["newest"]
+    ((newest,),) = prepared.execute("SELECT max(watermark) FROM scalable_loadwatermark")
     return None if newest is None else milliseconds(newest)
 
 
@@ -158,30 +116,6 @@ def read_active_periods(topic_id: int, segment_ids: Collection[int]) -> dict[int
         )
         if sealed_at is not None
     }
-
-
-def observed_minutes(minutes: Collection[tuple[SegmentRef, int]]) -> dict[tuple[SegmentRef, int], int]:
-    """Return `observed_ms` of the stored one-minute rollups, keyed by (segment, start time)."""
-    rows = LoadRollup.objects.filter(
-        topic_id__in={ref[0] for ref, _ in minutes},
-        minute__in={to_datetime(minute_ms) for _, minute_ms in minutes},
-        span_minutes=1,
-    )
-    values = rows.values_list("topic_id", "segment_id", "minute", "observed_ms")
-    return {
-        ((topic_id, segment_id), milliseconds(minute)): observed_ms
-        for topic_id, segment_id, minute, observed_ms in values
-    }
-
-
-def write_rollups(rollups: Iterable[tuple[int, RollupRecord]]) -> None:
-    """Insert or replace rollups, passed as (topic incarnation, rollup) pairs."""
-    LoadRollup.objects.bulk_create(
-        [_rollup_row(topic_id, rollup) for topic_id, rollup in rollups],
-        update_conflicts=True,
-        unique_fields=["topic", "span_minutes", "minute", "segment_id"],
-        update_fields=["mean", "peak", "observed_ms", "bytes_rate_in", "msg_rate_out", "bytes_rate_out"],
-    )
 
 
 def read_rollups(topic_id: int, *, first: datetime, last: datetime, limit: int) -> Sequence[RollupRecord]:
@@ -223,31 +157,7 @@ def recent_rollups(
 
 def _load_record(row: SegmentLoad) -> LoadRecord:
     rates = SegmentRates(row.msg_rate_in, row.bytes_rate_in, row.msg_rate_out, row.bytes_rate_out)
-    return LoadRecord(rates=rates, modified_at_ms=milliseconds(row.modified_at))
-
-
-def _load_row(ref: SegmentRef, rates: SegmentRates, modified_at: datetime) -> SegmentLoad:
-    return SegmentLoad(
-        topic_id=ref[0],
-        segment_id=ref[1],
-        msg_rate_in=rates.msg_rate_in,
-        bytes_rate_in=rates.bytes_rate_in,
-        msg_rate_out=rates.msg_rate_out,
-        bytes_rate_out=rates.bytes_rate_out,
-        modified_at=modified_at,
-    )
-
-
-def _rollup_row(topic_id: int, rollup: RollupRecord) -> LoadRollup:
-    return LoadRollup(
-        topic_id=topic_id,
-        segment_id=rollup.segment_id,
-        minute=to_datetime(rollup.minute_ms),
-        mean=list(rollup.mean),
-        peak=list(rollup.peak),
-        span_minutes=rollup.span_minutes,
-        observed_ms=rollup.observed_ms,
-        bytes_rate_in=rollup.bytes_rate_in,
-        msg_rate_out=rollup.msg_rate_out,
-        bytes_rate_out=rollup.bytes_rate_out,
-    )
+    trend = None
+    if row.trend_rates and row.trend_slopes:
+        trend = Trend(SegmentRates(*row.trend_rates), tuple(row.trend_slopes))
+    return LoadRecord(rates=rates, modified_at_ms=milliseconds(row.modified_at), trend=trend)

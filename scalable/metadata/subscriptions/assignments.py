@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from django.db import connection
-from django.db.models import Q
 
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.keyspace import HashRange
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.clock import milliseconds
-from scalable.models import Assignment, ConsumerRegistration
+from scalable.models import ConsumerRegistration
+from scalable.utils import prepared
 
 # One statement gives a consistent snapshot. It returns one row even if nothing is assigned. Only a segment's
 # first row carries the bucket splits, or the result would be quadratic in the bucket count.
@@ -38,6 +38,15 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
   ) AS owned (segment_id, bucket) ON true
  WHERE subscription.id = %s
  ORDER BY owned.segment_id, owned.bucket
+"""
+
+_IN_TOPIC = "subscription_id = ANY(ARRAY(SELECT id FROM scalable_subscription WHERE topic_id = %s))"
+_REGISTRATIONS = f"""
+SELECT subscription_id, name, created_at FROM scalable_consumerregistration WHERE {_IN_TOPIC} ORDER BY name
+"""
+_OWNERS = f"""
+SELECT subscription_id, segment_id, bucket, owner, next_owner FROM scalable_assignment
+ WHERE {_IN_TOPIC} AND (owner IS NOT NULL OR next_owner IS NOT NULL)
 """
 
 
@@ -131,23 +140,17 @@ def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...
     """Return a topic's consumers in name order, grouped by subscription id."""
     owned: dict[tuple[int, str | None], set[BucketKey]] = {}
     next_owners: set[tuple[int, str | None]] = set()
-    rows = Assignment.objects.filter(
-        Q(owner__isnull=False) | Q(next_owner__isnull=False), subscription__topic_id=incarnation
-    )
-    for key, segment_id, bucket, owner, next_owner in rows.values_list(
-        "subscription_id", "segment_id", "bucket", "owner", "next_owner"
-    ):
+    for key, segment_id, bucket, owner, next_owner in prepared.execute(_OWNERS, [incarnation]):
         owned.setdefault((key, owner), set()).add(BucketKey(segment_id, bucket))
         next_owners.add((key, next_owner))
     by_subscription: dict[int, list[AssignedConsumer]] = {}
-    registered = ConsumerRegistration.objects.filter(subscription__topic_id=incarnation).order_by("name")
-    for row in registered:
-        consumer_key = (row.subscription_id, row.name)
+    for key, name, created_at in prepared.execute(_REGISTRATIONS, [incarnation]):
+        consumer_key = (key, name)
         consumer = AssignedConsumer(
-            row.name,
-            milliseconds(row.created_at),
+            name,
+            milliseconds(created_at),
             tuple(sorted(owned.get(consumer_key, ()))),
             standby=consumer_key not in owned and consumer_key not in next_owners,
         )
-        by_subscription.setdefault(row.subscription_id, []).append(consumer)
+        by_subscription.setdefault(key, []).append(consumer)
     return {key: tuple(consumers) for key, consumers in by_subscription.items()}

@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
-from django.db import connection
-from django.db.models import Exists, F, OuterRef
+from django.db.models import Exists, OuterRef
 
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
 from scalable.domain.names import TopicName
@@ -23,8 +22,9 @@ from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.stats_schedule import mark_active_on_commit
 from scalable.metadata.subscriptions import activity
-from scalable.metadata.topics.segments import read_segments
+from scalable.metadata.topics.segments import LAYOUT_SEGMENTS, parse_segments, read_segments
 from scalable.models import Assignment, ConsumerRegistration, Segment, Subscription, Topic
+from scalable.utils import prepared
 
 # A wide split changes hundreds of rows. Passing arrays avoids the cost of building model instances.
 _WRITE_OWNERSHIPS = """
@@ -41,6 +41,28 @@ ON CONFLICT (subscription_id, segment_id, bucket) DO UPDATE SET
 """
 _KEY_COLUMNS = ("subscription_id", "segment_id", "bucket", "drained")
 _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
+
+_SUBSCRIPTIONS = """
+SELECT id, topic_id, name, type, assignment_generation, created_at, key_shared, holds_pruning,
+       restored_generation, multi_topic
+  FROM scalable_subscription
+"""
+_OWNERSHIPS = f"""
+SELECT {", ".join(_KEY_COLUMNS + _OWNER_COLUMNS)} FROM scalable_assignment
+ WHERE subscription_id = ANY(%s::bigint[])
+"""
+_CONSUMERS = """
+SELECT subscription_id, name FROM scalable_consumerregistration WHERE subscription_id = ANY(%s::bigint[])
+"""
+_INCREMENT_GENERATIONS = """
+UPDATE scalable_subscription SET assignment_generation = assignment_generation + 1
+ WHERE id = ANY(%s::bigint[])
+"""
+_INCARNATION = """
+SELECT id FROM scalable_topic
+ WHERE namespace_id = (SELECT id FROM scalable_namespace WHERE tenant = %s AND name = %s) AND name = %s
+"""
+_LAYOUT = f"SELECT epoch, next_segment_id, {LAYOUT_SEGMENTS} FROM scalable_topic AS topic WHERE id = %s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +117,9 @@ class SegmentInTopic(NamedTuple):
 
 def get_incarnation(name: TopicName) -> int:
     """Return a topic's incarnation or raise TopicNotFound."""
-    rows = Topic.objects.filter(namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name)
-    incarnation = rows.values_list("pk", flat=True).first()
-    if incarnation is None:
-        raise TopicNotFound(topic=str(name))
-    return incarnation
+    for (incarnation,) in prepared.execute(_INCARNATION, [name.tenant, name.namespace, name.name]):
+        return int(incarnation)
+    raise TopicNotFound(topic=str(name))
 
 
 def session_graces(incarnations: Collection[int]) -> list[tuple[int, float | None, float | None]]:
@@ -110,13 +130,9 @@ def session_graces(incarnations: Collection[int]) -> list[tuple[int, float | Non
 
 def read_layout(incarnation: int) -> Layout:
     """Return a topic's layout without locking, or raise TopicNotFound."""
-    rows = read_segments(
-        Segment.objects.filter(topic_id=incarnation), "topic__epoch", "topic__next_segment_id"
-    )
-    if not rows:
-        raise TopicNotFound(topic=f"#{incarnation}")
-    epoch, next_segment_id = rows[0][1]
-    return Layout(epoch, next_segment_id, {segment.segment_id: segment for segment, _ in rows})
+    for epoch, next_segment_id, segments in prepared.execute(_LAYOUT, [incarnation]):
+        return Layout(epoch, next_segment_id, parse_segments(segments))
+    raise TopicNotFound(topic=f"#{incarnation}")
 
 
 def find_segment(incarnation: int, segment_id: int) -> SegmentInTopic | None:
@@ -130,8 +146,7 @@ def find_segment(incarnation: int, segment_id: int) -> SegmentInTopic | None:
 
 
 def find(incarnation: int, name: str) -> SubscriptionRecord | None:
-    row = Subscription.objects.filter(topic_id=incarnation, name=name).first()
-    return None if row is None else _to_record(row)
+    return next(iter(_select("topic_id = %s AND name = %s", incarnation, name)), None)
 
 
 def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> None:
@@ -146,31 +161,29 @@ def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> 
 
 def lock(subscription_id: int) -> SubscriptionRecord:
     """Lock and return a subscription, or raise SubscriptionNotFound."""
-    row = Subscription.objects.select_for_update(no_key=True).filter(pk=subscription_id).first()
-    if row is None:
-        raise SubscriptionNotFound(subscription=f"#{subscription_id}")
-    return _to_record(row)
+    for subscription in lock_many([subscription_id]):
+        return subscription
+    raise SubscriptionNotFound(subscription=f"#{subscription_id}")
 
 
 def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionRecord]:
     """Lock and return subscriptions in id order, skipping deleted ones."""
-    rows = Subscription.objects.select_for_update(no_key=True).filter(pk__in=subscription_ids)
-    return [_to_record(row) for row in rows.order_by("pk")]
+    return _select("id = ANY(%s::bigint[]) ORDER BY id FOR NO KEY UPDATE", list(subscription_ids))
 
 
 def list_assignable_ids(incarnation: int) -> list[int]:
     """Return the sorted ids of a topic's subscriptions that assign segments (all types except QUEUE)."""
-    rows = Subscription.objects.filter(topic_id=incarnation).exclude(type=SubscriptionType.QUEUE)
-    return list(rows.order_by("pk").values_list("pk", flat=True))
+    statement = "SELECT id FROM scalable_subscription WHERE topic_id = %s AND type <> 'QUEUE' ORDER BY id"
+    return [key for (key,) in prepared.execute(statement, [incarnation])]
 
 
 def list_for_topic(incarnation: int) -> list[SubscriptionRecord]:
     """Return a topic's subscriptions in name order."""
-    return [_to_record(row) for row in Subscription.objects.filter(topic_id=incarnation).order_by("name")]
+    return _select("topic_id = %s ORDER BY name", incarnation)
 
 
 def list_for_topics(incarnations: Collection[int]) -> list[SubscriptionRecord]:
-    return [_to_record(row) for row in Subscription.objects.filter(topic_id__in=incarnations)]
+    return _select("topic_id = ANY(%s::bigint[])", list(incarnations))
 
 
 def insert(
@@ -190,9 +203,8 @@ def insert(
         holds_pruning=holds_pruning,
         created_at=ClockTimestamp(),
     )
-    row.refresh_from_db()
     mark_active_on_commit(incarnation)
-    return _to_record(row)
+    return _select("id = %s", row.pk)[0]
 
 
 def delete(subscription_id: int) -> None:
@@ -212,9 +224,7 @@ def delete(subscription_id: int) -> None:
 
 def increment_generations(subscription_ids: Collection[int]) -> None:
     """Record that assignments changed. The caller must hold the subscription locks."""
-    Subscription.objects.filter(pk__in=subscription_ids).update(
-        assignment_generation=F("assignment_generation") + 1
-    )
+    prepared.execute(_INCREMENT_GENERATIONS, [list(subscription_ids)])
 
 
 def mark_multi_topic(subscription_id: int) -> None:
@@ -233,8 +243,7 @@ def consumers(subscription_id: int) -> list[str]:
 def consumers_by_subscription(subscription_ids: Collection[int]) -> dict[int, list[str]]:
     """Return consumer names by subscription id, omitting subscriptions without consumers."""
     found: dict[int, list[str]] = {}
-    rows = ConsumerRegistration.objects.filter(subscription_id__in=subscription_ids)
-    for subscription_id, name in rows.values_list("subscription_id", "name"):
+    for subscription_id, name in prepared.execute(_CONSUMERS, [list(subscription_ids)]):
         found.setdefault(subscription_id, []).append(name)
     return found
 
@@ -291,8 +300,8 @@ def ownerships(subscription_id: int) -> Ownerships:
 def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
     owned: dict[int, dict[BucketKey, Ownership]] = {key: {} for key in subscription_ids}
     drained: dict[int, set[int]] = {key: set() for key in subscription_ids}
-    rows = Assignment.objects.filter(subscription_id__in=subscription_ids)
-    for key, segment_id, bucket, is_drained, *columns in rows.values_list(*_KEY_COLUMNS, *_OWNER_COLUMNS):
+    rows = prepared.execute(_OWNERSHIPS, [list(subscription_ids)])
+    for key, segment_id, bucket, is_drained, *columns in rows:
         owned[key][BucketKey(segment_id, bucket)] = _ownership(*columns)
         if is_drained:
             drained[key].add(segment_id)
@@ -320,8 +329,7 @@ def write_ownerships(
         for subscription_id, (owned, drained) in sorted(changes.items())
         for key in sorted(owned)
     ]
-    with connection.cursor() as cursor:
-        cursor.execute(_WRITE_OWNERSHIPS, [list(column) for column in zip(*rows, strict=True)])
+    prepared.execute(_WRITE_OWNERSHIPS, [list(column) for column in zip(*rows, strict=True)])
 
 
 def with_overdue_release(*, limit: int) -> list[int]:
@@ -357,19 +365,14 @@ def assignment_version(subscription_id: int) -> AssignmentVersion:
     return AssignmentVersion(term or 0, node_id, generation, epoch)
 
 
-def _to_record(row: Subscription) -> SubscriptionRecord:
-    return SubscriptionRecord(
-        subscription_id=row.pk,
-        incarnation=row.topic_id,
-        name=row.name,
-        type=SubscriptionType(row.type),
-        generation=row.assignment_generation,
-        created_at_ms=milliseconds(row.created_at),
-        key_shared=row.key_shared,
-        holds_pruning=row.holds_pruning,
-        restored_generation=row.restored_generation,
-        multi_topic=row.multi_topic,
-    )
+def _select(condition: str, *values: object) -> list[SubscriptionRecord]:
+    rows = prepared.execute(f"{_SUBSCRIPTIONS} WHERE {condition}", values)
+    return [
+        SubscriptionRecord(
+            key, incarnation, name, SubscriptionType(kind), generation, milliseconds(at), *rest
+        )
+        for key, incarnation, name, kind, generation, at, *rest in rows
+    ]
 
 
 def _ownership(

@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 
 from django.db import connection
 from django.db.models import Q, QuerySet
-from django.db.models.functions import Greatest
+from psycopg.types.json import Jsonb
 
 from scalable.domain.autoscale.backoff import FAILURE_WINDOW_SECONDS, FailureBackoff
 from scalable.domain.errors import LeaseLost, OperationNotFound
@@ -21,13 +21,13 @@ from scalable.domain.topics.operations import WRITE_PAUSE, OperationKind, Operat
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import (
     ClockTimestamp,
-    database_now,
     milliseconds,
     optional_milliseconds,
     seconds_from_now,
 )
 from scalable.models import Operation as OperationRow
-from scalable.models import OperationClaim, Topic
+from scalable.models import Topic
+from scalable.utils import prepared
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +87,54 @@ class OperationLease:
         return LeaseLost(resource=f"operation {self.operation_id}", token=self.token)
 
 
+_COLUMNS = (
+    "id",
+    "topic_id",
+    "kind",
+    "plan",
+    "phase",
+    "outcome",
+    "error",
+    "actor",
+    "reason",
+    "epoch",
+    "attempts",
+    "timings",
+    "created_at",
+    "finished_at",
+)
+_SELECTED = ", ".join(f"operation.{column}" for column in _COLUMNS)
+_READ = f"""
+SELECT namespace.tenant, namespace.name, topic.name, {_SELECTED}
+  FROM scalable_operation AS operation
+  JOIN scalable_topic AS topic ON topic.id = operation.topic_id
+  JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
+"""
+_CLAIMS = """
+SELECT segment_id, operation_id::text FROM scalable_operationclaim
+ WHERE topic_id = %s AND segment_id = ANY(%s::bigint[]) ORDER BY segment_id
+"""
+_INSERT = f"""
+WITH claims AS (
+    INSERT INTO scalable_operationclaim (operation_id, topic_id, segment_id)
+    SELECT %(key)s, %(incarnation)s, unnest(%(parent_ids)s::bigint[])
+)
+INSERT INTO scalable_operation AS operation
+       (id, topic_id, kind, plan, phase, actor, reason, lease_token, attempts, timings, created_at)
+VALUES (%(key)s, %(incarnation)s, %(kind)s, %(plan)s, 'PLANNED', %(actor)s, %(reason)s, 0, 0, '{{}}',
+        clock_timestamp())
+RETURNING {_SELECTED}
+"""
+_SET_EXPIRY = "lease_expires_at = clock_timestamp() + make_interval(secs => %s)"
+_SET_PROGRESS = "phase = %s, timings = %s, epoch = %s, error = NULL"
+_SET_OUTCOME = """
+outcome = %s, finished_at = greatest(clock_timestamp(), created_at), lease_holder = NULL,
+lease_expires_at = NULL
+"""
+_ABORT = f"""
+UPDATE scalable_operation SET lease_token = lease_token + 1, error = NULL, {_SET_OUTCOME} WHERE id = %s
+"""
+
 # This adds to the latency of every operation, so it is a single statement. A locked row is skipped because
 # its current worker is still writing to it.
 _TAKE_LEASE = """
@@ -120,18 +168,20 @@ SELECT operation.topic_id, operation.kind, parent.id::bigint,
 
 def read(operation_id: str) -> OperationRecord:
     """Return an operation or raise OperationNotFound."""
-    return _get(_rows().filter(pk=_parse_id(operation_id)), operation_id)
+    return _get(operation_id)
 
 
 def lock(operation_id: str, *, incarnation: int) -> OperationRecord:
     """Lock and return an operation, or raise OperationNotFound. The caller must hold the topic lock."""
-    rows = _rows().filter(pk=_parse_id(operation_id), topic_id=incarnation)
-    return _get(rows.select_for_update(no_key=True, of=("self",)), operation_id)
+    return _get(operation_id, "AND topic.id = %s FOR NO KEY UPDATE OF operation", incarnation)
 
 
 def read_for_topic(name: TopicName, operation_id: str) -> OperationRecord:
     """Return an operation if it belongs to this topic, or raise OperationNotFound."""
-    return _get(_filter_topic(name).filter(pk=_parse_id(operation_id)), operation_id)
+    operation = read(operation_id)
+    if operation.topic != name:
+        raise OperationNotFound(operation_id=operation_id)
+    return operation
 
 
 def newest(name: TopicName, *, limit: int, offset: int = 0, unfinished_only: bool) -> list[OperationRecord]:
@@ -139,33 +189,34 @@ def newest(name: TopicName, *, limit: int, offset: int = 0, unfinished_only: boo
     rows = _filter_topic(name)
     if unfinished_only:
         rows = rows.filter(outcome=None)
-    return [_to_record(row) for row in rows.order_by("-created_at", "-pk")[offset : offset + limit]]
+    return _page(rows, limit=limit, offset=offset)
 
 
 def search(
     topics: QuerySet[Topic], *, status: OperationStatus | None, limit: int, offset: int
 ) -> list[OperationRecord]:
     """List the operations of these topics, newest first."""
-    rows = _rows().filter(topic__in=topics)
+    rows = OperationRow.objects.filter(topic__in=topics)
     if status:
         rows = rows.filter(outcome=None if status == "UNFINISHED" else status)
-    return [_to_record(row) for row in rows.order_by("-created_at", "-pk")[offset : offset + limit]]
+    return _page(rows, limit=limit, offset=offset)
 
 
 def unfinished(incarnations: Collection[int]) -> list[OperationRecord]:
     """List the unfinished operations of these topics."""
-    return [
-        _to_record(row)
-        for row in _rows().filter(topic_id__in=incarnations, outcome=None).order_by("created_at")
-    ]
+    condition = "operation.topic_id = ANY(%s::bigint[]) AND operation.outcome IS NULL"
+    rows = prepared.execute(f"{_READ} WHERE {condition} ORDER BY operation.created_at", [list(incarnations)])
+    return [_to_record(row) for row in rows]
 
 
 def find_claims(incarnation: int, segment_ids: Collection[int]) -> dict[int, OperationRecord]:
     """Map each of these segments that is claimed to the operation that claims it."""
-    claims = OperationClaim.objects.filter(topic_id=incarnation, segment_id__in=segment_ids)
-    keys = dict(claims.values_list("segment_id", "operation_id"))
-    operations = {row.pk: _to_record(row) for row in _rows().filter(pk__in=set(keys.values()))}
-    return {segment_id: operations[key] for segment_id, key in sorted(keys.items())}
+    keys: dict[int, str] = dict(prepared.execute(_CLAIMS, [incarnation, list(segment_ids)]))
+    if not keys:
+        return {}
+    rows = prepared.execute(f"{_READ} WHERE operation.id = ANY(%s::uuid[])", [list(keys.values())])
+    operations = {operation.operation_id: operation for operation in map(_to_record, rows)}
+    return {segment_id: operations[key] for segment_id, key in keys.items()}
 
 
 def backoffs(
@@ -198,82 +249,64 @@ def insert(
     *, incarnation: int, topic: TopicName, plan: LayoutChange, actor: str, reason: str
 ) -> OperationRecord:
     """Create an operation and claim its parent segments. The caller must hold the topic lock."""
-    row = OperationRow.objects.create(
-        id=uuid4(),
-        topic_id=incarnation,
-        kind=plan.kind.value,
-        plan=plan.to_json(),
-        phase=Phase.PLANNED.value,
-        actor=actor,
-        reason=reason,
-        created_at=database_now(),
-    )
-    OperationClaim.objects.bulk_create(
-        OperationClaim(operation=row, topic_id=incarnation, segment_id=segment_id)
-        for segment_id in plan.parent_ids
-    )
-    return _to_record(row, topic)
+    values = {
+        "key": uuid4(),
+        "incarnation": incarnation,
+        "parent_ids": list(plan.parent_ids),
+        "kind": plan.kind.value,
+        "plan": Jsonb(plan.to_json()),
+        "actor": actor,
+        "reason": reason,
+    }
+    (row,) = prepared.execute(_INSERT, values)
+    return _to_record((topic.tenant, topic.namespace, topic.name, *row))
 
 
 def take_lease(operation_id: str, *, runner: str, seconds: float) -> OperationLease | None:
     """Acquire the lease. Return None if the operation is finished, already leased or backing off."""
-    with connection.cursor() as cursor:
-        cursor.execute(_TAKE_LEASE, {"key": _parse_id(operation_id), "runner": runner, "seconds": seconds})
-        row: tuple[int] | None = cursor.fetchone()
-    return None if row is None else OperationLease(operation_id, row[0])
+    rows = prepared.execute(
+        _TAKE_LEASE, {"key": _parse_id(operation_id), "runner": runner, "seconds": seconds}
+    )
+    return OperationLease(operation_id, rows[0][0]) if rows else None
 
 
 def renew(lease: OperationLease, *, seconds: float) -> None:
     """Extend a lease to `seconds` from now, or raise LeaseLost."""
-    _fenced_update(lease, lease_expires_at=seconds_from_now(seconds))
+    _fenced_update(lease, _SET_EXPIRY, seconds)
 
 
 def advance(lease: OperationLease, operation: OperationRecord, *, seconds: float) -> None:
     """Save an operation's progress and renew its lease, or raise LeaseLost."""
-    _fenced_update(
-        lease,
-        phase=operation.phase.value,
-        timings=dict(operation.timings),
-        epoch=operation.epoch,
-        error=None,
-        lease_expires_at=seconds_from_now(seconds),
-    )
+    _fenced_update(lease, f"{_SET_PROGRESS}, {_SET_EXPIRY}", *_progress(operation), seconds)
 
 
 def succeed(lease: OperationLease, operation: OperationRecord) -> None:
     """Record success and release the segment claims, or raise LeaseLost."""
-    _fenced_update(
-        lease,
-        phase=operation.phase.value,
-        timings=dict(operation.timings),
-        **_final_columns(Outcome.SUCCEEDED, None),
-    )
+    _fenced_update(lease, f"{_SET_PROGRESS}, {_SET_OUTCOME}", *_progress(operation), Outcome.SUCCEEDED.value)
     _release_claims(lease.operation_id, succeeded=True)
 
 
 def fail(lease: OperationLease, error: Mapping[str, Any]) -> None:
     """Record failure and release the segment claims, or raise LeaseLost."""
-    _fenced_update(lease, **_final_columns(Outcome.FAILED, error))
+    _fenced_update(lease, f"error = %s, {_SET_OUTCOME}", Jsonb(dict(error)), Outcome.FAILED.value)
     _release_claims(lease.operation_id, succeeded=False)
 
 
 def abort(operation_id: str) -> None:
     """Abort an operation, release its claims and fence off its worker. The caller must hold its lock."""
-    row = OperationRow.objects.filter(pk=operation_id)
-    token = row.values_list("lease_token", flat=True).get()
-    row.update(lease_token=token + 1, **_final_columns(Outcome.ABORTED, None))
+    prepared.execute(_ABORT, [Outcome.ABORTED.value, _parse_id(operation_id)])
     _release_claims(operation_id, succeeded=False)
 
 
 def _release_claims(operation_id: str, *, succeeded: bool) -> None:
     """Release the claimed segments and let the autoscaler reconsider the topic."""
-    OperationClaim.objects.filter(operation_id=operation_id).delete()
+    prepared.execute("DELETE FROM scalable_operationclaim WHERE operation_id = %s", [_parse_id(operation_id)])
     evaluations.schedule_after_operation(operation_id, succeeded=succeeded)
 
 
 def postpone(lease: OperationLease, *, error: Mapping[str, Any], seconds: float) -> None:
     """Record an error and release the lease for a retry after `seconds`, or raise LeaseLost."""
-    _fenced_update(lease, error=dict(error), lease_holder=None, lease_expires_at=seconds_from_now(seconds))
+    _fenced_update(lease, f"error = %s, lease_holder = NULL, {_SET_EXPIRY}", Jsonb(dict(error)), seconds)
 
 
 def make_due(operation_id: str) -> None:
@@ -282,19 +315,14 @@ def make_due(operation_id: str) -> None:
     rows.update(lease_expires_at=None)
 
 
-def _final_columns(outcome: Outcome, error: Mapping[str, Any] | None) -> dict[str, Any]:
-    return {
-        "outcome": outcome.value,
-        "error": None if error is None else dict(error),
-        "finished_at": Greatest(ClockTimestamp(), "created_at"),
-        "lease_holder": None,
-        "lease_expires_at": None,
-    }
+def _progress(operation: OperationRecord) -> tuple[object, ...]:
+    return operation.phase.value, Jsonb(dict(operation.timings)), operation.epoch
 
 
-def _fenced_update(lease: OperationLease, **columns: Any) -> None:
-    held = OperationRow.objects.filter(pk=lease.operation_id, lease_token=lease.token, outcome=None)
-    if not held.update(**columns):
+def _fenced_update(lease: OperationLease, assignments: str, *values: object) -> None:
+    is_held = "id = %s AND lease_token = %s AND outcome IS NULL"
+    statement = f"UPDATE scalable_operation SET {assignments} WHERE {is_held} RETURNING id"
+    if not prepared.execute(statement, [*values, lease.operation_id, lease.token]):
         raise lease.lost
 
 
@@ -305,40 +333,42 @@ def _parse_id(operation_id: str) -> UUID:
         raise OperationNotFound(operation_id=operation_id) from error
 
 
-def _rows() -> QuerySet[OperationRow]:
-    return OperationRow.objects.select_related("topic__namespace")
+def _page(rows: QuerySet[OperationRow], *, limit: int, offset: int) -> list[OperationRecord]:
+    values = rows.values_list("topic__namespace__tenant", "topic__namespace__name", "topic__name", *_COLUMNS)
+    return [_to_record(row) for row in values.order_by("-created_at", "-pk")[offset : offset + limit]]
 
 
 def _filter_topic(name: TopicName) -> QuerySet[OperationRow]:
-    return _rows().filter(
+    return OperationRow.objects.filter(
         topic__namespace__tenant=name.tenant, topic__namespace__name=name.namespace, topic__name=name.name
     )
 
 
-def _get(rows: QuerySet[OperationRow], operation_id: str) -> OperationRecord:
-    row = rows.first()
-    if row is None:
-        raise OperationNotFound(operation_id=operation_id)
-    return _to_record(row)
+def _get(operation_id: str, clause: str = "", *values: object) -> OperationRecord:
+    for row in prepared.execute(
+        f"{_READ} WHERE operation.id = %s {clause}", [_parse_id(operation_id), *values]
+    ):
+        return _to_record(row)
+    raise OperationNotFound(operation_id=operation_id)
 
 
-def _to_record(row: OperationRow, topic: TopicName | None = None) -> OperationRecord:
-    if topic is None:
-        topic = TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name)
+def _to_record(row: prepared.Row) -> OperationRecord:
+    tenant, namespace, name, key, incarnation, kind, plan, phase, outcome, error, *rest = row
+    actor, reason, epoch, attempts, timings, created_at, finished_at = rest
     return OperationRecord(
-        operation_id=str(row.pk),
-        kind=OperationKind(row.kind),
-        topic=topic,
-        incarnation=row.topic_id,
-        plan=LayoutChange.from_json(row.plan),
-        phase=Phase(row.phase),
-        outcome=None if row.outcome is None else Outcome(row.outcome),
-        error=row.error,
-        actor=row.actor,
-        reason=row.reason,
-        epoch=row.epoch,
-        attempts=row.attempts,
-        timings=row.timings,
-        created_at_ms=milliseconds(row.created_at),
-        finished_at_ms=optional_milliseconds(row.finished_at),
+        operation_id=str(key),
+        kind=OperationKind(kind),
+        topic=TopicName(tenant, namespace, name),
+        incarnation=incarnation,
+        plan=LayoutChange.from_json(plan),
+        phase=Phase(phase),
+        outcome=None if outcome is None else Outcome(outcome),
+        error=error,
+        actor=actor,
+        reason=reason,
+        epoch=epoch,
+        attempts=attempts,
+        timings=timings,
+        created_at_ms=milliseconds(created_at),
+        finished_at_ms=optional_milliseconds(finished_at),
     )

@@ -1,17 +1,17 @@
 """Convert between segment rows and domain `Segment` values."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-from django.db import connection
 from django.db.models import QuerySet
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.topics.segment import NOT_SEALED_MS, Segment, SegmentState
 from scalable.metadata.clock import Milliseconds, to_datetime
 from scalable.models import Segment as SegmentRow
+from scalable.utils import prepared
 
 _COLUMNS = (
     "segment_id",
@@ -30,6 +30,14 @@ _INSERT = f"""
 INSERT INTO scalable_segment (topic_id, {_INSERT_COLUMNS})
 SELECT %s, {_INSERT_COLUMNS} FROM json_populate_recordset(NULL::scalable_segment, %s::json)
 """
+LAYOUT_SEGMENTS = f"""(
+SELECT coalesce(json_agg(json_build_array(
+           {", ".join(_COLUMNS)},
+           (extract(epoch FROM created_at) * 1000)::bigint, (extract(epoch FROM sealed_at) * 1000)::bigint
+       )), '[]')
+  FROM scalable_segment WHERE topic_id = topic.id
+)"""
+"""A subquery for all segments of the row named `topic`. Pass its value to `parse_segments`."""
 _INSERT_BATCH_SIZE = 1_000
 _STATES = {state.value: state for state in SegmentState}
 
@@ -44,7 +52,12 @@ def read_segments(rows: QuerySet[SegmentRow], *extra_columns: str) -> list[tuple
     return [(_segment(row), row[_WIDTH:]) for row in values]
 
 
-def _segment(row: tuple[Any, ...]) -> Segment:
+def parse_segments(rows: Iterable[Sequence[Any]]) -> dict[int, Segment]:
+    """Convert the value of `LAYOUT_SEGMENTS` to segments by id."""
+    return {row[0]: _segment(row) for row in rows}
+
+
+def _segment(row: Sequence[Any]) -> Segment:
     segment_id, start, end, state, parents, children, created, sealed, splits, created_ms, sealed_ms = row[
         :_WIDTH
     ]
@@ -65,10 +78,18 @@ def _segment(row: tuple[Any, ...]) -> Segment:
 def insert_segments(incarnation: int, segments: Iterable[Segment]) -> None:
     """Insert segments in batches. JSON avoids the ORM's per-row cost, as there can be 65,536 segments."""
     remaining = iter(segments)
-    with connection.cursor() as cursor:
-        while batch := list(islice(remaining, _INSERT_BATCH_SIZE)):
-            rows = [{"segment_id": segment.segment_id, **segment_columns(segment)} for segment in batch]
-            cursor.execute(_INSERT, [incarnation, json.dumps(rows, default=str)])
+    while batch := list(islice(remaining, _INSERT_BATCH_SIZE)):
+        rows = [{"segment_id": segment.segment_id, **segment_columns(segment)} for segment in batch]
+        prepared.execute(_INSERT, [incarnation, json.dumps(rows, default=str)])
+
+
+def update_segment(incarnation: int, segment: Segment) -> None:
+    columns = segment_columns(segment)
+    assignments = ", ".join(f"{column} = %s" for column in columns)
+    prepared.execute(
+        f"UPDATE scalable_segment SET {assignments} WHERE topic_id = %s AND segment_id = %s",
+        [*columns.values(), incarnation, segment.segment_id],
+    )
 
 
 def segment_columns(segment: Segment) -> dict[str, Any]:

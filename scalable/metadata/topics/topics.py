@@ -6,7 +6,6 @@ from datetime import datetime
 from typing import Any
 
 from django.db import IntegrityError, connection, transaction
-from django.db.models import QuerySet
 
 from scalable.domain.errors import (
     EpochMismatch,
@@ -17,17 +16,35 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.cursors import cursor_names
-from scalable.domain.topics.layout import Layout, Segment
+from scalable.domain.topics.layout import Layout
 from scalable.domain.topics.operations import OperationKind
+from scalable.metadata import cascade
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.topics.retention import write_history
-from scalable.metadata.topics.segments import insert_segments, read_segments, segment_columns
-from scalable.models import ControllerLease, Namespace, Subscription
+from scalable.metadata.topics.segments import (
+    LAYOUT_SEGMENTS,
+    insert_segments,
+    parse_segments,
+    update_segment,
+)
+from scalable.models import Namespace
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
+from scalable.utils import prepared
 
 _LOCK_NAMESPACE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = %s AND name = %s FOR SHARE"
+
+_TOPICS = "scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id"
+_HAS_NAME = "namespace.tenant = %s AND namespace.name = %s AND topic.name = %s"
+_FIND = f"SELECT topic.id FROM {_TOPICS} WHERE {_HAS_NAME}"
+_READ = f"""
+SELECT namespace.tenant, namespace.name, topic.name, topic.id, topic.revision,
+       topic.epoch, topic.next_segment_id, {LAYOUT_SEGMENTS},
+       topic.properties, topic.auto_scale_policy, namespace.auto_scale_policy,
+       topic.created_at, topic.last_split_at, topic.last_merge_at, topic.last_rebucket_at
+  FROM {_TOPICS}
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,20 +76,16 @@ class TopicRecord:
 
 def read(name: TopicName) -> TopicRecord:
     """Return a topic with a consistent layout, epoch and revision, or raise TopicNotFound."""
-    rows = read_segments(
-        SegmentRow.objects.filter(**_name_filter(name, "topic__")),
-        "topic_id",
-        "topic__epoch",
-        "topic__revision",
-        "topic__next_segment_id",
-    )
-    incarnation, *versions = rows[0][1] if rows else (None,)
-    topic = TopicRow.objects.select_related("namespace").filter(pk=incarnation).first() if rows else None
-    if topic is None:
-        raise TopicNotFound(topic=str(name))
-    # The topic row was read later and may be newer. Use the versions that were read with the segments.
-    topic.epoch, topic.revision, topic.next_segment_id = versions
-    return _to_record(topic, [segment for segment, _ in rows])
+    for row in prepared.execute(f"{_READ} WHERE {_HAS_NAME}", [name.tenant, name.namespace, name.name]):
+        return _to_record(row)
+    raise TopicNotFound(topic=str(name))
+
+
+def read_incarnation(incarnation: int) -> TopicRecord:
+    """Return the topic with this incarnation, or raise TopicNotFound."""
+    for row in prepared.execute(f"{_READ} WHERE topic.id = %s", [incarnation]):
+        return _to_record(row)
+    raise TopicNotFound(topic=f"#{incarnation}")
 
 
 def find_name(incarnation: int) -> TopicName | None:
@@ -87,37 +100,36 @@ def has_allocated(incarnation: int, segment_id: int) -> bool:
 
 def lock(name: TopicName) -> TopicRecord:
     """Lock and return a topic, or raise TopicNotFound."""
-    return _lock(TopicRow.objects.filter(**_name_filter(name)), str(name))
+    return _lock(name, "NO KEY UPDATE")
 
 
 def lock_incarnation(incarnation: int) -> TopicRecord:
     """Lock and return the topic with this incarnation, or raise TopicNotFound."""
-    return _lock(TopicRow.objects.filter(pk=incarnation), f"#{incarnation}")
+    lock_row(incarnation)
+    return read_incarnation(incarnation)
 
 
 def lock_many(incarnations: Collection[int], *, skip_locked: bool) -> list[TopicRecord]:
     """Lock and return topics in incarnation order, skipping deleted ones."""
-    rows = TopicRow.objects.filter(pk__in=incarnations).select_related("namespace").order_by("pk")
-    return _to_records(list(rows.select_for_update(no_key=True, of=("self",), skip_locked=skip_locked)))
+    rows = TopicRow.objects.filter(pk__in=incarnations).select_for_update(
+        no_key=True, skip_locked=skip_locked
+    )
+    return read_many(list(rows.order_by("pk").values_list("pk", flat=True)))
 
 
 def read_many(incarnations: Collection[int]) -> list[TopicRecord]:
-    """Return topics without locking. The segments may be newer than the other fields."""
-    return _to_records(list(TopicRow.objects.filter(pk__in=incarnations).select_related("namespace")))
-
-
-def _to_records(rows: Sequence[TopicRow]) -> list[TopicRecord]:
-    segments: dict[int, list[Segment]] = {row.pk: [] for row in rows}
-    for segment, (incarnation,) in read_segments(
-        SegmentRow.objects.filter(topic_id__in=segments), "topic_id"
-    ):
-        segments[incarnation].append(segment)
-    return [_to_record(row, segments[row.pk]) for row in rows]
+    """Return topics in incarnation order without locking, skipping deleted ones."""
+    if not incarnations:
+        return []
+    rows = prepared.execute(
+        f"{_READ} WHERE topic.id = ANY(%s::bigint[]) ORDER BY topic.id", [list(incarnations)]
+    )
+    return [_to_record(row) for row in rows]
 
 
 def lock_row(incarnation: int) -> None:
     """Lock a topic without loading its layout, or raise TopicNotFound."""
-    if not TopicRow.objects.select_for_update(no_key=True).filter(pk=incarnation).values_list("pk").first():
+    if not prepared.execute("SELECT id FROM scalable_topic WHERE id = %s FOR NO KEY UPDATE", [incarnation]):
         raise TopicNotFound(topic=f"#{incarnation}")
 
 
@@ -127,9 +139,12 @@ def lock_to_delete(name: TopicName) -> TopicRecord:
     A cascading delete ignores the lock order. Without these locks it could deadlock, or miss rows that
     concurrent transactions add.
     """
-    topic = _lock(TopicRow.objects.filter(**_name_filter(name)), str(name), to_delete=True)
-    for rows in (ControllerLease.objects, Subscription.objects):
-        list(rows.select_for_update().filter(topic_id=topic.incarnation).order_by("pk").values_list("pk"))
+    topic = _lock(name, "UPDATE")
+    for statement in (
+        "SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s FOR UPDATE",
+        "SELECT 1 FROM scalable_subscription WHERE topic_id = %s ORDER BY id FOR UPDATE",
+    ):
+        prepared.execute(statement, [topic.incarnation])
     return topic
 
 
@@ -149,8 +164,9 @@ def page(
 
 def list_subscription_modes(incarnation: int) -> list[tuple[str, bool]]:
     """Return (name, key_shared) for each subscription. The list is stable while the topic is locked."""
-    rows = Subscription.objects.filter(topic_id=incarnation).order_by("name")
-    return list(rows.values_list("name", "key_shared"))
+    return prepared.execute(
+        "SELECT name, key_shared FROM scalable_subscription WHERE topic_id = %s ORDER BY name", [incarnation]
+    )
 
 
 def list_cursor_names(
@@ -190,7 +206,7 @@ def insert(
         active_segments=len(layout.active),
         sealed_segments=len(layout.segments) - len(layout.active),
     )
-    if TopicRow.objects.filter(**_name_filter(name)).exists():
+    if prepared.execute(_FIND, [name.tenant, name.namespace, name.name]):
         raise TopicExists(topic=str(name))
     try:
         with transaction.atomic():
@@ -199,7 +215,7 @@ def insert(
         # A concurrent request created the topic after the check above.
         raise TopicExists(topic=str(name)) from error
     insert_segments(row.pk, layout.segments.values())
-    return _to_record(TopicRow.objects.select_related("namespace").get(pk=row.pk), layout.segments.values())
+    return read_incarnation(row.pk)
 
 
 def reserve(topic: TopicRecord, layout: Layout) -> int:
@@ -219,7 +235,7 @@ def write_layout(
     changed = [segment for key, segment in layout.segments.items() if before.get(key) not in (None, segment)]
     # Seal first, because the constraint against overlapping active ranges is not deferred.
     for segment in sorted(changed, key=lambda segment: segment.is_active):
-        _segment_rows(topic.incarnation, segment.segment_id).update(**segment_columns(segment))
+        update_segment(topic.incarnation, segment)
     added = layout.segments.keys() - before.keys()
     insert_segments(topic.incarnation, (layout.segments[key] for key in added))
     removed = [segment for key, segment in before.items() if key not in layout.segments]
@@ -252,12 +268,9 @@ def increment_revision(incarnation: int, **columns: Any) -> int:
     """Increment and return a topic's revision, also updating `columns`, or raise TopicNotFound."""
     assignments = ", ".join(["revision = revision + 1", *(f"{column} = %({column})s" for column in columns)])
     statement = f"UPDATE scalable_topic SET {assignments} WHERE id = %(key)s RETURNING revision"
-    with connection.cursor() as cursor:
-        cursor.execute(statement, {**columns, "key": incarnation})
-        row: tuple[int] | None = cursor.fetchone()
-    if row is None:
-        raise TopicNotFound(topic=f"#{incarnation}")
-    return row[0]
+    for (revision,) in prepared.execute(statement, {**columns, "key": incarnation}):
+        return int(revision)
+    raise TopicNotFound(topic=f"#{incarnation}")
 
 
 def increment_revisions(incarnations: Collection[int]) -> dict[int, int]:
@@ -284,15 +297,7 @@ def write_auto_scale_policy(incarnation: int, override: dict[str, Any] | None) -
 
 def delete(incarnation: int) -> None:
     """Delete a topic and all its metadata. Call `lock_to_delete` first."""
-    TopicRow.objects.filter(pk=incarnation).delete()
-
-
-def _name_filter(name: TopicName, prefix: str = "") -> dict[str, Any]:
-    return {
-        f"{prefix}namespace__tenant": name.tenant,
-        f"{prefix}namespace__name": name.namespace,
-        f"{prefix}name": name.name,
-    }
+    cascade.delete(TopicRow, incarnation)
 
 
 def namespace_id(tenant: str, namespace: str) -> int:
@@ -305,46 +310,38 @@ def namespace_id(tenant: str, namespace: str) -> int:
 
 def _lock_namespace(tenant: str, namespace: str) -> int:
     """Return the id of a namespace that accepts topics, and block its deletion until commit."""
-    with connection.cursor() as cursor:
-        cursor.execute(_LOCK_NAMESPACE, [tenant, namespace])
-        row: tuple[int, bool] | None = cursor.fetchone()
-    if row is None:
-        raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
-    if row[1]:
-        raise NamespaceDeleting(namespace=f"{tenant}/{namespace}")
-    return row[0]
+    for key, deleting in prepared.execute(_LOCK_NAMESPACE, [tenant, namespace]):
+        if deleting:
+            raise NamespaceDeleting(namespace=f"{tenant}/{namespace}")
+        return int(key)
+    raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
 
 
-def _lock(rows: QuerySet[TopicRow], label: str, *, to_delete: bool = False) -> TopicRecord:
-    topic = rows.select_related("namespace").select_for_update(no_key=not to_delete, of=("self",)).first()
-    if topic is None:
-        raise TopicNotFound(topic=label)
+def _lock(name: TopicName, strength: str) -> TopicRecord:
+    rows = prepared.execute(f"{_FIND} FOR {strength} OF topic", [name.tenant, name.namespace, name.name])
+    if not rows:
+        raise TopicNotFound(topic=str(name))
     # Use a second query. The snapshot of the first one predates any wait for the lock.
-    return _to_record(
-        topic, [segment for segment, _ in read_segments(SegmentRow.objects.filter(topic_id=topic.pk))]
-    )
+    return read_incarnation(rows[0][0])
 
 
 def _name(topic: TopicRow) -> TopicName:
     return TopicName(topic.namespace.tenant, topic.namespace.name, topic.name)
 
 
-def _to_record(topic: TopicRow, segments: Iterable[Segment]) -> TopicRecord:
-    by_id = {segment.segment_id: segment for segment in segments}
+def _to_record(row: prepared.Row) -> TopicRecord:
+    tenant, namespace, name, incarnation, revision, epoch, next_segment_id, segments, *rest = row
+    properties, policy, namespace_policy, created_at, split_at, merge_at, rebucket_at = rest
     return TopicRecord(
-        name=_name(topic),
-        incarnation=topic.pk,
-        revision=topic.revision,
-        layout=Layout(topic.epoch, topic.next_segment_id, by_id),
-        properties=topic.properties,
-        auto_scale_policy=topic.auto_scale_policy,
-        namespace_policy=topic.namespace.auto_scale_policy,
-        created_at_ms=milliseconds(topic.created_at),
-        last_split_at_ms=optional_milliseconds(topic.last_split_at),
-        last_merge_at_ms=optional_milliseconds(topic.last_merge_at),
-        last_rebucket_at_ms=optional_milliseconds(topic.last_rebucket_at),
+        name=TopicName(tenant, namespace, name),
+        incarnation=incarnation,
+        revision=revision,
+        layout=Layout(epoch, next_segment_id, parse_segments(segments)),
+        properties=properties,
+        auto_scale_policy=policy,
+        namespace_policy=namespace_policy,
+        created_at_ms=milliseconds(created_at),
+        last_split_at_ms=optional_milliseconds(split_at),
+        last_merge_at_ms=optional_milliseconds(merge_at),
+        last_rebucket_at_ms=optional_milliseconds(rebucket_at),
     )
-
-
-def _segment_rows(incarnation: int, segment_id: int) -> QuerySet[SegmentRow]:
-    return SegmentRow.objects.filter(topic_id=incarnation, segment_id=segment_id)

@@ -32,7 +32,9 @@ BEGIN
     IF TG_OP <> 'INSERT' THEN
         PERFORM scalable_check_coverage(OLD.topic_id, OLD.hash_start, OLD.hash_end);
     END IF;
-    IF TG_OP <> 'DELETE' THEN
+    IF TG_OP <> 'DELETE'
+        AND (NEW.topic_id, NEW.hash_start, NEW.hash_end) IS DISTINCT FROM (OLD.topic_id, OLD.hash_start, OLD.hash_end)
+    THEN
         PERFORM scalable_check_coverage(NEW.topic_id, NEW.hash_start, NEW.hash_end);
     END IF;
     RETURN NULL;

@@ -10,22 +10,19 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicNotFound
-from scalable.domain.load.rates import LoadRecord, SegmentRates, is_material, stale_after_seconds
-from scalable.domain.load.rollups import COARSER, MINUTE_MS, MINUTES, active_duration_ms, layers
+from scalable.domain.load.rates import LoadRecord, stale_after_seconds
+from scalable.domain.load.rollups import MINUTE_MS, MINUTES, active_duration_ms, layers
 from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import evaluations
-from scalable.metadata.clock import database_now, milliseconds, to_datetime
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.load import ingestion, progress, rollups
 from scalable.metadata.load import reports as metadata
-from scalable.metadata.load import rollups
-from scalable.metadata.load.reports import RollupRecord, SegmentRef, TopicPolicies
-from scalable.metadata.topics import topics
+from scalable.metadata.load.reports import RollupRecord, TopicPolicies
 from scalable.services.policies.autoscale import resolve
-from scalable.wire.loads import MAX_TIME_MS, ReportedLoad, ReportedRollup, parse_loads, parse_rollups
+from scalable.wire.loads import MAX_TIME_MS, parse_loads, parse_rollups
 
 MAX_REPORTER_LENGTH = 255
 MAX_ROLLUPS_READ = 20_000
-
-_DELETED_ROLLUPS_PER_REPORT = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,30 +65,38 @@ def load_known(*, watermark_ms: int | None, now_ms: int, rate_window_seconds: fl
 
 @transaction.atomic
 def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[str, Any]]) -> ReportOutcome:
-    """Store the loads that changed materially and advance the reporter's watermark.
+    """Store the loads that changed materially, as of `watermark_ms`. The watermark does not move.
 
     `loads` contains ReportedLoad objects. The last entry for a segment wins. Deleted and sealed segments
-    count as unknown. A report older than the reporter's watermark is ignored.
+    count as unknown. An entry is ignored if the reporter's watermark or the stored load is newer.
 
     Raises MalformedLoadReport.
     """
-    reported = _latest(parse_loads(loads))
+    reported = {(load.incarnation, load.segment_id): load for load in parse_loads(loads)}.values()
     _check_report(reporter, watermark_ms)
-    now = database_now()
-    watermark = min(to_datetime(watermark_ms), now)
-    previous = metadata.lock_watermark(reporter, at=now)
-    if previous is not None and watermark < previous:
+    if watermark_ms < progress.read_watermark_ms(reporter):
         return ReportOutcome(written=0, unchanged=len(reported), unknown=0)
-    metadata.move_watermark(reporter, watermark=watermark, at=now)
-    known = _known_loads(reported)
-    written = _write_changes({ref: SegmentRates(*load.rates) for ref, load in known.items()})
-    unknown = len(reported) - len(known)
-    return ReportOutcome(written=written, unchanged=len(known) - written, unknown=unknown)
+    now, threshold = database_now(), settings.SCALABLE_LOAD_CHANGE_THRESHOLD
+    as_of_ms = min(watermark_ms, milliseconds(now))
+    names = ingestion.topic_names({load.incarnation for load in reported})
+    named = [load for load in reported if names.get(load.incarnation) == load.topic]
+    # Compare before locking, so that an unchanged report never waits.
+    known, changed = ingestion.find_changes(named, as_of_ms=as_of_ms, threshold=threshold)
+    written = 0
+    if changed:
+        locked = ingestion.lock_topics(changed)
+        selected = [load for load in named if load.incarnation in locked]
+        counts = ingestion.write_loads(selected, as_of_ms=as_of_ms, threshold=threshold, now=now)
+        for incarnation, revision in ingestion.refresh_topics(counts).items():
+            events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
+        evaluations.schedule_for_loads(locked)
+        written = sum(counts.values())
+    return ReportOutcome(written=written, unchanged=known - written, unknown=len(reported) - known)
 
 
 @transaction.atomic
 def report_load_history(*, entries: Sequence[Mapping[str, Any]]) -> ReportOutcome:
-    """Store one-minute rollups (ReportedRollup objects) and update the coarser tiers.
+    """Store one-minute rollups (ReportedRollup objects). A periodic task updates the coarser tiers.
 
     An entry replaces a stored minute unless it covers less time, as happens after a pipeline restart.
     Expired minutes are ignored, because their coarser rollups can no longer be recomputed. Sealed and
@@ -99,57 +104,24 @@ def report_load_history(*, entries: Sequence[Mapping[str, Any]]) -> ReportOutcom
 
     Raises MalformedLoadReport.
     """
-    latest = {
-        ((rollup.incarnation, rollup.segment_id), rollup.minute_ms): rollup
-        for rollup in parse_rollups(entries)
-    }
-    names = metadata.topic_names(metadata.lock_topics({rollup.incarnation for rollup in latest.values()}))
-    existing = metadata.existing_segments({ref for ref, _ in latest})
-    now_ms = milliseconds(database_now())
-    known = {
-        key: rollup
-        for key, rollup in latest.items()
-        if key[0] in existing and names.get(rollup.incarnation) == rollup.topic
-    }
-    accepted = {key: rollup for key, rollup in known.items() if rollup.minute_ms >= MINUTES.start_ms(now_ms)}
-    observed = metadata.observed_minutes(accepted)
-    accepted = {key: rollup for key, rollup in accepted.items() if rollup.observed_ms >= observed.get(key, 0)}
-    metadata.write_rollups((rollup.incarnation, _to_rollup(rollup)) for rollup in accepted.values())
-    _roll_up({key: rollup.observed_ms for key, rollup in accepted.items()}, now_ms)
-    rollups.trim(now_ms=now_ms, limit=_DELETED_ROLLUPS_PER_REPORT)
-    evaluations.schedule_for_rollups({rollup.incarnation for rollup in accepted.values()})
-    return ReportOutcome(
-        written=len(accepted), unchanged=len(known) - len(accepted), unknown=len(latest) - len(known)
+    reported = {
+        (rollup.incarnation, rollup.segment_id, rollup.minute_ms): rollup for rollup in parse_rollups(entries)
+    }.values()
+    names = ingestion.topic_names({rollup.incarnation for rollup in reported}, block_deletion=True)
+    known, written, incarnations = ingestion.write_rollups(
+        [rollup for rollup in reported if names.get(rollup.incarnation) == rollup.topic],
+        oldest_ms=MINUTES.start_ms(milliseconds(database_now())),
     )
-
-
-def _roll_up(minutes: Mapping[tuple[SegmentRef, int], int], now_ms: int) -> None:
-    """Recompute the coarser rollups that contain the completed minutes.
-
-    The pipeline's clock may be ahead, so a fully observed minute counts as complete. The preceding minute
-    is included because it may have been incomplete when it was reported.
-    """
-    first_ms = MINUTES.start_ms(now_ms)
-    completed = {
-        (ref, each_ms)
-        for (ref, minute_ms), observed_ms in minutes.items()
-        if observed_ms == MINUTE_MS or minute_ms + MINUTE_MS <= now_ms
-        for each_ms in (minute_ms - MINUTE_MS, minute_ms)
-        if each_ms >= first_ms
-    }
-    for ring, finer in COARSER:
-        rollups.roll_up(
-            {(ref, ring.block_ms(minute_ms)) for ref, minute_ms in completed}, tier=ring, finer=finer
-        )
+    evaluations.schedule_for_rollups(incarnations)
+    return ReportOutcome(written=written, unchanged=known - written, unknown=len(reported) - known)
 
 
 def loads_for_decision(*, incarnation: int, rate_window_seconds: float, now_ms: int) -> TopicLoads:
     """Return a topic's loads and whether they are fresh at `now_ms`."""
-    active = metadata.active_segments([incarnation])
-    records = metadata.load_records([incarnation])
+    loads = metadata.active_loads(incarnation)
     watermark_ms = metadata.newest_watermark_ms()
     return TopicLoads(
-        loads={ref[1]: record for ref, record in records.items() if ref in active},
+        loads=loads,
         watermark_ms=watermark_ms,
         known=load_known(watermark_ms=watermark_ms, now_ms=now_ms, rate_window_seconds=rate_window_seconds),
     )
@@ -230,10 +202,6 @@ def find_policies(name: TopicName) -> TopicPolicies:
     return found
 
 
-def _latest(loads: Sequence[ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
-    return {(load.incarnation, load.segment_id): load for load in loads}
-
-
 def _check_report(reporter: object, watermark_ms: object) -> None:
     if not isinstance(reporter, str) or not 1 <= len(reporter) <= MAX_REPORTER_LENGTH or "\0" in reporter:
         raise MalformedLoadReport(
@@ -243,51 +211,3 @@ def _check_report(reporter: object, watermark_ms: object) -> None:
         raise MalformedLoadReport(problem="watermarkMs must be an integer")
     if not 0 <= watermark_ms <= MAX_TIME_MS:
         raise MalformedLoadReport(problem="watermarkMs must be a Unix timestamp in milliseconds")
-
-
-def _known_loads(reported: Mapping[SegmentRef, ReportedLoad]) -> dict[SegmentRef, ReportedLoad]:
-    incarnations = {incarnation for incarnation, _ in reported}
-    names, active = metadata.topic_names(incarnations), metadata.active_segments(incarnations)
-    return {ref: load for ref, load in reported.items() if ref in active and names.get(ref[0]) == load.topic}
-
-
-def _write_changes(rates: Mapping[SegmentRef, SegmentRates]) -> int:
-    """Store material changes. Compare before locking, so that an unchanged report never blocks."""
-    changed = _material(rates)
-    if not changed:
-        return 0
-    locked = metadata.lock_topics({incarnation for incarnation, _ in changed})
-    active = metadata.active_segments(locked)
-    changed = _material({ref: rates[ref] for ref in changed if ref in active})
-    metadata.write_loads(changed, modified_at=database_now())
-    evaluations.schedule_for_loads({incarnation for incarnation, _ in changed})
-    _publish_changes({incarnation for incarnation, _ in changed})
-    return len(changed)
-
-
-def _material(rates: Mapping[SegmentRef, SegmentRates]) -> dict[SegmentRef, SegmentRates]:
-    threshold = settings.SCALABLE_LOAD_CHANGE_THRESHOLD
-    records = metadata.load_records({incarnation for incarnation, _ in rates})
-    written = {ref: record.rates for ref, record in records.items()}
-    return {ref: rate for ref, rate in rates.items() if is_material(written.get(ref), rate, threshold)}
-
-
-def _publish_changes(incarnations: set[int]) -> None:
-    names, rates = metadata.topic_names(incarnations), metadata.messages_in(incarnations)
-    for incarnation in sorted(incarnations):
-        revision = topics.increment_revision(incarnation, msg_rate_in=rates.get(incarnation, 0.0))
-        events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
-
-
-def _to_rollup(rollup: ReportedRollup) -> RollupRecord:
-    mean, peak = tuple(rollup.mean), tuple(rollup.max)
-    return RollupRecord(
-        rollup.segment_id,
-        rollup.minute_ms,
-        mean,
-        peak,
-        observed_ms=rollup.observed_ms,
-        bytes_rate_in=rollup.bytes_rate_in,
-        msg_rate_out=rollup.msg_rate_out,
-        bytes_rate_out=rollup.bytes_rate_out,
-    )

@@ -5,9 +5,11 @@ from dataclasses import dataclass
 
 from django.conf import settings
 
+from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.metadata import presence
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.controller import leases
 from scalable.metadata.controller.leases import ControllerLeaseRecord
 from scalable.metadata.presence import ConnectedClient
@@ -18,7 +20,8 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.controller.membership import Membership, membership
-from scalable.services.load.reports import topic_loads
+from scalable.services.load.reports import TopicLoads, loads_for_decision
+from scalable.services.policies.autoscale import resolve
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentUsage,
@@ -60,7 +63,8 @@ class TopicStats:
     topic: TopicRecord
     term: int
     leader_url: str | None
-    rates: Mapping[int, Mapping[str, float]]
+    policy: EffectivePolicy
+    loads: TopicLoads
     sizes: Mapping[int, int]
     last_sequences: Mapping[str, int]
     connected_producers: Sequence[ConnectedClient]
@@ -76,11 +80,17 @@ def topic_stats(*, name: TopicName) -> TopicStats:
     lease = _lease(topic)
     storage = get_storage()
     usages = by_cursor(storage.usage(incarnation=topic.incarnation))
+    policy = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
     return TopicStats(
         topic=topic,
         term=lease.term,
         leader_url=_url(lease),
-        rates={key: record.rates.by_metric() for key, record in topic_loads(name=name).loads.items()},
+        policy=policy,
+        loads=loads_for_decision(
+            incarnation=topic.incarnation,
+            rate_window_seconds=policy.policy.rate_window_seconds,
+            now_ms=milliseconds(database_now()),
+        ),
         sizes=storage.sizes(incarnation=topic.incarnation),
         last_sequences={
             producer.name: producer.last_sequence

@@ -14,7 +14,9 @@ from scalable.storage.postgres import queries
 from scalable.utils.prepared import PreparedCursor
 
 Row = tuple[Any, ...]
-_FAST_GROWING_TABLES = re.compile(r"\bsegment_(batch|pending|position|producer|sequence)\b")
+_DEPENDS_ON_TABLE_SIZE = re.compile(
+    r"JOIN segment_(log|cursor)\b|\bsegment_(batch|pending|position|producer|sequence)\b"
+)
 
 
 class PostgresBase:
@@ -62,10 +64,10 @@ class PostgresBase:
 def _has_stable_plan(statement: str) -> bool:
     """Return whether PostgreSQL can safely keep the statement's plan.
 
-    A plan that was made for an empty table scans the whole table until the next ANALYZE. The SQL functions
-    forbid such plans, but a statement that reads a table directly cannot.
+    A plan that was made for an empty table scans the whole table until the next ANALYZE. That is too slow in
+    a join, and for a table that grows with traffic. The SQL functions forbid such plans, so calls are safe.
     """
-    return _FAST_GROWING_TABLES.search(statement) is None
+    return _DEPENDS_ON_TABLE_SIZE.search(statement) is None
 
 
 def key_parameters(key: SegmentKey) -> dict[str, object]:

@@ -47,7 +47,7 @@ async def test_terminated_connection_is_replaced(executor: ServiceExecutor) -> N
 
 
 def terminate(pid: int) -> None:
-    fetch(f"SELECT pg_terminate_backend({pid})")
+    fetch(f"SELECT pg_terminate_backend({pid}, 60000)")
     connection.close()
 
 
@@ -87,3 +87,20 @@ def test_pool_discards_dead_connections(service_environment: dict[str, str]) -> 
         other.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
     connection.close()
     assert backend_pid() != pid
+
+
+async def test_cancelled_call_is_skipped(executor: ServiceExecutor) -> None:
+    go_on, ran = threading.Event(), threading.Event()
+    running = asyncio.create_task(executor.call(go_on.wait))
+    queued = asyncio.create_task(executor.call(ran.set))
+    await asyncio.sleep(0)
+    queued.cancel()
+    go_on.set()
+    await running
+    assert not await executor.call(ran.is_set)
+    assert executor.unfinished == 0
+
+
+async def test_stop_iteration_reaches_the_caller(executor: ServiceExecutor) -> None:
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        await executor.call(iter([]).__next__)

@@ -437,7 +437,7 @@ def _backlog_bytes(stats: TopicStats) -> int:
 
 
 def _total_rate(stats: TopicStats, metric: str) -> float:
-    return round(sum(rates[metric] for rates in stats.rates.values()), 3)
+    return round(sum(load.rates.by_metric()[metric] for load in stats.loads.loads.values()), 3)
 
 
 def serialize_assignments(record: Assignments, sessions: SessionLookup) -> dict[str, Any]:

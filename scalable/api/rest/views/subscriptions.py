@@ -49,13 +49,11 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import SessionState
 from scalable.node.runtime import node
-from scalable.services.load import reports as load_reports
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek, seek
 from scalable.services.subscriptions.positions import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import SeekResult
-from scalable.services.topics import lifecycle as topics
 
 POSITION_ERRORS: tuple[type[ScalableError], ...] = (
     SegmentNotFound,
@@ -276,9 +274,7 @@ class TopicStatsView(EndpointView):
         forwarded = forward_to_leader(request, stats.leader_url)
         if forwarded is not None:
             return forwarded
-        extension = serialize_autoscale_stats(
-            load_reports.topic_loads(name=name), topics.effective_policy(name=name)
-        )
+        extension = serialize_autoscale_stats(stats.loads, stats.policy)
         return Response(serialize_topic_stats(stats, _session_lookup) | extension)
 
 

@@ -229,6 +229,25 @@ BEGIN
 END
 $$;
 
+-- Acknowledge on several cursors. Return the new position of each, or NULL if it is locked or rejects the request.
+-- The function never waits for a lock, so it cannot deadlock with a transaction that changes several cursors.
+CREATE FUNCTION segment_try_acknowledge(
+    p_incarnation bigint, segment_ids bigint[], cursors text[], generations bigint[], positions bigint[]
+) RETURNS SETOF bigint LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    FOR i IN 1 .. cardinality(segment_ids) LOOP
+        PERFORM FROM segment_cursor c
+        WHERE c.subscription = cursors[i] AND c.log_id = (
+            SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i])
+        FOR NO KEY UPDATE SKIP LOCKED;
+        RETURN NEXT CASE WHEN FOUND THEN (
+            segment_acknowledge(p_incarnation, segment_ids[i], cursors[i], generations[i], NULL, positions[i])
+        ).cursor_position END;
+    END LOOP;
+END
+$$;
+
 -- Acknowledge ranges, regardless of which session claimed them.
 --
 -- `rejected` reports a missing cursor, a stale generation or incarnation, or an invalid range.
@@ -398,5 +417,32 @@ BEGIN
     state := segment_discard_trimmed(before, log);
     state := segment_skip_below(before, state, log, least(new_position, segment_end_offset(log)), cursor_incarnation);
     cursor_position := state.position;
+END
+$$;
+
+-- Return the progress of a topic's cursors, or of one subscription's cursors.
+-- If the position was trimmed, count only the acknowledged messages that are still retained.
+CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
+RETURNS TABLE (
+    segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
+    terminated boolean
+)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.segment_id, c.subscription::text, at.position,
+           CASE WHEN at.position >= l.start_offset THEN at.frontier - at.position - at.pending
+                ELSE greatest(0, at.frontier - l.start_offset) - coalesce((
+                    SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
+                    WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0)::bigint END,
+           l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL
+    FROM segment_log l
+    -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
+    CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
+    CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
+    WHERE l.incarnation = p_incarnation
+      AND (p_subscription IS NULL OR split_part(c.subscription, '/', 1) = p_subscription)
+    ORDER BY l.segment_id, c.subscription;
 END
 $$;

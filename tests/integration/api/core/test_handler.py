@@ -1,0 +1,68 @@
+"""The REST handler responds exactly as Django's handler does, and never queues a request."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import httpx
+import pytest
+
+from scalable.api.core.handler import RestHandler
+from scalable.asgi import django_application
+from scalable.services.access.authorization import mint_token
+from scalable.utils import log_context
+from tests.support.rest.client import NAMESPACE
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+async def teapot(scope: Any, receive: Any, send: Any) -> None:
+    await send({"type": "http.response.start", "status": 418})
+    await send({"type": "http.response.body"})
+
+
+def connect(application: Any, role: str = "admin") -> httpx.AsyncClient:
+    headers = {"Authorization": f"Bearer {mint_token(role=role)}"} if role else {}
+    return httpx.AsyncClient(
+        transport=httpx.ASGITransport(application), base_url="http://localhost", headers=headers
+    )
+
+
+@pytest.mark.parametrize(
+    ("role", "path", "headers", "status"),
+    [
+        ("admin", NAMESPACE, {}, 200),
+        ("admin", NAMESPACE, {"Host": "evil.example"}, 400),
+        ("", NAMESPACE, {}, 401),
+        ("stranger", NAMESPACE, {}, 403),
+        ("admin", "/admin/v2/unknown", {}, 404),
+    ],
+)
+async def test_response_matches_django(role: str, path: str, headers: dict[str, str], status: int) -> None:
+    async with connect(RestHandler(teapot), role) as pooled, connect(django_application, role) as standard:
+        actual = await pooled.get(path, headers=headers)
+        assert not log_context.current().actor
+        expected = await standard.get(path, headers=headers)
+    assert (actual.status_code, actual.headers, actual.content) == (
+        status,
+        expected.headers,
+        expected.content,
+    )
+
+
+async def test_fallback_serves_other_paths_and_overflow() -> None:
+    reading, release = asyncio.Event(), asyncio.Event()
+
+    async def slow_body() -> AsyncIterator[bytes]:
+        reading.set()
+        await release.wait()
+        yield b"{}"
+
+    async with connect(RestHandler(teapot, threads=1)) as client:
+        assert (await client.get("/livez")).status_code == 418
+        slow = asyncio.create_task(client.put(f"{NAMESPACE}/orders", content=slow_body()))
+        await reading.wait()
+        assert (await client.get(NAMESPACE)).status_code == 418
+        release.set()
+        assert (await slow).status_code == 204
+        assert (await client.get(NAMESPACE)).status_code == 200
