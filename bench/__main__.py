@@ -1,71 +1,74 @@
-"""Run the benchmarks and update the recorded results."""
+"""Run benchmark scenarios on temporary servers. A missed target does not change the exit status."""
 
 import argparse
-import importlib
-import os
-import pkgutil
 import sys
+import time
+import traceback
 from collections.abc import Sequence
-from pathlib import Path
 
-import django
-from django.core.management import call_command
-
-from bench import report, rows
-from bench.harness import ROWS, Bench, Row
-from launch.sandbox import Sandbox
-
-GROUPS = {"replay": [13, 14, 15]}
-DOCS = Path(__file__).resolve().parent.parent / "docs"
+from bench import catalog, report
+from bench.results import Result, to_json
+from bench.runner import log, run_scenario
+from launch.processes.process import LaunchError
 
 
-def log(line: str) -> None:
-    print(line, flush=True)
-
-
-def load_rows() -> None:
-    """Import all modules in `bench.rows` so that they register their benchmarks."""
-    for module in pkgutil.iter_modules(rows.__path__, f"{rows.__name__}."):
-        importlib.import_module(module.name)
-
-
-def measure(row: Row, sandbox: Sandbox) -> None:
-    """Run one benchmark and save its results immediately, in case a later one fails."""
-    log(f"row {row.number}: {row.title} ({row.unit}; baseline | result)")
-    bench = Bench(sandbox, report=log)
+def parse(argv: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="./run bench", description=__doc__)
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help="scenarios, `scaling` (the default) or `all`"
+    )
+    parser.add_argument("--json", action="store_true", help="print every round's values as JSON")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--list", action="store_true", help="list the scenarios")
+    mode.add_argument("--quick", action="store_true", help="run one small round without warm-up")
+    mode.add_argument("--publish", action="store_true", help="store the results in the docs and the README")
+    mode.add_argument("--render", action="store_true", help="only regenerate the docs from stored results")
+    options = parser.parse_intermixed_args(argv)
     try:
-        comparisons = list(row.measure(bench))
-    finally:
-        bench.processes.stop()
-    for comparison in comparisons:
-        state = "reached" if row.reached(comparison) else "not reached"
-        log(f"  {comparison.label}: ratio {comparison.ratio:.3g}, goal {row.get_goal(comparison)}: {state}")
-    report.save([report.record(row, comparison) for comparison in comparisons], folder=DOCS)
+        options.names = catalog.select(options.names or ["scaling"])
+    except ValueError as error:
+        parser.error(str(error))
+    return options
+
+
+def measure(name: str, options: argparse.Namespace) -> Result | None:
+    """Run and report one scenario. Return None if it fails, so that the others still run."""
+    log(f"{name}: {catalog.summary(name)}")
+    started = time.monotonic()
+    try:
+        result = run_scenario(name, quick=options.quick)
+    except LaunchError as error:
+        log(f"error: {error.message}" + (f"\nhint: {error.hint}" if error.hint else ""))
+        return None
+    except Exception:
+        traceback.print_exc()
+        return None
+    log(f"{name}: finished in {time.monotonic() - started:.0f} s")
+    if not options.json:
+        print(report.plain_text(result), flush=True)
+    if options.publish:
+        report.publish([result])
+    return result
 
 
 def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(prog="./run bench", description=__doc__)
-    parser.add_argument("rows", nargs="*", metavar="row", help="row numbers or `replay` (default: all)")
-    names = parser.parse_args(argv).rows
-    try:
-        chosen = [number for name in names for number in GROUPS.get(name) or [int(name)]]
-    except ValueError:
-        parser.error(f"unknown row in {names}")
-    sandbox = Sandbox(durable=True)
-    try:
-        os.environ.update(sandbox.environment(), DJANGO_SETTINGS_MODULE="scalable.settings")
-        sandbox.start()
-        django.setup()
-        call_command("migrate", verbosity=0)
-        load_rows()
-        if unknown := set(chosen) - set(ROWS):
-            parser.error(f"unknown rows {sorted(unknown)}; choose from {sorted(ROWS)}")
-        for number in chosen or sorted(ROWS):
-            measure(ROWS[number], sandbox)
-    finally:
-        sandbox.stop()
-    return 0
+    options = parse(argv)
+    if options.list:
+        for name in catalog.names():
+            print(f"{name:20}{catalog.summary(name)}")
+        print(f"\n`scaling` runs {', '.join(catalog.SCALING)}. `all` runs everything.")
+        return 0
+    if options.render:
+        report.publish([])
+        return 0
+    results = [result for name in options.names if (result := measure(name, options))]
+    if options.json:
+        print(to_json(results), end="")
+    return 0 if len(results) == len(options.names) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,134 +1,78 @@
-"""Compare the product with a baseline in interleaved rounds and report the ratio.
+"""Give a scenario its servers and run its measurements in interleaved rounds."""
 
-Each row of the results table is a function in `bench/rows/`. It runs with Django set up on a temporary
-database:
+from collections.abc import Callable
+from typing import TypeVar
 
-    @bench_row(number=7, title="append vs. COPY", unit="ms", goal="<= 2")
-    def append(bench: Bench) -> Iterator[Comparison]:
-        yield bench.compare("small batches", baseline=time_copy, product=time_append)
-
-`baseline` and `product` each run one round and return a value in the row's unit.
-"""
-
-import statistics
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-
+from bench.results import Comparison
 from launch.sandbox import LiveNode, ProcessFactory, Sandbox
+
+T = TypeVar("T")
 
 ROUNDS = 5
 
 
-@dataclass(frozen=True, kw_only=True)
-class Comparison:
-    """The per-round values of one variant of a benchmark. `goal` overrides the row's goal."""
-
-    label: str
-    baseline: Sequence[float]
-    product: Sequence[float]
-    note: str = ""
-    goal: str | None = None
-
-    @property
-    def baseline_median(self) -> float:
-        return statistics.median(self.baseline)
-
-    @property
-    def product_median(self) -> float:
-        return statistics.median(self.product)
-
-    @property
-    def ratio(self) -> float:
-        """The product's median divided by the baseline's median."""
-        return self.product_median / self.baseline_median if self.baseline_median else float("inf")
-
-
 class Bench:
-    """Gives a benchmark access to the servers and runs its comparisons."""
+    """The context of one scenario.
 
-    def __init__(self, sandbox: Sandbox, *, report: Callable[[str], None]) -> None:
+    Attributes:
+        quick: Whether this run only checks that the scenario works. Its results cannot be published.
+        directory: A temporary directory.
+        processes: Starts processes that are stopped when the scenario ends.
+        report: Prints a line of progress.
+    """
+
+    def __init__(self, sandbox: Sandbox, *, quick: bool, report: Callable[[str], None]) -> None:
         environment = sandbox.environment()
+        del environment["SCALABLE_RETENTION_SECONDS"]  # Measure the default.
+        self.environment = environment
         self.database_url = environment["DATABASE_URL"]
         self.redis_url = environment["REDIS_URL"]
+        self.directory = sandbox.directory
         self.processes = ProcessFactory(sandbox, environment)
+        self.quick = quick
+        self.rounds = self.size(ROUNDS, quick=1)
         self.report = report
 
+    def size(self, full: T, *, quick: T) -> T:
+        """Choose a parameter for a full run or a quick one."""
+        return quick if self.quick else full
+
     def node(self, **environment: str) -> LiveNode:
-        """Start a web node that is stopped when the benchmark ends."""
         return self.processes.node(**environment)
+
+    def interleave(self, label: str, *sides: Callable[[], T], warm_up_rounds: int = 1) -> list[list[T]]:
+        """Call every side once per round, and return each side's values without those of the warm-up."""
+        values: list[list[T]] = [[] for _ in sides]
+        turns = list(zip(sides, values, strict=True))
+        for number in range(-self.size(warm_up_rounds, quick=0), self.rounds):
+            self.report(f"  {label}: " + ("warm-up" if number < 0 else f"round {number + 1}/{self.rounds}"))
+            for side, found in turns:
+                found.append(side())
+            turns.reverse()  # A side can leave background work that slows down the next one.
+        return [found[-self.rounds :] for found in values]
 
     def compare(
         self,
         label: str,
         *,
+        unit: str,
         baseline: Callable[[], float],
         product: Callable[[], float],
-        rounds: int = ROUNDS,
-        warm_up_rounds: int = 1,
+        required: str = "",
+        goal: str = "",
+        sides: tuple[str, str] = ("Baseline", "Result"),
         note: str = "",
-        goal: str | None = None,
+        warm_up_rounds: int = 1,
     ) -> Comparison:
-        """Run `baseline` and `product` alternately. Warm-up rounds are discarded."""
-        if rounds < ROUNDS:
-            raise ValueError(f"rounds must be at least {ROUNDS}, got {rounds}")
-        for _ in range(warm_up_rounds):
-            baseline()
-            product()
-        pairs = []
-        for number in range(1, rounds + 1):
-            pairs.append((baseline(), product()))
-            self.report(f"  {label}: round {number}/{rounds}: {pairs[-1][0]:,.4g} | {pairs[-1][1]:,.4g}")
+        """Interleave two functions that each measure one round. See `Comparison` for the arguments."""
+        theirs, ours = self.interleave(label, baseline, product, warm_up_rounds=warm_up_rounds)
         return Comparison(
             label=label,
-            baseline=[pair[0] for pair in pairs],
-            product=[pair[1] for pair in pairs],
-            note=note,
-            goal=goal,
-        )
-
-
-Measure = Callable[[Bench], Iterator[Comparison]]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Row:
-    """A registered benchmark. `goal` is a condition on the ratio, such as `<= 4` or `>= 1.5`."""
-
-    number: int
-    title: str
-    unit: str
-    goal: str
-    higher_is_better: bool
-    measure: Measure
-
-    def get_goal(self, comparison: Comparison) -> str:
-        return comparison.goal or self.goal
-
-    def reached(self, comparison: Comparison) -> bool:
-        """Return whether the comparison meets its goal."""
-        sign, limit = self.get_goal(comparison).split()
-        return comparison.ratio >= float(limit) if sign == ">=" else comparison.ratio <= float(limit)
-
-
-ROWS: dict[int, Row] = {}
-
-
-def bench_row(
-    *, number: int, title: str, unit: str, goal: str, higher_is_better: bool = False
-) -> Callable[[Measure], Measure]:
-    """Register the decorated function as row `number` of the results table."""
-
-    def register(measure: Measure) -> Measure:
-        if number in ROWS:
-            raise ValueError(f"row {number} is registered twice")
-        ROWS[number] = Row(
-            number=number,
-            title=title,
             unit=unit,
+            baseline=theirs,
+            product=ours,
+            required=required,
             goal=goal,
-            higher_is_better=higher_is_better,
-            measure=measure,
+            sides=sides,
+            note=note,
         )
-        return measure
-
-    return register

@@ -18,7 +18,7 @@ import django
 import psycopg
 from django.core.management import call_command
 
-from bench.report import machine
+from bench.results import machine
 from launch.sandbox import Sandbox
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import NewStore, SegmentKey, SegmentStorage

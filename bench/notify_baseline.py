@@ -1,7 +1,6 @@
 """Baseline for notification latency: one durable commit and one Redis pub/sub message."""
 
 import time
-from collections.abc import Callable, Sequence
 
 import psycopg
 import redis
@@ -20,10 +19,6 @@ class CommitAndNotify:
         self._subscriber = redis.Redis.from_url(bench.redis_url).pubsub()  # type: ignore[no-untyped-call]
         self._subscriber.subscribe(CHANNEL)
         self._subscriber.get_message(timeout=5)
-
-    def round(self, percentile: Callable[[Sequence[float]], float], *, times: int) -> float:
-        """Return the percentile of `times` sequential measurements."""
-        return percentile([self.once() for _ in range(times)])
 
     def once(self) -> float:
         """Commit a row, publish a message and receive it. Return the elapsed seconds."""

@@ -1,96 +1,118 @@
-"""Save benchmark results as JSON and as a Markdown table."""
+"""Present results in the terminal, the documentation and the README."""
 
-import json
-import os
-import platform
-from collections.abc import Sequence
-from dataclasses import asdict
-from datetime import date
+import re
+import tomllib
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
-from typing import Any
 
-from bench.harness import Comparison, Row
+from bench import catalog, charts
+from bench.results import Comparison, Result, format_value, load, to_json
 
-HEAD = """# Benchmarks
-
-Run all benchmarks, or select rows by number:
-
-```bash
-./run bench
-./run bench 2 9
-```
-
-The command regenerates this page and `docs/benchmarks.json`.
-
-Each row compares Scalable Topics with a baseline on the same machine. Timings are medians of interleaved
-rounds. They vary by about 30% between runs, so compare the **ratio** (result divided by baseline).
-The notes for row 13 list violations / segments relative to the optimum / scaling actions for each policy.
-
-| # | Metric | Variant | Baseline | Result | Unit | Ratio | Goal | Met | Machine | Date |
-|---|---|---|---|---|---|---|---|---|---|---|
-"""
+ROOT = Path(__file__).resolve().parent.parent
+RESULTS = Path("docs/benchmarks")
+PAGE = Path("docs/reference/benchmarks.md")
+README = Path("README.md")
+GENERATED = re.compile(
+    r"(?<=<!-- begin benchmark results -->\n).*(?=<!-- end benchmark results -->)", re.DOTALL
+)
 
 
-def machine() -> str:
-    python = platform.python_version()
-    return f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores, Python {python}"
+def publish(results: Sequence[Result], root: Path = ROOT) -> None:
+    """Store the results, then regenerate the charts and documents from everything that is stored."""
+    for result in results:
+        (root / RESULTS / f"{result.scenario}.json").write_text(to_json(result))
+    for name, result in _stored_results(root).items():
+        charts.draw(result, root / RESULTS / f"{name}.svg")
+    for path, text in documents(root).items():
+        path.write_text(text)
 
 
-def record(row: Row, comparison: Comparison) -> dict[str, Any]:
-    return {
-        "number": row.number,
-        "title": row.title,
-        "unit": row.unit,
-        "higherIsBetter": row.higher_is_better,
-        **asdict(comparison),
-        "goal": row.get_goal(comparison),
-        "ratio": comparison.ratio,
-        "reached": row.reached(comparison),
-        "machine": machine(),
-        "date": date.today().isoformat(),
+def documents(root: Path = ROOT) -> dict[Path, str]:
+    """Return the text that the benchmarks page and the README should have."""
+    results = _stored_results(root)
+    causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
+    generated = {
+        PAGE: [block for name, result in results.items() for block in _section(result, causes.get(name, {}))],
+        README: _pulsar_summary(results["pulsar"]) if "pulsar" in results else [],
     }
+    return {root / path: _insert(blocks, (root / path).read_text()) for path, blocks in generated.items()}
 
 
-def save(records: Sequence[dict[str, Any]], *, folder: Path) -> None:
-    """Update both result files in the documentation `folder`. Rows that did not run are kept."""
-    path = folder / "benchmarks.json"
-    measured = {entry["number"] for entry in records}
-    kept = [entry for entry in _load(path) if entry["number"] not in measured]
-    entries = sorted([*kept, *records], key=lambda entry: (entry["number"], entry["label"]))
-    page = folder / "reference" / "benchmarks.md"
-    page.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(entries, indent=1) + "\n")
-    page.write_text(HEAD + "".join(map(_line, entries)) + _notes(entries))
+def plain_text(result: Result) -> str:
+    lines = [f"\n{result.scenario}" + (" (quick run: the values are not reliable)" if result.quick else "")]
+    for row in result.comparisons:
+        baseline, product = _values(row)
+        verdict = f" (required {row.required}: {_status(row)})" if row.required and not result.quick else ""
+        lines.append(f"  {row.label}: {format_value(row.ratio)}x{verdict}")
+        lines.append(f"      {row.sides[0]}: {baseline}; {row.sides[1]}: {product}. {row.note}".rstrip())
+    return "\n".join(lines) + "\n"
 
 
-def _load(path: Path) -> list[dict[str, Any]]:
-    entries: list[dict[str, Any]] = json.loads(path.read_text()) if path.exists() else []
-    return entries
+def _stored_results(root: Path) -> dict[str, Result]:
+    paths = {name: root / RESULTS / f"{name}.json" for name in catalog.names()}
+    return {name: load(path) for name, path in paths.items() if path.exists()}
 
 
-def _line(entry: dict[str, Any]) -> str:
-    baseline, result = _median(entry["baseline"]), _median(entry["product"])
-    cells = (
-        *(
-            str(entry["number"]),
-            entry["title"],
-            entry["label"],
-            f"{baseline:,.4g}",
-            f"{result:,.4g}",
-            entry["unit"].replace("|", r"\|"),
-        ),
-        *(f"{entry['ratio']:.3g}x", f"{entry['goal']}x", "yes" if entry["reached"] else "no"),
-        *(entry["machine"], entry["date"]),
-    )
-    return "| " + " | ".join(cells) + " |\n"
+def _insert(blocks: Iterable[str], document: str) -> str:
+    return GENERATED.sub(lambda _: "\n" + "".join(f"{block}\n\n" for block in blocks if block), document)
 
 
-def _median(values: Sequence[float]) -> float:
-    return Comparison(label="", baseline=values, product=values).baseline_median
+def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
+    name = result.scenario
+    yield f"## {name}"
+    yield catalog.description(name)
+    yield f"![Bar chart of the results below](../benchmarks/{name}.svg)"
+    for sides, rows in groupby(result.comparisons, key=lambda row: row.sides):
+        yield _table(("Measure", *sides, "Ratio", "Required", "Goal", "Status"), map(_cells, rows))
+    yield "\n".join(f"* {row.label}: {row.note}" for row in result.comparisons if row.note)
+    yield "\n".join(_explanations(result.comparisons, causes))
+    yield f"Measured on {result.date} ({result.machine}). [All rounds](../benchmarks/{name}.json)."
 
 
-def _notes(entries: Sequence[dict[str, Any]]) -> str:
-    notes = [
-        f"* Row {entry['number']}, {entry['label']}: {entry['note']}\n" for entry in entries if entry["note"]
+def _explanations(rows: Sequence[Comparison], causes: Mapping[str, str]) -> Iterable[str]:
+    for row in rows:
+        cause = next((text for prefix, text in causes.items() if row.label.startswith(prefix)), "")
+        if row.misses(row.required):
+            yield f"* **Missed: {row.label}.** {cause or 'The cause has not been analyzed.'}"
+        elif cause and row.misses(row.goal):
+            yield f"* Short of the goal: {row.label}. {cause}"
+
+
+def _cells(row: Comparison) -> Sequence[str]:
+    limits = (each.replace("<=", "≤").replace(">=", "≥") for each in (row.required, row.goal))
+    return row.label, *_values(row), f"{format_value(row.ratio)}x", *limits, _status(row)
+
+
+def _values(row: Comparison) -> tuple[str, str]:
+    return format_value(row.baseline_median, row.unit), format_value(row.product_median, row.unit)
+
+
+def _status(row: Comparison) -> str:
+    if row.misses(row.required):
+        return "missed"
+    if row.goal and not row.misses(row.goal):
+        return "goal met"
+    if row.required:
+        return "met"
+    return "short of the goal" if row.goal else ""
+
+
+def _pulsar_summary(result: Result) -> list[str]:
+    """Show the blocking client's medians and REST, and every other measure in which Pulsar is faster."""
+    rows = []
+    for row in result.comparisons:
+        speedup = row.ratio if row.higher_is_better else 1 / row.ratio
+        if speedup < 1:
+            rows.append((row.label, *_values(row), f"**{1 / speedup:.2f}x slower**"))
+        elif not re.search("asyncio|p99", row.label):
+            rows.append((row.label, *_values(row), f"{speedup:.2f}x faster"))
+    return [
+        _table(("Measure", *result.comparisons[0].sides, "Difference"), rows),
+        f"Measured on {result.date} ({result.machine}). The table includes every measure that Pulsar wins.",
     ]
-    return "\n## Notes\n\n" + "".join(notes) if notes else ""
+
+
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [header, ["---", *["--:"] * (len(header) - 1)], *rows]
+    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |" for line in lines)

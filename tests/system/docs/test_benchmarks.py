@@ -1,21 +1,49 @@
 """The benchmarks page matches the recorded results."""
 
-import json
+import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from bench.report import save
-from bench.rows.spark import best_ratio, format_speedup_limits, format_stage_times
-from tests.system.docs.pages import ROOT, page
+from bench import report
+from bench.results import Comparison, Result
+from bench.scenarios.daily_report import format_stage_times
+from bench.scenarios.replay_scaling import best_ratio, format_speedup_limits
+from tests.system.docs.pages import ROOT, rows
 
 
-def test_page_is_generated_from_recorded_results(tmp_path: Path) -> None:
-    records = (ROOT / "docs" / "benchmarks.json").read_text()
-    (tmp_path / "benchmarks.json").write_text(records)
-    save([], folder=tmp_path)
-    assert (tmp_path / "reference" / "benchmarks.md").read_text() == page("reference/benchmarks")
-    assert (tmp_path / "benchmarks.json").read_text() == records
+def test_documents_are_generated_from_recorded_results() -> None:
+    for path, text in report.documents().items():
+        assert path.read_text() == text, "Run `./run bench --render`."
+
+
+def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
+    (tmp_path / report.RESULTS).mkdir(parents=True)
+    (tmp_path / report.PAGE).parent.mkdir()
+    for path in (report.PAGE, report.README):
+        shutil.copy(ROOT / path, tmp_path / path)
+    (tmp_path / report.RESULTS / "causes.toml").write_text(
+        '[pulsar]\nLatency = "A timer."\nProduce = "Obsolete."'
+    )
+    row = partial(Comparison, baseline=[1, 2, 90], product=[6, 6, 6], sides=("Theirs", "Ours"))
+    comparisons = [
+        row(label="Produce", unit="msg/s", required=">= 2"),
+        row(label="Latency (asyncio)", unit="ms", required="<= 1"),
+    ]
+
+    report.publish(
+        [Result(scenario="pulsar", date="2026-01-01", machine="test", comparisons=comparisons)], tmp_path
+    )
+
+    assert rows((tmp_path / report.README).read_text(), "Measure", "Theirs", "Ours", "Difference") == [
+        ("Produce", "2 msg/s", "6 msg/s", "3.00x faster"),
+        ("Latency (asyncio)", "2 ms", "6 ms", "**3.00x slower**"),
+    ]
+    page = (tmp_path / report.PAGE).read_text()
+    assert "**Missed: Latency (asyncio).** A timer." in page
+    assert "Obsolete." not in page
+    assert "Ours: 6 ms" in (tmp_path / report.RESULTS / "pulsar.svg").read_text()
 
 
 def test_spark_notes_report_stage_times_and_speedup_limits() -> None:
@@ -24,10 +52,6 @@ def test_spark_notes_report_stage_times_and_speedup_limits() -> None:
     assert bounds.endswith("The job uses 8.")
     parts = format_stage_times({"numbers": 0.412, "names": 0.6})
     assert "0.41 s for numbers, 0.60 s for names" in parts
-    records = json.loads((ROOT / "docs" / "benchmarks.json").read_text())
-    notes = {each["number"]: each["note"] for each in records if each["number"] in (16, 17)}
-    assert notes[16].startswith("Both engines read the same files with two threads. In isolation, Spark ")
-    assert notes[17].startswith("Topics are hashed to tasks")
 
 
 @pytest.mark.parametrize(

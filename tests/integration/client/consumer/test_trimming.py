@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from bench.rows.rebalance import run_in_db_thread
 from launch.processes.process import ManagedProcess
 from scalable.client import (
     Admin,
@@ -26,6 +25,7 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import acknowledge, subscribe
+from tests.support.ws.peers import run_sync
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
@@ -89,11 +89,11 @@ def overtake(topic: str, position: int) -> int:
 async def test_consumer_continues_after_trim_and_split(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, kind: str, more: int
 ) -> None:
-    await run_in_db_thread(partial(subscribe_both, topic, kind))
+    await run_sync(partial(subscribe_both, topic, kind))
     await send(live_node, topic, range(MESSAGES))
     async with make_consumer(kind, live_node, topic) as consumer:
         assert await read_up_to(consumer, 0) == [0]
-        assert await run_in_db_thread(partial(overtake, topic, MESSAGES)) == MESSAGES
+        assert await run_sync(partial(overtake, topic, MESSAGES)) == MESSAGES
         after = range(MESSAGES, MESSAGES + more)
         await send(live_node, topic, after)
         if after:

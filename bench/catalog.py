@@ -1,0 +1,34 @@
+"""Find and describe the scenarios without importing them, which would need Django and optional packages."""
+
+import ast
+from collections.abc import Sequence
+from pathlib import Path
+
+DIRECTORY = Path(__file__).with_name("scenarios")
+SCALING = ("segments", "producers", "queues", "split-pause", "nodes", "overload")
+
+
+def names() -> list[str]:
+    """Return all scenario names in the order of the documentation."""
+    found = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
+    return list(dict.fromkeys(["pulsar", *SCALING, *found]))
+
+
+def select(words: Sequence[str]) -> list[str]:
+    """Expand the groups `scaling` and `all`. Raise ValueError for an unknown name."""
+    known = {"scaling": SCALING, "all": names(), **{name: [name] for name in names()}}
+    if unknown := [word for word in words if word not in known]:
+        raise ValueError(f"unknown scenario {unknown[0]!r}; choose from {', '.join(known)}")
+    return list(dict.fromkeys(name for word in words for name in known[word]))
+
+
+def module_name(name: str) -> str:
+    return name.replace("-", "_")
+
+
+def description(name: str) -> str:
+    return ast.get_docstring(ast.parse((DIRECTORY / f"{module_name(name)}.py").read_text())) or name
+
+
+def summary(name: str) -> str:
+    return description(name).splitlines()[0]

@@ -1,0 +1,54 @@
+"""Messages that carry a stamp, so that a scenario can verify and time their delivery."""
+
+import os
+import struct
+from collections.abc import Iterable, Sequence
+
+KEYS = [f"key-{number}" for number in range(10_007)]
+STAMP = struct.Struct(">HHId")
+"""The start of each value: producer, index of the key, message number and send time."""
+
+Pair = tuple[str, bytes]
+
+
+class DeliveryError(Exception):
+    """Messages were lost, duplicated or reordered, so the measurement is invalid."""
+
+
+class MessageSource:
+    """Creates the consecutively numbered messages of one producer."""
+
+    def __init__(self, *, producer: int = 0, size_bytes: int = 100) -> None:
+        self.count = 0
+        self._producer = producer
+        self._padding = os.urandom(size_bytes - STAMP.size)
+
+    def one(self, key_index: int, sent_at: float = 0) -> Pair:
+        self.count += 1
+        return KEYS[key_index], STAMP.pack(self._producer, key_index, self.count - 1, sent_at) + self._padding
+
+    def take(self, count: int, sent_at: float = 0) -> list[Pair]:
+        """Return the next messages, cycling through the keys."""
+        return [self.one(self.count % len(KEYS), sent_at) for _ in range(count)]
+
+
+def verify(values: Iterable[bytes], sent: Sequence[int], *, ordered: bool = True) -> None:
+    """Check that every message arrived exactly once and, if `ordered`, in order per producer and key.
+
+    Args:
+        values: The received values, or only their stamps.
+        sent: The number of messages that each producer sent.
+    """
+    received: list[list[int]] = [[] for _ in sent]
+    latest: list[dict[int, int]] = [{} for _ in sent]
+    for producer, key, number, _ in map(STAMP.unpack_from, values):
+        if ordered and number < latest[producer].get(key, 0):
+            raise DeliveryError(f"Message {number} of producer {producer} arrived out of order.")
+        latest[producer][key] = number
+        received[producer].append(number)
+    for count, numbers in zip(sent, received, strict=True):
+        if sorted(numbers) != list(range(count)):
+            unique = len(set(numbers))
+            raise DeliveryError(
+                f"{count - unique} lost and {len(numbers) - unique} duplicated of {count} messages."
+            )

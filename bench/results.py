@@ -1,0 +1,93 @@
+"""The results of a scenario, as stored in JSON."""
+
+import math
+import os
+import platform
+import statistics
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+MIN_P99_SAMPLES = 500
+
+
+class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One measure, with a value per round for the baseline and for the product.
+
+    Attributes:
+        required: A condition on the ratio, such as `<= 2` or `>= 0.8`. Empty if there is none.
+        goal: A stricter condition that the project aims for.
+        sides: The names of the baseline and of the product in tables and charts.
+    """
+
+    label: str
+    unit: str
+    baseline: Sequence[float]
+    product: Sequence[float]
+    required: str = ""
+    goal: str = ""
+    sides: tuple[str, str] = ("Baseline", "Result")
+    note: str = ""
+
+    @property
+    def baseline_median(self) -> float:
+        return statistics.median(self.baseline)
+
+    @property
+    def product_median(self) -> float:
+        return statistics.median(self.product)
+
+    @property
+    def ratio(self) -> float:
+        """The product's median divided by the baseline's median. Two zeros count as equal."""
+        if self.baseline_median == 0:
+            return math.inf if self.product_median else 1.0
+        return self.product_median / self.baseline_median
+
+    @property
+    def higher_is_better(self) -> bool:
+        condition = self.required or self.goal
+        return condition.startswith(">=") if condition else self.unit.endswith("/s")
+
+    def misses(self, condition: str) -> bool:
+        """Return whether the ratio violates a condition. An empty condition always holds."""
+        if not condition:
+            return False
+        sign, limit = condition.split()
+        return not {"<=": self.ratio <= float(limit), ">=": self.ratio >= float(limit)}[sign]
+
+
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a scenario."""
+
+    scenario: str
+    date: str
+    machine: str
+    quick: bool = False
+    comparisons: list[Comparison]
+
+
+def machine() -> str:
+    python = platform.python_version()
+    return f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores, Python {python}"
+
+
+def p99(samples: Sequence[float]) -> float:
+    """Return the 99th percentile, or raise ValueError if there are too few samples to estimate it."""
+    if len(samples) < MIN_P99_SAMPLES:
+        raise ValueError(f"A p99 needs {MIN_P99_SAMPLES} samples, got {len(samples)}.")
+    return statistics.quantiles(samples, n=100, method="inclusive")[98]
+
+
+def to_json(value: Result | list[Result]) -> str:
+    return msgspec.json.format(msgspec.json.encode(value, enc_hook=float), indent=1).decode() + "\n"
+
+
+def load(path: Path) -> Result:
+    return msgspec.json.decode(path.read_bytes(), type=Result)
+
+
+def format_value(value: float, unit: str = "") -> str:
+    digits = f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+    return f"{digits} {unit}".strip()

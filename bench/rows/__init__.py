@@ -1,1 +1,0 @@
-"""The benchmarks. Each module registers its rows of the results table."""

@@ -1,0 +1,1 @@
+"""Concurrent producers and consumers that use the SDK with its default settings."""

@@ -1,0 +1,40 @@
+"""The benchmarks refuse measurements that would mislead."""
+
+import pytest
+
+from bench.__main__ import parse
+from bench.messages import DeliveryError, MessageSource, verify
+from bench.results import p99
+
+
+@pytest.mark.parametrize(
+    ("order", "error"),
+    [
+        ([0, 1], "1 lost and 0 duplicated"),
+        ([0, 1, 1], "1 lost and 1 duplicated"),
+        ([2, 1, 0], "out of order"),
+    ],
+)
+def test_wrong_delivery_is_detected(order: list[int], error: str) -> None:
+    source = MessageSource()
+    values = [source.one(key_index)[1] for key_index in (7, 8, 7)]
+    verify([values[1], values[0], values[2]], [3])  # Different keys may overtake each other.
+    with pytest.raises(DeliveryError, match=error):
+        verify([values[index] for index in order], [3])
+
+
+def test_p99_needs_500_samples() -> None:
+    assert p99(range(501)) == 495
+    with pytest.raises(ValueError, match="500 samples"):
+        p99(range(499))
+
+
+@pytest.mark.parametrize(
+    ("argv", "error"), [(["--quick", "--publish"], "not allowed with"), (["7"], "choose from scaling")]
+)
+def test_invalid_arguments_are_refused(
+    argv: list[str], error: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        parse(argv)
+    assert error in capsys.readouterr().err
