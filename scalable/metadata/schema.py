@@ -17,6 +17,7 @@ SQL_FILES = (
     _PACKAGE / "models/sql/triggers.sql",
     _PACKAGE / "storage/postgres/sql/log.sql",
     _PACKAGE / "storage/postgres/sql/deduplication.sql",
+    _PACKAGE / "storage/postgres/sql/append.sql",
     _PACKAGE / "storage/postgres/sql/cursors.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
     _PACKAGE / "models/sql/timelines.sql",

@@ -26,9 +26,10 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import health_metrics, pubsub, storage_metrics
+from scalable.node import appender, health_metrics, pubsub, storage_metrics
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
+from scalable.node.tail_cache import tail_cache
 from scalable.services.stats.cluster import (
     ClusterMetrics,
     SubscriptionMetrics,
@@ -244,6 +245,8 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
         yield from storage_metrics.node_metrics()
+        for metric in (appender.GROUP_BATCHES, appender.GROUP_SECONDS, appender.LOCK_WAITS):
+            yield from metric.collect()
         totals = sampler.totals
         for name, text, value in (
             ("scalable_messages_in", "Messages stored by this node.", totals.messages_in),
@@ -271,6 +274,17 @@ def _gauges() -> Iterator[Metric]:
         "scalable_timeline_start_seconds",
         "Unix time of the last database restart, restore or failover.",
         value=node.timeline / 1e6,
+    )
+    yield GaugeMetricFamily(
+        "scalable_tail_cache_bytes", "Size of the tail cache.", value=tail_cache.size_bytes
+    )
+    yield CounterMetricFamily(
+        "scalable_tail_cache_hits", "Batches that stream readers took from memory.", value=tail_cache.hits
+    )
+    yield CounterMetricFamily(
+        "scalable_tail_cache_misses",
+        "Batches that stream readers took from the database.",
+        value=tail_cache.misses,
     )
     yield GaugeMetricFamily("scalable_node_led_topics", "Topics led by this node.", value=node.leader.led)
     yield GaugeMetricFamily(

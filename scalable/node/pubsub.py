@@ -7,9 +7,10 @@ delay but no data loss, because every waiter also polls the database.
 
 import asyncio
 import logging
+import time
 import uuid
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -45,6 +46,7 @@ PENDING_KEYS_MAX = 50_000
 SILENCE_SECONDS = 2.0
 RETRY_SECONDS_MIN = 0.1
 RETRY_SECONDS_MAX = 5.0
+ONLY_NODE_PAUSE_SECONDS = 0.05
 
 
 def channel() -> str:
@@ -64,6 +66,7 @@ def direct_keys(event: events.Event) -> tuple[str, ...]:
         case (
             events.SegmentAppended(incarnation=incarnation, segment_id=segment_id)
             | events.SegmentTerminated(incarnation=incarnation, segment_id=segment_id)
+            | events.SegmentTrimmed(incarnation=incarnation, segment_id=segment_id)
         ):
             return (segment_key(incarnation, segment_id),)
         case events.AssignmentChanged(subscription_id=subscription_id):
@@ -96,6 +99,12 @@ def publish(event: events.Event) -> None:
             notifier.fire_threadsafe(*keys)
             if settings.SCALABLE_PUBSUB_ENABLED:
                 publisher.offer(keys)
+
+
+def notify_other_nodes(keys: Iterable[str]) -> None:
+    """Send the keys of a committed change in the background, without firing them in this process."""
+    if settings.SCALABLE_PUBSUB_ENABLED:
+        _publisher.offer(keys)
 
 
 @dataclass(slots=True)
@@ -251,7 +260,10 @@ class DirectPublisher(Publisher):
         self._client: redis.Redis | None = None
 
     def _publish(self, keys: Sequence[str]) -> None:
-        self._connected().publish(channel(), msgspec.json.encode(Message(self.origin, list(keys))))
+        message = msgspec.json.encode(Message(self.origin, list(keys)))
+        if self._connected().publish(channel(), message) == 1 and status.error is None:
+            # This node was the only receiver. Merge the next keys instead of sending a message per commit.
+            time.sleep(ONLY_NODE_PAUSE_SECONDS)
 
     def _connected(self) -> redis.Redis:
         if self._client is None:

@@ -13,6 +13,7 @@ from django.conf import settings
 from scalable.domain.errors import Unavailable
 from scalable.metadata.timelines import current_timeline
 from scalable.node import pubsub
+from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import connection_registry
 from scalable.node.executor import ServiceExecutor
@@ -20,6 +21,7 @@ from scalable.node.leader import SessionTracker
 from scalable.node.presence import RECONCILE_SECONDS, PresenceTracker
 from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.sampler import FINISH_SECONDS, sampler
+from scalable.node.tail_cache import tail_cache
 from scalable.services import timelines
 from scalable.services.controller import sessions as controller
 from scalable.services.subscriptions import balance, reconcile
@@ -42,6 +44,7 @@ class Node:
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
         self.presence = PresenceTracker(self.id, self.call)
+        self.appender = Appender(self.call)
         self._executor: ServiceExecutor | None = None
         self._sample_publisher: SamplePublisher | None = None
         self._reconciled_up_to = 0
@@ -99,6 +102,7 @@ class Node:
         )
 
     def _start_tasks(self) -> None:
+        self.appender.start()
         self._start_task("pubsub", pubsub.run)
         self._start_task("connection_registry", partial(connection_registry.run, self.call))
         self._start_task("heartbeat", self._heartbeat, every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS)
@@ -121,6 +125,7 @@ class Node:
         if self._timeline_task is not None:
             self._tasks.append(self._timeline_task)
         await self._stop_tasks()
+        self.appender.stop()
         if self._executor is not None:
             await self._deregister(self._executor)
         self._executor = self._sample_publisher = self._timeline_task = None
@@ -144,7 +149,9 @@ class Node:
         await connection_registry.evict_all(Unavailable(reference=f"timeline {timeline}"))
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
+        self.appender.stop()
         sampler.reset()
+        tail_cache.shrink(0)
         reconcile.clear_bucket_cache()
         self.timeline, self.changing_timeline = timeline, False
         self._start_tasks()

@@ -11,7 +11,7 @@ from scalable.domain.errors import (
     ScalableError,
 )
 from scalable.domain.keyspace import HashRange
-from scalable.storage.base import CursorState, SegmentKey
+from scalable.storage.base import CursorState, NewBatch, SegmentKey
 from scalable.wire.records.batch import BatchHeader, check_batch
 from scalable.wire.records.deduplication import SequenceRange, flatten
 
@@ -20,13 +20,13 @@ MAX_BATCHES_AHEAD = 1_000
 """How many batches past the first undispatched message one claim or acknowledgement may reach."""
 
 
-def validate_batches(batches: Sequence[bytes]) -> list[BatchHeader]:
-    """Return the headers of the batches in one append, or raise BatchInvalid."""
+def validate_batches(segment_id: int, batches: Sequence[bytes]) -> list[NewBatch]:
+    """Verify the batches of one append, or raise BatchInvalid."""
     if not 1 <= len(batches) <= MAX_BATCHES_PER_APPEND:
         raise BatchInvalid(
             problem=f"an append must contain 1 to {MAX_BATCHES_PER_APPEND} batches, not {len(batches)}"
         )
-    return [check_batch(batch) for batch in batches]
+    return [NewBatch(segment_id, batch, check_batch(batch)) for batch in batches]
 
 
 def outside_range_error(header: BatchHeader, hash_range: HashRange) -> BatchInvalid:

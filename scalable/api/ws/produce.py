@@ -1,15 +1,16 @@
 """The produce endpoint: stores batches and sends a receipt for each after the commit.
 
-Pending batches for one segment are stored in order, in a single transaction (group commit). Different
-segments are written concurrently. Permits limit the number of batches in flight.
+The node's appender stores the batches of all sockets together. A socket gives it one request per segment at
+a time, which preserves their order. Permits limit the number of batches in flight.
 """
 
 import asyncio
 import uuid
 from collections import deque
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import partial
 
+import msgspec
 from django.conf import settings
 
 from scalable.api.core.errors import internal_error
@@ -29,75 +30,69 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import validate_part
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.node.appender import Outcome, PendingAppend
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import producers, streams
-from scalable.storage.base import AppendResult
+from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import (
     Close,
     Hello,
     Publish,
     Receipt,
+    Receipts,
     SendError,
     decode_publish,
 )
-from scalable.wire.records.header import BatchHeader, decode_header
+from scalable.wire.records.header import BatchHeader, check_batch
 
-MAX_GROUP_BATCHES = 128
-MAX_GROUP_BYTES = 4 * 1024 * 1024
+MAX_REQUEST_BATCHES = 128
+MAX_REQUEST_BYTES = 4 * 1024 * 1024
 MAX_QUEUED_BYTES = 32 * 1024 * 1024
 MAX_STREAMS = 4_096
 BATCH_OVERHEAD_BYTES = 1024 * 1024
 """Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
+BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull)
+"""Errors that may apply to only some batches of a request."""
 
 
-class Pending(NamedTuple):
-    """A received batch. `problem` is set if it failed validation."""
+class Accepted(msgspec.Struct):
+    publish: Publish
+    batch: NewBatch
+
+
+class Invalid(msgspec.Struct):
+    """A batch that failed validation. It waits for its turn, so that the responses stay in order."""
 
     publish: Publish
-    header: BatchHeader | None
-    problem: ScalableError | None = None
+    error: ScalableError
 
 
 @dataclass(slots=True)
 class SegmentStream:
-    """The pending batches of one segment. One group is stored at a time to preserve their order.
+    """The pending batches of one segment. `storing` holds those that the appender has.
 
-    An error breaks the stream and is kept in `broken_by`. Later batches are rejected until one has the
-    restart flag. `retry_singly` is the number of batches to store individually after their group failed.
+    An error breaks the stream, and `broken_by` keeps its code. Later batches are rejected until one has the
+    restart flag. `retry_singly` is the number of batches to store individually after their request failed.
     """
 
     segment_id: int
-    pending: deque[Pending] = field(default_factory=deque)
-    broken_by: ScalableError | None = None
+    pending: deque[Accepted | Invalid] = field(default_factory=deque)
+    storing: list[Accepted] = field(default_factory=list)
+    broken_by: str | None = None
     retry_singly: int = 0
-    running: bool = False
 
-    def next_group(self) -> tuple[list[Pending], list[Pending]]:
-        """Dequeue the next group to store, and the batches to reject because the stream is broken."""
-        rejected: list[Pending] = []
-        while self.pending and self.broken_by is not None and not self.pending[0].publish.restart:
-            rejected.append(self.pending.popleft())
-        if self.pending:
-            self.broken_by = None
-        return self._take_group(), rejected
-
-    def put_back(self, group: list[Pending]) -> None:
-        """Return batches to the front of the queue."""
-        self.pending.extendleft(reversed(group))
-
-    def _take_group(self) -> list[Pending]:
-        group: list[Pending] = []
-        limit, size = (1 if self.retry_singly else MAX_GROUP_BATCHES), 0
-        while self.pending and len(group) < limit and size < MAX_GROUP_BYTES:
-            if self.pending[0].problem is not None and group:
+    def start_request(self) -> None:
+        """Move the leading valid batches to `storing`."""
+        limit, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0
+        while self.pending and len(self.storing) < limit and size_bytes < MAX_REQUEST_BYTES:
+            first = self.pending[0]
+            if isinstance(first, Invalid):
                 break
-            group.append(self.pending.popleft())
-            size += len(group[-1].publish.batch)
-            if group[-1].problem is not None:
-                break
-        self.retry_singly -= len(group) if self.retry_singly else 0
-        return group
+            self.pending.popleft()
+            self.storing.append(first)
+            size_bytes += len(first.publish.batch)
+        self.retry_singly = max(0, self.retry_singly - 1)
 
 
 class ProduceSocket(TopicSocket):
@@ -114,6 +109,8 @@ class ProduceSocket(TopicSocket):
         self._queued_bytes = 0
         self._capacity_freed = asyncio.Event()
         self._streams: dict[int, SegmentStream] = {}
+        self._changed: dict[int, SegmentStream] = {}
+        self._receipts: list[Receipt] = []
 
     def make_send_queue(self) -> SendQueue:
         """Size the queue for one response per permit."""
@@ -142,17 +139,16 @@ class ProduceSocket(TopicSocket):
             await node.call(producers.close_producer, incarnation=self.incarnation, producer=self.producer)
 
     async def data_received(self, data: bytes) -> None:
-        """Queue a batch for its segment. Raises FrameInvalid or PermitsExceeded."""
-        publish = decode_publish(data)
-        if self._in_flight >= self._permits:
+        """Queue each batch for its segment. Raises FrameInvalid or PermitsExceeded."""
+        batches = decode_publish(data)
+        if self._in_flight + len(batches) > self._permits:
             raise PermitsExceeded(limit=self._permits)
-        stream = self._stream(publish.segment_id)
-        self._in_flight += 1
-        self._queued_bytes += len(publish.batch)
-        stream.pending.append(_validate(publish))
-        if not stream.running:
-            stream.running = True
-            self.spawn(self._store(stream))
+        self._in_flight += len(batches)
+        for publish in batches:
+            stream = self._changed[publish.segment_id] = self._stream(publish.segment_id)
+            stream.pending.append(_validate(publish))
+            self._queued_bytes += len(publish.batch)
+        self._advance()
         while self._queued_bytes > MAX_QUEUED_BYTES:  # Apply backpressure by not reading.
             self._capacity_freed.clear()
             await self._capacity_freed.wait()
@@ -167,105 +163,110 @@ class ProduceSocket(TopicSocket):
 
     def _evict_oldest(self) -> None:
         """Evict the oldest idle stream. Every sealed segment leaves a broken stream behind."""
-        oldest = next((key for key, stream in self._streams.items() if not stream.running), None)
+        idle = (key for key, stream in self._streams.items() if not stream.storing)
+        oldest = next((key for key in idle if key not in self._changed), None)
         if oldest is not None:
             del self._streams[oldest]
 
-    async def _store(self, stream: SegmentStream) -> None:
+    def _advance(self) -> None:
+        """Send the new receipts, and submit the next request of each stream that has changed."""
+        self._send_receipts()
+        changed, self._changed = self._changed, {}
+        requests = []
+        for stream in changed.values():
+            if stream.storing:
+                continue
+            self._reject_leading(stream)
+            if stream.pending:
+                stream.start_request()
+                batches = [accepted.batch for accepted in stream.storing]
+                request = AppendRequest(self.incarnation, batches, self.producer, self.expiry)
+                requests.append(PendingAppend(self.topic, request, partial(self._on_outcome, stream)))
+            elif stream.broken_by is None:
+                del self._streams[stream.segment_id]
+        if requests and not self._is_torn_down:
+            node.appender.submit(requests)
+        self._capacity_freed.set()
+
+    def _reject_leading(self, stream: SegmentStream) -> None:
+        """Reject batches until the first one can be stored."""
         while stream.pending:
-            group, rejected = stream.next_group()
-            for pending in rejected:
-                self._reject(pending, self._broken(stream))
-            if group and group[0].problem is not None:
-                self._break(stream, group[0], group[0].problem)
-            elif group:
-                await self._append(stream, group)
-        stream.running = False
-        if stream.broken_by is None:
-            del self._streams[stream.segment_id]
+            first = stream.pending[0]
+            if stream.broken_by is not None and not first.publish.restart:
+                error = StreamBroken(
+                    producer=self.producer, segment_id=stream.segment_id, problem=stream.broken_by
+                )
+                self._reject(first.publish, error)
+            elif isinstance(first, Invalid):
+                self._break(stream, first.publish, first.error)
+            else:
+                stream.broken_by = None
+                return
+            stream.pending.popleft()
 
-    async def _append(self, stream: SegmentStream, group: list[Pending]) -> None:
-        try:
-            results = await node.call(
-                streams.append,
-                name=self.topic,
-                incarnation=self.incarnation,
-                segment_id=stream.segment_id,
-                batches=[pending.publish.batch for pending in group],
-                producer=self.producer,
-                expiry=self.expiry,
-            )
-        except (BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull) as error:
-            self._isolate_failure(stream, group, error)
-        except ScalableError as error:
-            self._break(stream, group[0], error)
-            stream.put_back(group[1:])
-        except Exception as error:
-            self._break(stream, group[0], internal_error(error))
-            stream.put_back(group[1:])
+    def _on_outcome(self, stream: SegmentStream, outcome: Outcome) -> None:
+        if not self._changed:  # One frame covers all outcomes of the commit.
+            asyncio.get_running_loop().call_soon(self._advance)
+        self._changed[stream.segment_id] = stream
+        batches, stream.storing = stream.storing, []
+        if isinstance(outcome, list):
+            for accepted, result in zip(batches, outcome, strict=True):
+                self._confirm(accepted, result)
+        elif len(batches) > 1 and isinstance(outcome, BATCH_ERRORS):
+            stream.pending.extendleft(reversed(batches))
+            stream.retry_singly = len(batches)
         else:
-            for pending, result in zip(group, results, strict=True):
-                self._send_receipt(pending, result)
+            stream.pending.extendleft(reversed(batches[1:]))
+            error = outcome if isinstance(outcome, ScalableError) else internal_error(outcome)
+            self._break(stream, batches[0].publish, error)
 
-    def _isolate_failure(self, stream: SegmentStream, group: list[Pending], error: ScalableError) -> None:
-        """Retry a failed group one batch at a time, because the error does not identify the invalid batch."""
-        if len(group) == 1:
-            self._break(stream, group[0], error)
-        else:
-            stream.put_back(group)
-            stream.retry_singly = len(group)
-
-    def _send_receipt(self, pending: Pending, result: AppendResult) -> None:
-        publish, header = pending.publish, pending.header
-        if header is not None and not result.duplicate:
-            sampler.count_in(self.topic, self.incarnation, publish, header)
-        self._respond(
-            pending,
-            Receipt(
-                request_id=publish.request_id,
-                segment_id=publish.segment_id,
-                base_offset=result.base_offset,
-                duplicate=result.duplicate,
-            ),
+    def _confirm(self, accepted: Accepted, result: AppendResult) -> None:
+        publish = accepted.publish
+        if not result.duplicate:
+            sampler.count_in(self.topic, self.incarnation, publish, accepted.batch.header)
+        self._release(publish)
+        self._receipts.append(
+            Receipt(publish.request_id, publish.segment_id, result.base_offset, result.duplicate)
         )
 
-    def _break(self, stream: SegmentStream, pending: Pending, error: ScalableError) -> None:
-        stream.broken_by = error
-        self._reject(pending, error)
+    def _send_receipts(self) -> None:
+        if self._receipts:
+            self.push(Receipts(receipts=self._receipts))
+            self._receipts = []
+
+    def _break(self, stream: SegmentStream, publish: Publish, error: ScalableError) -> None:
+        stream.broken_by = error.code
+        self._reject(publish, error)
         if isinstance(error, TopicDeleted):
             self.end_with_topic()
 
-    def _broken(self, stream: SegmentStream) -> StreamBroken:
-        problem = stream.broken_by.code if stream.broken_by is not None else ""
-        return StreamBroken(producer=self.producer, segment_id=stream.segment_id, problem=problem)
-
-    def _reject(self, pending: Pending, error: ScalableError) -> None:
-        self._respond(
-            pending,
+    def _reject(self, publish: Publish, error: ScalableError) -> None:
+        self._send_receipts()
+        self._release(publish)
+        self.push(
             SendError(
-                request_id=pending.publish.request_id,
-                segment_id=pending.publish.segment_id,
+                request_id=publish.request_id,
+                segment_id=publish.segment_id,
                 code=error.code,
                 reason=error.reason,
                 fields=dict(error.fields),
                 hint=error.hint,
-            ),
+            )
         )
 
-    def _respond(self, pending: Pending, frame: Receipt | SendError) -> None:
+    def _release(self, publish: Publish) -> None:
         self._in_flight -= 1
-        self._queued_bytes -= len(pending.publish.batch)
-        self._capacity_freed.set()
-        self.push(frame)
+        self._queued_bytes -= len(publish.batch)
 
 
-def _validate(publish: Publish) -> Pending:
-    """Validate a batch header. An error is stored rather than raised so that responses stay in order."""
+def _validate(publish: Publish) -> Accepted | Invalid:
     try:
-        header = decode_header(publish.batch)
-        return Pending(publish, header, _find_error(publish, header))
+        header = check_batch(publish.batch)
     except ScalableError as error:
-        return Pending(publish, None, error)
+        return Invalid(publish, error)
+    if problem := _find_error(publish, header):
+        return Invalid(publish, problem)
+    return Accepted(publish, NewBatch(publish.segment_id, publish.batch, header))
 
 
 def _find_error(publish: Publish, header: BatchHeader) -> ScalableError | None:

@@ -65,6 +65,7 @@ from scalable.wire.frames import (
     Hello,
     Publish,
     Receipt,
+    Receipts,
     SegmentFrame,
     SendError,
     count_parts,
@@ -520,8 +521,9 @@ class AsyncProducer:
     async def _receive_responses(self, connection: Connection) -> None:
         while True:
             frame = await connection.receive()
-            if isinstance(frame, Receipt):
-                self._complete(self._on_receipt(frame))
+            if isinstance(frame, Receipts):
+                for receipt in frame.receipts:
+                    self._complete(self._on_receipt(receipt))
             elif isinstance(frame, SendError):
                 self._complete(self._on_send_error(frame))
             elif isinstance(frame, ErrorFrame):

@@ -3,7 +3,7 @@
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from django.conf import settings
@@ -16,10 +16,12 @@ from scalable.domain.topics.segment import Segment
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import idempotency
-from scalable.services.messaging import streams
+from scalable.services.messaging import appends
 from scalable.services.quotas import admission
+from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.header import check_batch
 
 MAX_ATTEMPTS = 10
 BATCH_BYTES = 256 * 1024
@@ -45,11 +47,26 @@ class Published(NamedTuple):
     batches: list[Publish]
 
 
-def publish(*, name: TopicName, messages: Sequence[NewMessage]) -> Published:
+Append = Callable[[TopicName, AppendRequest], list[AppendResult]]
+
+
+def append_in_transaction(name: TopicName, request: AppendRequest) -> list[AppendResult]:
+    """Append on this thread's connection, and mark the request's idempotency key in the same commit."""
+    # Admission comes first, because it cannot evict messages inside a transaction.
+    admission.admit(request.incarnation, [batch.payload for batch in request.batches])
+    with transaction.atomic():
+        results = appends.append(name, request, admitted=True)
+        idempotency.mark_done()
+    return results
+
+
+def publish(
+    *, name: TopicName, messages: Sequence[NewMessage], append: Append = append_in_transaction
+) -> Published:
     """Store all messages or none, preserving the order of each key.
 
     The batches have no producer name, so they create no deduplication state. Raises TopicNotFound,
-    MessageTooLarge, or any error of `streams.append`.
+    MessageTooLarge, or any error of `appends.append`.
     """
     largest = max(message.size_bytes for message in messages)
     if largest > settings.SCALABLE_MAX_MESSAGE_BYTES:
@@ -57,42 +74,31 @@ def publish(*, name: TopicName, messages: Sequence[NewMessage]) -> Published:
     topic = topics.read(name)
     for _ in range(MAX_ATTEMPTS - 1):
         try:
-            return _store(topic, messages)
+            return _store(topic, messages, append)
         except (SegmentTerminated, SegmentNotFound):
             # A segment is sealed in the transaction that creates its children, so they are visible now.
             stale, topic = topic, topics.read(name)
             if topic.epoch == stale.epoch:
                 raise
-    return _store(topic, messages)
+    return _store(topic, messages, append)
 
 
-def _store(topic: TopicRecord, messages: Sequence[NewMessage]) -> Published:
+def _store(topic: TopicRecord, messages: Sequence[NewMessage], append: Append) -> Published:
     routes = _route(topic, messages)
-    batches = {
-        segment_id: [
-            _encode(topic.layout.get(segment_id), group)
-            for group in _group([messages[index] for index in indexes])
-        ]
+    encoded = [
+        _encode(topic.layout.get(segment_id), group)
         for segment_id, indexes in routes.items()
-    }
-    all_batches = [batch for group in batches.values() for batch in group]
-    # Check the quota once for the whole request. Otherwise its first segment could use up the rest of it.
-    admission.admit(topic.incarnation, [each.batch for each in all_batches])
-    message_ids = {}
-    with transaction.atomic():
-        for segment_id in sorted(routes):  # Lock segments by ascending id to avoid deadlocks.
-            results = streams.append(
-                name=topic.name,
-                incarnation=topic.incarnation,
-                segment_id=segment_id,
-                batches=[each.batch for each in batches[segment_id]],
-                producer=None,
-                admitted=True,
-            )
-            for offset, index in enumerate(routes[segment_id], start=results[0].base_offset):
-                message_ids[index] = (segment_id, offset)
-        idempotency.mark_done()
-    return Published(topic.incarnation, [message_ids[index] for index in range(len(messages))], all_batches)
+        for group in _group([messages[index] for index in indexes])
+    ]
+    batches = [NewBatch(each.segment_id, each.batch, check_batch(each.batch)) for each in encoded]
+    results = append(topic.name, AppendRequest(topic.incarnation, batches))
+    stored = [
+        (batch.segment_id, result.base_offset + position)
+        for batch, result in zip(batches, results, strict=True)
+        for position in range(batch.header.count)
+    ]
+    message_ids = dict(zip((index for indexes in routes.values() for index in indexes), stored, strict=True))
+    return Published(topic.incarnation, [message_ids[index] for index in range(len(messages))], encoded)
 
 
 def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list[int]]:

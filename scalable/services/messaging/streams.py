@@ -4,19 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from django.conf import settings
-from msgspec import to_builtins
-
-from scalable import events
 from scalable.domain.errors import (
-    DiskFull,
-    QuotaExceeded,
     ScalableError,
-    SegmentNotFound,
     SegmentStoreMissing,
-    SegmentTerminated,
     TopicDeleted,
-    TopicNotFound,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
@@ -24,17 +15,24 @@ from scalable.domain.topics.segment import Segment
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline
-from scalable.metadata.topics import topics, watch
-from scalable.services.quotas import admission
+from scalable.metadata.topics import topics
+from scalable.services.messaging import appends
+from scalable.services.messaging.segment_errors import not_found_error
 from scalable.services.subscriptions.reconcile import find_cursor_name, reconcile_drained
-from scalable.services.topics.watch import segment_frame
-from scalable.storage.base import AppendResult, CursorState, ReadResult, SegmentKey, SegmentStats
+from scalable.storage.base import (
+    AppendRequest,
+    AppendResult,
+    CumulativeAck,
+    ReadRequest,
+    ReadResult,
+    SegmentKey,
+    SegmentStats,
+)
 from scalable.storage.registry import get_storage
-from scalable.wire.records.header import decode_header
+from scalable.storage.validation import validate_batches
+from scalable.wire.frames import Ack
 
 NO_SEQUENCE = -1
-MAX_SUCCESSORS = 64
-"""The maximum number of descendants in a SegmentTerminated error. Beyond it, producers use the watch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,29 +78,8 @@ def append(
     Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid,
     BatchPartlyDuplicate, QuotaExceeded or DiskFull.
     """
-    key = SegmentKey(incarnation, segment_id)
-    try:
-        if not admitted:
-            _admit(key, batches, producer)
-        results = get_storage().append(key, batches, producer=producer, expiry=expiry)
-    except SegmentTerminated as error:
-        raise _terminated_error(incarnation, segment_id) from error
-    except (SegmentStoreMissing, TopicNotFound) as error:
-        raise _not_found_error(name, incarnation, segment_id) from error
-    if not all(result.duplicate for result in results):
-        events.publish(events.SegmentAppended(incarnation, segment_id))
-    return results
-
-
-def _admit(key: SegmentKey, batches: Sequence[bytes], producer: str | None) -> None:
-    try:
-        admission.admit(key.incarnation, batches)
-    except (QuotaExceeded, DiskFull):
-        # A retry of stored batches needs no space. Rejecting it would report them as not stored.
-        sequences = get_storage().producer_sequences(key, producer=producer) if producer else ()
-        stored = max((sequence.last_sequence for sequence in sequences), default=NO_SEQUENCE)
-        if not all(0 <= decode_header(batch).first_sequence <= stored for batch in batches):
-            raise
+    request = AppendRequest(incarnation, validate_batches(segment_id, batches), producer, expiry)
+    return appends.append(name, request, admitted=admitted)
 
 
 def read(
@@ -114,7 +91,20 @@ def read(
             SegmentKey(incarnation, segment_id), offset=offset, max_bytes=max_bytes, max_batches=max_batches
         )
     except SegmentStoreMissing as error:
-        raise _not_found_error(name, incarnation, segment_id) from error
+        raise not_found_error(name, incarnation, segment_id) from error
+
+
+def read_many(
+    *, name: TopicName, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
+) -> list[ReadResult | ScalableError]:
+    """Read several segments in one statement. Return a page or an error per request, up to the limits."""
+    pages = get_storage().read_many(
+        incarnation=incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
+    )
+    return [
+        page or not_found_error(name, incarnation, request.segment_id)
+        for request, page in zip(requests, pages, strict=False)
+    ]
 
 
 def read_by_name(
@@ -143,29 +133,51 @@ def read_by_name(
     )
 
 
-def acknowledge(
-    *,
-    subscription: SubscriptionRecord,
-    segment_id: int,
-    generation: int,
-    position: int,
-    bucket: int = 0,
-    ranges: Sequence[tuple[int, int]] = (),
-) -> CursorState:
-    """Acknowledge all offsets below `position` and the individual `ranges`.
+def acknowledge_many(*, subscription: SubscriptionRecord, acks: Sequence[Ack]) -> list[int | ScalableError]:
+    """Store acknowledgements, and return the cursor's new position or an error for each.
 
-    `bucket` applies to key-shared subscriptions. Draining a sealed segment unblocks its children.
-
-    Raises GenerationSuperseded, PositionInvalid, SubscriptionNotFound, SegmentStoreMissing or
-    SegmentNotOwned.
+    Draining a sealed segment unblocks its children. The errors are GenerationSuperseded, PositionInvalid,
+    SubscriptionNotFound, SegmentStoreMissing and SegmentNotOwned.
     """
-    storage, key = get_storage(), SegmentKey(subscription.incarnation, segment_id)
-    cursor = find_cursor_name(subscription, segment_id, bucket)
-    state = storage.acknowledge(key, subscription=cursor, generation=generation, position=position)
+    storage, incarnation = get_storage(), subscription.incarnation
+    outcomes: dict[int, int | ScalableError] = {}
+    requests = {}
+    for index, ack in enumerate(acks):
+        try:
+            cursor = find_cursor_name(subscription, ack.segment_id, ack.bucket)
+            requests[index] = CumulativeAck(ack.segment_id, cursor, ack.generation, ack.position)
+        except ScalableError as error:
+            outcomes[index] = error
+    stored = storage.try_acknowledge(incarnation=incarnation, acks=list(requests.values()))
+    reached: dict[int, int] = {}
+    for (index, request), position in zip(requests.items(), stored, strict=True):
+        try:
+            outcomes[index] = final = _complete_ack(incarnation, request, position, acks[index].ranges)
+            reached[request.segment_id] = max(final, reached.get(request.segment_id, 0))
+        except ScalableError as error:
+            outcomes[index] = error
+    # Look for seals after the commit. The worker that commits a later seal sees these acknowledgements.
+    for segment_id in storage.find_ended(incarnation=incarnation, positions=reached):
+        reconcile_drained(subscription=subscription, segment_id=segment_id, position=reached[segment_id])
+    return [outcomes[index] for index in range(len(acks))]
+
+
+def _complete_ack(
+    incarnation: int, ack: CumulativeAck, position: int | None, ranges: Sequence[tuple[int, int]]
+) -> int:
+    """Do what the shared statement cannot: wait for a locked cursor, explain a rejection or store ranges."""
+    if position is not None and not ranges:
+        return position
+    storage, key = get_storage(), SegmentKey(incarnation, ack.segment_id)
+    if position is None:
+        state = storage.acknowledge(
+            key, subscription=ack.cursor, generation=ack.generation, position=ack.position
+        )
     if ranges:
-        state = storage.acknowledge_ranges(key, subscription=cursor, generation=generation, ranges=ranges)
-    reconcile_drained(subscription=subscription, segment_id=segment_id, position=state.position)
-    return state
+        state = storage.acknowledge_ranges(
+            key, subscription=ack.cursor, generation=ack.generation, ranges=ranges
+        )
+    return state.position
 
 
 def topic_exists(*, incarnation: int) -> bool:
@@ -203,24 +215,3 @@ def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:
         "parentIds": list(segment.parent_ids),
         "childIds": list(segment.child_ids),
     }
-
-
-def _terminated_error(incarnation: int, segment_id: int) -> SegmentTerminated:
-    """Build an error that lists the descendants, so that the producer can reroute immediately."""
-    epoch, lineage = watch.read_descendants(incarnation, segment_id, limit=MAX_SUCCESSORS + 2)
-    if lineage and lineage[0].is_active:
-        # The Segments API terminated this segment. It has no children until the next layout change.
-        return SegmentTerminated(segment_id=segment_id, epoch=epoch + 1)
-    url = settings.SCALABLE_NODE_URL
-    successors = [to_builtins(segment_frame(segment, node_url=url)) for segment in lineage[1:]]
-    if len(successors) > MAX_SUCCESSORS:
-        successors = []
-    return SegmentTerminated(segment_id=segment_id, epoch=epoch, successors=successors)
-
-
-def _not_found_error(name: TopicName, incarnation: int, segment_id: int) -> ScalableError:
-    if topics.find_name(incarnation) is None:
-        return TopicDeleted(topic=str(name))
-    if metadata.find_segment(incarnation, segment_id) is None:
-        return SegmentNotFound(segment_id=segment_id)
-    return SegmentStoreMissing(segment_id=segment_id)

@@ -6,7 +6,7 @@ space for a short time. Measurements therefore become more frequent as a limit g
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -47,15 +47,35 @@ def admit(incarnation: int, batches: Sequence[bytes]) -> None:
 
     The append that crosses a limit is accepted, so a batch that is larger than a quota can still be sent.
     """
-    topic, size_bytes = _read_quota(incarnation), sum(map(len, batches))
+    size_bytes = sum(map(len, batches))
+    for key, measure in _limits(_read_quota(incarnation), batches):
+        _spend(key, size_bytes, measure)
+
+
+def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> bool:
+    """Admit the batches if recent measurements allow it. Otherwise return False, and `admit` must decide."""
+    size_bytes = sum(map(len, batches))
+    with _lock:
+        topic = _quotas.get((incarnation,))
+        if topic is None:
+            return False
+        allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, batches)]
+        if any(allowance.remaining_bytes < size_bytes for allowance in allowances):
+            return False
+        for allowance in allowances:
+            allowance.remaining_bytes -= size_bytes
+    return True
+
+
+def _limits(topic: QuotaRecord, batches: Sequence[bytes]) -> Iterator[tuple[Hashable, Callable[[], int]]]:
+    """Yield the allowance key of each limit that applies, and a function that measures its free bytes."""
     if topic.quota.limits_topic_size:
-        _spend(("topic", incarnation), size_bytes, partial(_topic_space, topic))
+        yield ("topic", topic.incarnation), partial(_topic_space, topic)
     if (total_bytes := topic.namespace_limit_bytes) is not None:
-        key = ("namespace", topic.namespace_id, total_bytes)
-        _spend(key, size_bytes, partial(_namespace_space, topic, total_bytes))
+        yield ("namespace", topic.namespace_id, total_bytes), partial(_namespace_space, topic, total_bytes)
     if disk.is_monitored():
         for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
-            _spend(("disk", is_large), size_bytes, partial(_disk_space, is_large=is_large))
+            yield ("disk", is_large), partial(_disk_space, is_large=is_large)
 
 
 def invalidate() -> None:

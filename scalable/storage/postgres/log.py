@@ -6,18 +6,24 @@ from scalable.domain.errors import ScalableError, SegmentStoreMissing
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.storage.base import (
+    AppendOutcome,
+    AppendRequest,
     AppendResult,
     BatchSummary,
+    LockWait,
+    LogLocked,
+    NewBatch,
     ProducerSequence,
+    ReadRequest,
     ReadResult,
     SegmentKey,
     SegmentLog,
     StoredBatch,
 )
 from scalable.storage.postgres import queries
+from scalable.storage.postgres.append_group import group_parameters
 from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error
 from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
-from scalable.wire.records.batch import BatchHeader
 from scalable.wire.records.deduplication import SequenceRange, flatten
 
 
@@ -30,30 +36,65 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         producer: str | None,
         expiry: DeduplicationExpiry = "idle",
     ) -> list[AppendResult]:
-        headers = validate_batches(batches)
-        error, error_index, base_offsets, duplicates = self._call(
-            queries.APPEND,
-            key,
-            producer=producer,
-            expiry=expiry,
-            sizes=[len(batch) for batch in batches],
-            payloads=list(batches),
-            **_columns(headers),
-        )
-        if error in {"outside_range", "partly_duplicate"}:
-            raise self._batch_error(error, key, headers[error_index], producer)
-        raise_for_error(error, key)
-        return list(map(AppendResult, base_offsets, duplicates))
+        request = AppendRequest(key.incarnation, validate_batches(key.segment_id, batches), producer, expiry)
+        (outcome,) = self.append_group([request], wait="fully")
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
+        ordered = sorted(enumerate(requests), key=lambda item: (item[1].incarnation, item[1].producer or ""))
+        parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
+        ((errors, offsets, duplicates),) = self._execute(
+            queries.APPEND, {**parameters, "wait": wait}
+        ).fetchall()
+        results = list(map(AppendResult, offsets, duplicates))
+        outcomes: dict[int, AppendOutcome] = {}
+        end = 0
+        for index, request in ordered:
+            start, end = end, end + len(request.batches)
+            outcomes[index] = results[start:end]
+            for batch, error in zip(request.batches, errors[start:end], strict=True):
+                if error:
+                    outcomes[index] = self._batch_error(error, request, batch)
+        return [outcomes[index] for index in range(len(requests))]
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
-        limits = {"offset": offset, "max_bytes": max_bytes, "max_batches": max(1, max_batches)}
-        rows = self._execute(queries.READ, {**key_parameters(key), **limits}).fetchall()
-        if not rows:
+        requests = [ReadRequest(key.segment_id, offset)]
+        (page,) = self.read_many(
+            incarnation=key.incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
+        )
+        if page is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
-        start_offset, end_offset, terminated = rows[0][:3]
-        batches = tuple(StoredBatch(*row[3:]) for row in rows if row[3] is not None)
-        next_offset = batches[-1].base_offset + batches[-1].count if batches else max(offset, start_offset)
-        return ReadResult(batches, next_offset, end_offset, terminated)
+        return page
+
+    def read_many(
+        self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
+    ) -> list[ReadResult | None]:
+        parameters = {
+            "incarnation": incarnation,
+            "segment_ids": [request.segment_id for request in requests],
+            "offsets": [request.offset for request in requests],
+            "max_messages": [request.max_messages for request in requests],
+            "max_bytes": max_bytes,
+            "max_batches": max(1, max_batches),
+        }
+        pages: list[ReadResult | None] = []
+        batches = []
+        for offset, end_offset, terminated, payload in self._execute(queries.READ, parameters).fetchall():
+            if payload is not None:
+                batches.append(StoredBatch(offset, end_offset - offset, payload))
+            else:
+                pages.append(
+                    None if offset is None else ReadResult(tuple(batches), offset, end_offset, terminated)
+                )
+                batches = []
+        return pages
+
+    def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
+        parameters = {"incarnation": incarnation, "segment_ids": list(positions)}
+        rows = self._execute(queries.FINAL_OFFSETS, parameters).fetchall()
+        return [segment_id for segment_id, end_offset in rows if positions[segment_id] >= end_offset]
 
     def retained_offsets(self, *, incarnation: int) -> Mapping[int, range]:
         rows = self._execute(queries.RETAINED_OFFSETS, {"incarnation": incarnation}).fetchall()
@@ -83,13 +124,18 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             for entry in sequences
         ]
 
-    def _batch_error(
-        self, error: str, key: SegmentKey, header: BatchHeader, producer: str | None
-    ) -> ScalableError:
-        log_id, hash_range, _ = self._find_log(key)
+    def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError | LogLocked:
+        if error == "locked":
+            return LogLocked()
+        key = SegmentKey(request.incarnation, batch.segment_id)
+        try:
+            raise_for_error(error, key)
+            log_id, hash_range, _ = self._find_log(key)
+        except ScalableError as log_error:
+            return log_error
         if error == "outside_range":
-            return outside_range_error(header, hash_range)
-        return partly_duplicate_error(key, header, self._read_sequences(log_id, producer))
+            return outside_range_error(batch.header, hash_range)
+        return partly_duplicate_error(key, batch.header, self._read_sequences(log_id, request.producer))
 
     def _find_log(self, key: SegmentKey) -> tuple[int, HashRange, bool]:
         row = self._execute(queries.LOG, key_parameters(key)).fetchone()
@@ -101,14 +147,3 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     def _read_sequences(self, log_id: int, producer: str | None) -> list[SequenceRange]:
         rows = self._execute(queries.PRODUCER_SEQUENCES, {"log_id": log_id, "producer": producer}).fetchall()
         return [SequenceRange(*row) for row in rows]
-
-
-def _columns(headers: Sequence[BatchHeader]) -> dict[str, object]:
-    return {
-        "counts": [header.count for header in headers],
-        "hash_lows": [None if header.unrouted else header.hash_min for header in headers],
-        "hash_highs": [None if header.unrouted else header.hash_max for header in headers],
-        "firsts": [header.first_sequence for header in headers],
-        "lasts": [header.last_sequence for header in headers],
-        "deliver_ats_ms": [header.deliver_at_ms for header in headers],
-    }

@@ -14,9 +14,12 @@ DELIVERY = 0x02
 FLAG_RESTART = 0x01
 FLAG_PARTS = 0x02
 PARTS = 32
-_PUBLISH = struct.Struct(">BBIQ")
+MAX_PUBLISH_BATCHES = 1_024
+_PUBLISH = struct.Struct(">BIQI")
 _PARTS = struct.Struct(f">{PARTS}H")
-_DELIVERY = struct.Struct(">BHQQQQ")
+PUBLISH_OVERHEAD_BYTES = 1 + _PUBLISH.size + _PARTS.size
+"""The most that a publish frame adds to the size of each batch."""
+_DELIVERY = struct.Struct(">BHQQQQI")
 
 
 class Publish(msgspec.Struct, frozen=True):
@@ -48,6 +51,12 @@ class Delivery(msgspec.Struct, frozen=True):
     bucket: int = 0
 
 
+class Deliveries(msgspec.Struct, frozen=True):
+    """The batches of one delivery frame. They can belong to different segments."""
+
+    batches: list[Delivery]
+
+
 def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[int, ...]:
     """Build the histogram for `Publish.parts`."""
     start, size, counts = hash_range.start, hash_range.size, [0] * PARTS
@@ -56,45 +65,72 @@ def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[i
     return tuple(counts)
 
 
-def encode_publish(frame: Publish) -> bytes:
-    """Encode kind (u8), flags (u8), request ID (u32), segment ID (u64), optional parts (32 u16), batch."""
-    flags = (FLAG_RESTART if frame.restart else 0) | (FLAG_PARTS if frame.parts else 0)
-    header = _PUBLISH.pack(PUBLISH, flags, frame.request_id, frame.segment_id)
-    return b"".join((header, _PARTS.pack(*frame.parts) if frame.parts else b"", frame.batch))
+def encode_publish(*batches: Publish) -> bytes:
+    """Encode a publish frame: the kind (u8), then the batches.
+
+    Each has flags (u8), request ID (u32), segment ID (u64), length (u32), optional parts (32 u16) and data.
+    """
+    pieces = [bytes([PUBLISH])]
+    for each in batches:
+        flags = (FLAG_RESTART if each.restart else 0) | (FLAG_PARTS if each.parts else 0)
+        header = _PUBLISH.pack(flags, each.request_id, each.segment_id, len(each.batch))
+        pieces += (header, _PARTS.pack(*each.parts) if each.parts else b"", each.batch)
+    return b"".join(pieces)
 
 
-def decode_publish(data: bytes) -> Publish:
-    """Decode a publish frame, or raise FrameInvalid or FrameUnknownType."""
-    if len(data) < _PUBLISH.size:
-        raise FrameInvalid(problem=f"a publish frame must have at least {_PUBLISH.size} bytes")
-    kind, flags, request_id, segment_id = _PUBLISH.unpack_from(data)
-    if kind != PUBLISH:
-        raise FrameUnknownType(problem=f"binary frame kind {kind}")
-    if flags & ~(FLAG_RESTART | FLAG_PARTS) or segment_id > MAX_BIGINT:
-        raise FrameInvalid(problem=f"invalid flags ({flags:#04x}) or segment ID ({segment_id})")
-    start, parts = _PUBLISH.size, None
-    if flags & FLAG_PARTS:
-        if len(data) < start + _PARTS.size:
-            raise FrameInvalid(problem="the parts histogram is truncated")
-        parts = _PARTS.unpack_from(data, start)
-        start += _PARTS.size
-    return Publish(request_id, segment_id, bool(flags & FLAG_RESTART), data[start:], parts)
+def decode_publish(data: bytes) -> list[Publish]:
+    """Decode the batches of a publish frame, or raise FrameInvalid or FrameUnknownType."""
+    if len(data) <= _PUBLISH.size:
+        raise FrameInvalid(problem=f"a publish frame must have at least {1 + _PUBLISH.size} bytes")
+    if data[0] != PUBLISH:
+        raise FrameUnknownType(problem=f"binary frame kind {data[0]}")
+    batches: list[Publish] = []
+    end = 1
+    while end < len(data):
+        if len(batches) == MAX_PUBLISH_BATCHES:
+            raise FrameInvalid(problem=f"a publish frame may have at most {MAX_PUBLISH_BATCHES} batches")
+        if len(data) < end + _PUBLISH.size:
+            raise FrameInvalid(problem="the publish frame is truncated")
+        flags, request_id, segment_id, length = _PUBLISH.unpack_from(data, end)
+        if flags & ~(FLAG_RESTART | FLAG_PARTS) or segment_id > MAX_BIGINT:
+            raise FrameInvalid(problem=f"invalid flags ({flags:#04x}) or segment ID ({segment_id})")
+        start = end + _PUBLISH.size + (_PARTS.size if flags & FLAG_PARTS else 0)
+        end = start + length
+        if len(data) < end:
+            raise FrameInvalid(problem="the publish frame is truncated")
+        parts = _PARTS.unpack_from(data, start - _PARTS.size) if flags & FLAG_PARTS else None
+        batches.append(Publish(request_id, segment_id, bool(flags & FLAG_RESTART), data[start:end], parts))
+    return batches
 
 
-def encode_delivery(frame: Delivery) -> bytes:
-    """Encode kind (u8), bucket (u16), segment ID, generation, base and first offset (u64 each), batch."""
-    header = _DELIVERY.pack(
-        *(DELIVERY, frame.bucket, frame.segment_id, frame.generation, frame.base_offset, frame.first_offset)
-    )
-    return header + frame.batch
+def encode_delivery(*deliveries: Delivery) -> bytes:
+    """Encode a delivery frame with one entry per batch.
+
+    An entry has kind (u8), bucket (u16), segment ID, generation, base and first offset (u64 each), batch
+    length (u32) and batch.
+    """
+    parts: list[bytes] = []
+    for each in deliveries:
+        location = each.bucket, each.segment_id, each.generation, each.base_offset, each.first_offset
+        parts += _DELIVERY.pack(DELIVERY, *location, len(each.batch)), each.batch
+    return b"".join(parts)
 
 
-def decode_delivery(data: bytes) -> Delivery:
+def decode_delivery(data: bytes) -> Deliveries:
     """Decode a delivery frame, or raise FrameInvalid or FrameUnknownType."""
-    if len(data) < _DELIVERY.size:
-        raise FrameInvalid(problem=f"a delivery frame must have at least {_DELIVERY.size} bytes")
-    kind, bucket, segment_id, generation, base_offset, first_offset = _DELIVERY.unpack_from(data)
-    if kind != DELIVERY:
-        raise FrameUnknownType(problem=f"binary frame kind {kind}")
-    batch = data[_DELIVERY.size :]
-    return Delivery(segment_id, generation, base_offset, first_offset, batch, bucket)
+    batches: list[Delivery] = []
+    end = 0
+    while end < len(data) or not batches:
+        start = end + _DELIVERY.size
+        if len(data) < start:
+            raise FrameInvalid(problem=f"a delivery must have at least {_DELIVERY.size} bytes")
+        kind, bucket, segment_id, generation, base_offset, first_offset, size = _DELIVERY.unpack_from(
+            data, end
+        )
+        if kind != DELIVERY:
+            raise FrameUnknownType(problem=f"binary frame kind {kind}")
+        end = start + size
+        if len(data) < end:
+            raise FrameInvalid(problem="a delivered batch is truncated")
+        batches.append(Delivery(segment_id, generation, base_offset, first_offset, data[start:end], bucket))
+    return Deliveries(batches)

@@ -6,10 +6,10 @@ and the index contains the checksum of each sub-block, so together they cover th
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import IntEnum
-from itertools import pairwise
+from itertools import starmap
 
+import msgspec
 from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid
@@ -47,8 +47,10 @@ class Mode(IntEnum):
     KEYLESS = 1
 
 
-@dataclass(frozen=True, slots=True)
-class BucketEntry:
+_CODECS, _MODES = tuple(Codec), tuple(Mode)
+
+
+class BucketEntry(msgspec.Struct, frozen=True, gc=False):
     """The index entry of a sub-block. `start` and `end` are bucket hashes (low 16 bits of the key hash)."""
 
     start: int
@@ -59,8 +61,7 @@ class BucketEntry:
     crc: int
 
 
-@dataclass(frozen=True, slots=True)
-class BatchHeader:
+class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     """A decoded batch header.
 
     `hash_min` and `hash_max` are segment hashes (high 16 bits of the key hash). In a keyless batch, both
@@ -141,10 +142,10 @@ def decode_header(data: bytes | memoryview, *, sliced: bool = False) -> BatchHea
     (crc,) = _CRC.unpack_from(data, end)
     if crc32c(data[:end]) != crc:
         raise BatchInvalid(problem="the header's checksum does not match")
-    entries = tuple(BucketEntry(*entry) for entry in _ENTRY.iter_unpack(data[fixed.size : end]))
+    entries = tuple(starmap(BucketEntry, _ENTRY.iter_unpack(data[fixed.size : end])))
     deliver_at_ms = numbers.pop(-2) if version == VERSION_DELAYED else 0
     header = BatchHeader(
-        *(version, Codec(codec), Mode(mode), *numbers, entries, crc, deliver_at_ms),
+        *(version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms),
     )
     problem = _find_header_problem(header) or _find_index_problem(
         header, _total_size(header) if sliced else len(data)
@@ -189,9 +190,9 @@ def _check_format(magic: bytes, version: int, codec: int, mode: int, reserved: i
         raise BatchInvalid(
             problem=f"version {version} is unknown; supported versions are {VERSION} and {VERSION_DELAYED}"
         )
-    if codec not in Codec._value2member_map_:
+    if codec >= len(_CODECS):
         raise BatchInvalid(problem=f"codec {codec} is unknown")
-    if mode not in Mode._value2member_map_ or reserved:
+    if mode >= len(_MODES) or reserved:
         raise BatchInvalid(problem=f"mode {mode} or reserved byte {reserved} is unknown")
 
 
@@ -215,17 +216,22 @@ def _total_size(header: BatchHeader) -> int:
 
 
 def _find_index_problem(header: BatchHeader, total_bytes: int) -> str | None:
-    entries = header.buckets
-    if any(e.start > e.end or not e.count for e in entries):
-        return "a sub-block is empty or ends before it starts"
-    if any(before.end >= after.start for before, after in pairwise(entries)):
-        return "its sub-blocks overlap or are out of order"
-    if sum(e.count for e in entries) != header.count:
+    count, uncompressed_bytes, stored_bytes, previous_end = 0, 0, header.size, -1
+    for entry in header.buckets:
+        if entry.start > entry.end or not entry.count:
+            return "a sub-block is empty or ends before it starts"
+        if previous_end >= entry.start:
+            return "its sub-blocks overlap or are out of order"
+        count += entry.count
+        uncompressed_bytes += entry.uncompressed_bytes
+        stored_bytes += entry.stored_bytes
+        previous_end = entry.end
+    if count != header.count:
         return "the record counts of its sub-blocks do not match the header"
-    if sum(e.uncompressed_bytes for e in entries) != header.uncompressed_bytes:
+    if uncompressed_bytes != header.uncompressed_bytes:
         return "the uncompressed sizes of its sub-blocks do not match the header"
     if header.uncompressed_bytes > MAX_UNCOMPRESSED_BYTES or total_bytes > MAX_BATCH_BYTES:
         return f"it is larger than {MAX_BATCH_BYTES} bytes, or {MAX_UNCOMPRESSED_BYTES} uncompressed"
-    if _total_size(header) != total_bytes:
+    if stored_bytes != total_bytes:
         return "its length does not match its index"
     return None

@@ -18,6 +18,7 @@ from scalable.wire.frames import (
     PROTOCOL_VERSION,
     QUEUE_DELIVERY,
     SUBPROTOCOL,
+    Confirmations,
     Delivery,
     Frame,
     Hello,
@@ -44,10 +45,19 @@ WAIT_SECONDS = 20.0
 _decoder = decoder(ServerFrame)
 
 
+def _unpack(data: str | bytes) -> Iterable[Frame | Delivery | QueueDeliveries | Receipt]:
+    if isinstance(data, bytes):
+        return [decode_queue_delivery(data)] if data[0] == QUEUE_DELIVERY else decode_delivery(data).batches
+    frame = decode(_decoder, data)
+    if isinstance(frame, Receipts):
+        return frame.receipts
+    return frame.frames if isinstance(frame, Confirmations) else [frame]
+
+
 class Peer:
     def __init__(self, connection: ClientConnection) -> None:
         self.connection = connection
-        self._receipts: deque[Receipt] = deque()
+        self._received: deque[Frame | Delivery | QueueDeliveries | Receipt] = deque()
 
     async def send(self, frame: Frame | Publish) -> None:
         data = encode_publish(frame) if isinstance(frame, Publish) else encode(frame)
@@ -57,17 +67,11 @@ class Peer:
         await self.connection.send(data)
 
     async def receive(self) -> Frame | Delivery | QueueDeliveries | Receipt:
-        if self._receipts:
-            return self._receipts.popleft()
-        async with asyncio.timeout(WAIT_SECONDS):
-            data = await self.connection.recv()
-        if isinstance(data, bytes):
-            return decode_queue_delivery(data) if data[0] == QUEUE_DELIVERY else decode_delivery(data)
-        frame = decode(_decoder, data)
-        if isinstance(frame, Receipts):  # How receipts share frames depends on timing.
-            self._receipts.extend(frame.receipts)
-            return self._receipts.popleft()
-        return frame
+        """Return the next frame or part of one. How the parts share frames depends on timing."""
+        if not self._received:
+            async with asyncio.timeout(WAIT_SECONDS):
+                self._received.extend(_unpack(await self.connection.recv()))
+        return self._received.popleft()
 
     async def expect(self, kind: type[F]) -> F:
         """Receive a frame and assert its type."""

@@ -11,7 +11,7 @@ from django.conf import settings
 from scalable.api.ws import controller, produce
 from scalable.api.ws.stream import acks
 from scalable.client import connection
-from scalable.services.messaging import streams
+from scalable.services.messaging import segment_errors
 from scalable.wire import frames
 from scalable.wire.frames import Frame, consume, queue
 from scalable.wire.frames import controller as controller_frames
@@ -30,7 +30,7 @@ FRAMES: dict[str, set[type[Frame]]] = {
     "Common protocol": EVERY_SOCKET,
     "lookup": {frames.Snapshot, frames.Delta},
     "topics": {frames.WatchTopics, frames.TopicsSnapshot, frames.TopicsDiff},
-    "produce": {frames.Receipt, frames.SendError},
+    "produce": {frames.Receipts, frames.SendError},
     "controller": {
         *set(get_args(frames.ControllerClientFrame)) - EVERY_SOCKET,
         *get_args(controller_frames.ControllerServerFrame),
@@ -46,6 +46,7 @@ FRAMES: dict[str, set[type[Frame]]] = {
     },
 }
 PARTS: dict[str, dict[str, type[msgspec.Struct]]] = {
+    "produce": {"request_id": frames.Receipt},
     "lookup": {"segmentId": frames.SegmentFrame},
     "controller": {"segment_id": frames.AssignedSegment, "positions": frames.CheckpointBody},
 }
@@ -152,7 +153,7 @@ def test_limits_match_code() -> None:
         },
         "Attached segments per queue socket": {frames.MAX_ATTACHED},
         "Ranges per frame": {consume.MAX_ACK_RANGES, frames.MAX_RANGES},
-        "Successors in a send error": {streams.MAX_SUCCESSORS},
+        "Successors in a send error": {segment_errors.MAX_SUCCESSORS},
     }
     documented = limits()
     for item, numbers in expected.items():

@@ -1,11 +1,11 @@
 """Slicing batches by entry bucket."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash

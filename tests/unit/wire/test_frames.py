@@ -34,6 +34,7 @@ from scalable.wire.frames import (
     Publish,
     QueueClientFrame,
     Receipt,
+    Receipts,
     Register,
     Released,
     SendError,
@@ -57,7 +58,12 @@ def test_publish_frame_round_trip(
     request_id: int, segment_id: int, restart: bool, batch: bytes, counted: tuple[int, ...] | None
 ) -> None:
     frame = Publish(request_id, segment_id, restart, batch, counted)
-    assert decode_publish(encode_publish(frame)) == frame
+    other = Publish(1, 2, False, b"other")
+    data = encode_publish(frame, other, frame)
+    assert decode_publish(data) == [frame, other, frame]
+    for damaged in (data[:-1], data + b"\0"):
+        with pytest.raises(FrameInvalid):
+            decode_publish(damaged)
 
 
 @given(numbers, numbers, numbers, numbers, st.binary(max_size=200))
@@ -65,7 +71,9 @@ def test_delivery_frame_round_trip(
     segment_id: int, generation: int, base: int, first: int, batch: bytes
 ) -> None:
     frame = Delivery(segment_id, generation, base, first, batch)
-    assert decode_delivery(encode_delivery(frame)) == frame
+    assert decode_delivery(encode_delivery(frame, frame)).batches == [frame, frame]
+    with pytest.raises(FrameInvalid):
+        decode_delivery(encode_delivery(frame, frame)[:-1])
 
 
 @given(st.binary(max_size=120))
@@ -107,7 +115,7 @@ def test_server_frames_round_trip() -> None:
     )
     for frame in (
         Assignment(term=1, generation=2, epoch=3, incarnation=4, segments=[owned], releasing=[(1, 0)]),
-        Receipt(request_id=1, segment_id=2, base_offset=3),
+        Receipts(receipts=[Receipt(request_id=1, segment_id=2, base_offset=3)]),
         SendError(request_id=1, segment_id=2, code="c", reason="r", fields={"a": [1]}),
         Acked(segment_id=1, position=2),
     ):
@@ -121,7 +129,7 @@ def test_server_frames_round_trip() -> None:
         ('{"type": "attach", "segment_id": 1, "generation": 1, "permits": 1, "more": 1}', FrameInvalid),
         ('{"type": "attach", "segment_id": "1", "generation": 1, "permits": 1}', FrameInvalid),
         ('{"type": "attach", "segment_id": 1.5, "generation": 1, "permits": 1}', FrameInvalid),
-        ('{"type": "receipt", "request_id": 1, "segment_id": 1, "base_offset": 1}', FrameUnknownType),
+        ('{"type": "receipts", "receipts": []}', FrameUnknownType),
         ('{"type": 7}', FrameInvalid),
         ("{}", FrameInvalid),
         ("null", FrameInvalid),

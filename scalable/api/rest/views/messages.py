@@ -33,9 +33,10 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging.browse import Filters, browse
-from scalable.services.messaging.publish import NewMessage, Published, publish
+from scalable.services.messaging.publish import NewMessage, Published, append_in_transaction, publish
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.header import decode_header
 
@@ -86,7 +87,10 @@ class MessagesView(EndpointView):
     def post(self, request: Request, **path: str) -> Response:
         name = parse_topic(path)
         require_json(request)
-        published = publish(name=name, messages=_parse_messages(request._request.body))
+        # An idempotency key must commit with its messages, so such a request cannot join a group.
+        can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
+        append = node.appender.append_from_thread if can_join else append_in_transaction
+        published = publish(name=name, messages=_parse_messages(request._request.body), append=append)
         async_to_sync(_count_load)(name, published)
         ids = [{"segmentId": segment_id, "offset": offset} for segment_id, offset in published.message_ids]
         return Response({"messageIds": ids})

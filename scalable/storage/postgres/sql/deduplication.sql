@@ -4,6 +4,12 @@
 CREATE FUNCTION segment_used_at_lag() RETURNS interval
 LANGUAGE sql IMMUTABLE AS $$ SELECT interval '10 seconds' $$;
 
+-- Return whether an append can use a producer's row without updating it.
+CREATE FUNCTION segment_producer_is_current(producer segment_producer, p_expiry text) RETURNS boolean
+LANGUAGE sql VOLATILE AS $$
+    SELECT producer.used_at > clock_timestamp() - segment_used_at_lag() AND producer.expiry IN (p_expiry, 'never')
+$$;
+
 -- Return the last sequence that a producer appended to a log, even if the batch was deleted, or -1.
 CREATE FUNCTION segment_last_sequence(s segment_sequence) RETURNS bigint
 LANGUAGE plpgsql STABLE
@@ -38,7 +44,7 @@ DECLARE
     state    segment_sequence;
 BEGIN
     SELECT * INTO producer FROM segment_producer WHERE incarnation = log.incarnation AND name = p_name;
-    IF producer.used_at > clock_timestamp() - segment_used_at_lag() AND producer.expiry IN (p_expiry, 'never') THEN
+    IF segment_producer_is_current(producer, p_expiry) THEN
         SELECT * INTO state FROM segment_sequence WHERE producer_id = producer.producer_id AND log_id = log.log_id;
         IF FOUND THEN
             RETURN state;

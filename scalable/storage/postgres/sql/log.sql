@@ -1,4 +1,4 @@
--- Segment logs: create, append, read, terminate, trim and delete.
+-- Segment logs: create, read, terminate, trim and delete.
 --
 -- Conventions for the files in this directory:
 --
@@ -69,118 +69,63 @@ BEGIN
 END
 $$;
 
--- Append batches atomically. No row is updated, because the next offset is derived from the last batch. NULL
--- hashes stand for the segment's whole range.
+-- Return a page of batches per request, from one snapshot, until the shared limits are reached.
 --
--- On success, return an offset and a duplicate flag per batch. Otherwise `error` is missing, terminated,
--- outside_range or partly_duplicate. For the last two, `error_index` is the zero-based index of the batch.
-CREATE FUNCTION segment_append(
-    p_incarnation bigint, p_segment_id bigint, p_producer text, p_expiry text,
-    counts integer[], hash_lows integer[], hash_highs integer[], firsts bigint[], lasts bigint[], sizes integer[],
-    deliver_ats_ms bigint[], payloads bytea[],
-    OUT error text, OUT error_index integer, OUT base_offsets bigint[], OUT duplicates boolean[]
-) LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off AS $$
-DECLARE
-    log         segment_log;
-    next_offset bigint;
-    next_bytes  bigint;
-    now_at      timestamptz;
-    last_stored bigint;
-    byte_totals bigint[] := '{}';
-    state       segment_sequence;
-    verdict     text;
-BEGIN
-    SELECT * INTO log FROM segment_lock(p_incarnation, p_segment_id);
-    IF NOT FOUND THEN
-        error := 'missing';
-        RETURN;
-    ELSIF log.end_offset IS NOT NULL THEN
-        error := 'terminated';
-        RETURN;
-    END IF;
-    SELECT b.base_offset + b.count, b.end_bytes, b.appended_at INTO next_offset, next_bytes, now_at FROM segment_batch b
-    WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1;
-    next_offset := coalesce(next_offset, log.start_offset);
-    next_bytes := coalesce(next_bytes, 0);
-    now_at := greatest(now_at, clock_timestamp());
-    IF p_producer IS NOT NULL AND 0 <= ANY (firsts) THEN
-        state := segment_use_producer(log, p_producer, p_expiry);
-        last_stored := segment_last_sequence(state);
-    END IF;
-    base_offsets := '{}';
-    duplicates := '{}';
-    FOR i IN 1 .. cardinality(counts) LOOP
-        hash_lows[i] := coalesce(hash_lows[i], log.hash_start);
-        hash_highs[i] := coalesce(hash_highs[i], log.hash_end);
-        error_index := i - 1;
-        IF hash_lows[i] < log.hash_start OR hash_highs[i] > log.hash_end THEN
-            error := 'outside_range';
-            RETURN;
-        END IF;
-        duplicates[i] := false;
-        IF p_producer IS NOT NULL AND firsts[i] >= 0 THEN
-            verdict := segment_classify_batch(state, last_stored, hash_lows[i], hash_highs[i], firsts[i], lasts[i]);
-            IF verdict = 'duplicate' THEN
-                duplicates[i] := true;
-            ELSIF verdict = 'partly_duplicate' THEN
-                error := 'partly_duplicate';
-                RETURN;
-            ELSE
-                last_stored := lasts[i];
-            END IF;
-        END IF;
-        IF duplicates[i] THEN
-            base_offsets[i] := coalesce((
-                SELECT b.base_offset FROM segment_batch b
-                WHERE b.log_id = log.log_id AND b.producer_id = state.producer_id AND b.last_sequence = lasts[i]
-                  AND b.first_sequence = firsts[i]), -1);
-        ELSE
-            base_offsets[i] := next_offset;
-            next_offset := next_offset + counts[i];
-            next_bytes := next_bytes + sizes[i];
-        END IF;
-        byte_totals[i] := next_bytes;
-    END LOOP;
-    error_index := NULL;
-    -- Use subscripts, because unnest would copy every payload.
-    INSERT INTO segment_batch
-    SELECT log.log_id, base_offsets[i], counts[i], hash_lows[i], hash_highs[i],
-           CASE WHEN firsts[i] >= 0 THEN state.producer_id END, firsts[i], lasts[i], byte_totals[i], payloads[i],
-           now_at, nullif(deliver_ats_ms[i], 0)
-    FROM generate_subscripts(counts, 1) AS i WHERE NOT duplicates[i];
-END
-$$;
-
--- Return a page of batches with the log's bounds, from one snapshot. An empty page is one row with NULL batch
--- columns. octet_length reads only the TOAST pointer, so payloads beyond max_bytes are not fetched.
+-- A page is one row per batch, with its offsets and payload, and then a row without a payload. That row has the
+-- offset of the next page and the end of the log, or only NULLs if the log is missing. octet_length reads only
+-- the TOAST pointer, so payloads beyond max_bytes are not fetched.
 CREATE FUNCTION segment_read(
-    p_incarnation bigint, p_segment_id bigint, p_offset bigint, max_bytes bigint, max_batches integer
-) RETURNS TABLE (start_offset bigint, end_offset bigint, terminated boolean, base_offset bigint, count integer,
-                 payload bytea)
+    p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
+    max_batches integer
+) RETURNS TABLE (at_offset bigint, end_offset bigint, terminated boolean, payload bytea)
 LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    log           segment_log;
+    first_offset  bigint;
+    next_offset   bigint;
+    total_bytes   bigint := 0;
+    total_batches integer := 0;
+    is_full       boolean := false;
+    end_unknown   boolean;
 BEGIN
-    RETURN QUERY
-    WITH log AS MATERIALIZED (
-        SELECT l.log_id, l.start_offset, segment_end_offset(l) AS end_offset, l.end_offset IS NOT NULL AS terminated
-        FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id
-    ), page AS (
-        SELECT p.base_offset, p.count, p.payload,
-               sum(octet_length(p.payload)) OVER (ORDER BY p.base_offset) AS bytes,
-               row_number() OVER (ORDER BY p.base_offset) AS row_index
-        FROM log CROSS JOIN LATERAL (
-            SELECT b.base_offset, b.count, b.payload FROM segment_batch b
-            WHERE b.log_id = log.log_id AND b.base_offset + b.count > p_offset AND b.base_offset >= coalesce((
+    FOR i IN 1 .. cardinality(segment_ids) LOOP
+        SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
+        IF NOT FOUND THEN
+            RETURN QUERY SELECT NULL::bigint, NULL::bigint, NULL::boolean, NULL::bytea;
+            CONTINUE;
+        END IF;
+        first_offset := greatest(offsets[i], log.start_offset);
+        next_offset := first_offset;
+        terminated := log.end_offset IS NOT NULL;
+        end_unknown := true;
+        FOR at_offset, end_offset, payload IN
+            SELECT b.base_offset, b.base_offset + b.count, b.payload FROM segment_batch b
+            WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
                 SELECT head.base_offset FROM segment_batch head
-                WHERE head.log_id = log.log_id AND head.base_offset <= p_offset
-                ORDER BY head.base_offset DESC LIMIT 1), 0)
-            ORDER BY b.base_offset LIMIT max_batches
-        ) p
-    )
-    SELECT log.start_offset, log.end_offset, log.terminated, page.base_offset, page.count, page.payload
-    FROM log LEFT JOIN page ON page.bytes <= max_bytes OR page.row_index = 1
-    ORDER BY page.base_offset;
+                WHERE head.log_id = log.log_id AND head.base_offset <= first_offset
+                ORDER BY head.base_offset DESC LIMIT 1), first_offset)
+            ORDER BY b.base_offset LIMIT max_batches - total_batches
+        LOOP
+            total_bytes := total_bytes + octet_length(payload);
+            is_full := total_batches > 0 AND total_bytes > max_bytes;
+            EXIT WHEN is_full;
+            RETURN NEXT;
+            total_batches := total_batches + 1;
+            next_offset := end_offset;
+            is_full := total_batches >= max_batches;
+            end_unknown := coalesce(next_offset - first_offset >= max_messages[i], false);
+            EXIT WHEN end_unknown;
+        END LOOP;
+        EXIT WHEN is_full AND next_offset = first_offset;
+        at_offset := next_offset;
+        -- A scan that ran out of batches has already found the end.
+        end_offset := CASE WHEN is_full OR end_unknown THEN segment_end_offset(log) ELSE next_offset END;
+        payload := NULL;
+        RETURN NEXT;
+        EXIT WHEN is_full;
+    END LOOP;
 END
 $$;
 

@@ -18,6 +18,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.topics.operations import OperationKind
 from scalable.events import Event, SegmentAppended
 from scalable.services.messaging import streams
+from scalable.services.messaging.segment_errors import MAX_SUCCESSORS
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -93,10 +94,10 @@ def test_terminated_error_lists_all_descendants() -> None:
     assert successors(append_error(topic, 2)) == [(3, "ACTIVE"), (4, "ACTIVE")]
 
 
-@pytest.mark.parametrize(("more", "expected"), [(0, streams.MAX_SUCCESSORS), (1, 0)])
+@pytest.mark.parametrize(("more", "expected"), [(0, MAX_SUCCESSORS), (1, 0)])
 def test_successors_are_omitted_above_the_limit(more: int, expected: int) -> None:
     topic = make_topic(segments=1)
-    parts = FULL_RANGE.parts(streams.MAX_SUCCESSORS + more)
+    parts = FULL_RANGE.parts(MAX_SUCCESSORS + more)
     boundaries = [part.start for part in parts][1:]
     drive(operation_requests.request_split(name=topic.name, segment_id=0, boundaries=boundaries, actor=ACTOR))
     error = append_error(topic, 0)

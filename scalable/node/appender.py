@@ -1,0 +1,226 @@
+"""Group commit: store the waiting batches of all producers, segments and topics with one statement.
+
+A lane runs one statement at a time. Requests that arrive meanwhile form its next group, so groups grow with
+the load and an idle node adds no delay. Work that may have to wait uses separate lanes. See
+docs/design/group-commit.md.
+"""
+
+import asyncio
+import contextvars
+import logging
+import random
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from math import inf
+from time import monotonic
+from typing import NamedTuple
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connection
+from prometheus_client import Counter, Histogram
+
+from scalable.domain.errors import TooManyRequests, Unavailable
+from scalable.domain.names import TopicName
+from scalable.node import pubsub
+from scalable.node.executor import RETRY_AFTER_SECONDS, Call
+from scalable.node.notifier import notifier, segment_key
+from scalable.node.tail_cache import tail_cache
+from scalable.services.messaging import appends
+from scalable.services.quotas import admission
+from scalable.storage.base import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
+
+logger = logging.getLogger(__name__)
+
+MAX_GROUP_BATCHES = 1_024
+MAX_GROUP_BYTES = 4 * 1024 * 1024
+"""A group ends with the request that reaches either limit."""
+MAX_LANE_BYTES = 64 * 1024 * 1024
+BATCH_MEMORY_BYTES = 1_024
+"""The estimated memory of a waiting batch in addition to its payload."""
+
+GROUP_BATCHES = Histogram(
+    "scalable_append_group_batches",
+    "Batches per append statement.",
+    buckets=(1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024),
+    registry=None,
+)
+GROUP_SECONDS = Histogram(
+    "scalable_append_group_seconds",
+    "Duration of an append statement and its commit.",
+    buckets=(0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.5),
+    registry=None,
+)
+LOCK_WAITS = Counter("scalable_append_lock_waits", "Appends that found their segment locked.", registry=None)
+
+Outcome = list[AppendResult] | Exception
+
+
+class PendingAppend:
+    """A request and the callback that receives its outcome on the event loop, after the commit."""
+
+    __slots__ = ("lock_deadline", "name", "on_done", "request", "size_bytes")
+
+    def __init__(self, name: TopicName, request: AppendRequest, on_done: Callable[[Outcome], None]) -> None:
+        self.name, self.request, self.on_done = name, request, on_done
+        self.size_bytes = sum([len(batch.payload) + BATCH_MEMORY_BYTES for batch in request.batches])
+        self.lock_deadline: float | None = None
+
+    def finish(self, outcome: Outcome) -> None:
+        try:
+            self.on_done(outcome)
+        except Exception:  # The rest of the group must still get its outcomes.
+            logger.exception("Could not report the outcome of an append to %s", self.name)
+
+
+class LaneKey(NamedTuple):
+    """`unmeasured` is the incarnation of the topic whose quotas the lane checks before each append."""
+
+    wait: LockWait
+    unmeasured: int | None = None
+
+
+MAIN_LANE = LaneKey("never")
+LOCK_LANE = LaneKey("briefly")
+
+
+@dataclass(slots=True)
+class Lane:
+    task: asyncio.Task[None]
+    waiting: deque[PendingAppend] = field(default_factory=deque)
+    waiting_bytes: int = 0
+    group: list[PendingAppend] = field(default_factory=list)
+
+    def start_group(self) -> None:
+        """Replace the current group with the oldest waiting requests."""
+        self.group, batches, size_bytes = [], 0, 0
+        while self.waiting and batches < MAX_GROUP_BATCHES and size_bytes < MAX_GROUP_BYTES:
+            pending = self.waiting.popleft()
+            self.group.append(pending)
+            batches += len(pending.request.batches)
+            size_bytes += pending.size_bytes
+        self.waiting_bytes -= size_bytes
+        GROUP_BATCHES.observe(batches)
+
+
+class Appender:
+    """Stores the appends of one node.
+
+    Requests can overtake each other. A caller that needs an order waits for one outcome before it submits
+    the next request.
+    """
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._lanes: dict[LaneKey, Lane] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def is_started(self) -> bool:
+        return self._loop is not None
+
+    def start(self) -> None:
+        """Accept requests from other threads too."""
+        self._loop = asyncio.get_running_loop()
+
+    def stop(self) -> None:
+        """Fail all unfinished requests with Unavailable. Those of a running statement may still be stored."""
+        lanes, self._lanes, self._loop = self._lanes, {}, None
+        for lane in lanes.values():
+            lane.task.cancel()
+            for pending in (*lane.group, *lane.waiting):
+                pending.finish(Unavailable(reference="append interrupted"))
+
+    def submit(self, requests: Sequence[PendingAppend]) -> None:
+        """Queue one or more requests for the same topic. A full lane fails them with TooManyRequests."""
+        incarnation = requests[0].request.incarnation
+        payloads = [batch.payload for pending in requests for batch in pending.request.batches]
+        is_admitted = admission.admit_from_memory(incarnation, payloads)
+        key = MAIN_LANE if is_admitted else LaneKey("never", unmeasured=incarnation)
+        for pending in requests:
+            self._enqueue(key, pending)
+
+    def append_from_thread(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
+        """Store a request and block until it has committed. The caller must not be in a transaction."""
+        if (loop := self._loop) is None:
+            raise Unavailable(reference="append interrupted")
+        connection.close()  # Waiting threads must leave a connection in the pool for the lane.
+        result: Future[Outcome] = Future()
+        loop.call_soon_threadsafe(self.submit, [PendingAppend(name, request, result.set_result)])
+        outcome = result.result()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def _enqueue(self, key: LaneKey, pending: PendingAppend) -> None:
+        lane = self._lanes.get(key)
+        if lane is None:
+            # The lane serves everyone, so it must not inherit the log context of its first caller.
+            task = asyncio.create_task(self._run(key), name="append", context=contextvars.Context())
+            lane = self._lanes[key] = Lane(task)
+        if lane.waiting_bytes >= MAX_LANE_BYTES:
+            pending.finish(TooManyRequests(limit=len(lane.waiting), retry_after_seconds=RETRY_AFTER_SECONDS))
+        else:
+            lane.waiting.append(pending)
+            lane.waiting_bytes += pending.size_bytes
+
+    async def _run(self, key: LaneKey) -> None:
+        lane = self._lanes[key]
+        while lane.waiting:
+            lane.start_group()
+            if key == LOCK_LANE:
+                random.shuffle(lane.group)  # Only the first request waits, so each must get its turn.
+            outcomes = await self._store(key, lane.group)
+            group, lane.group = lane.group, []
+            self._finish(group, outcomes)
+            await asyncio.sleep(0)  # Let the callers add the requests that waited for these outcomes.
+        del self._lanes[key]
+
+    async def _store(self, key: LaneKey, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
+        store = appends.append_group if key.unmeasured is None else appends.admit_and_append_group
+        names = {pending.request.incarnation: pending.name for pending in group}
+        started_at = monotonic()
+        try:
+            return await self._call(store, [pending.request for pending in group], names=names, wait=key.wait)
+        except Exception as error:
+            return [error] * len(group)
+        finally:
+            GROUP_SECONDS.observe(monotonic() - started_at)
+
+    def _finish(self, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
+        for pending, outcome in zip(group, outcomes, strict=True):
+            if isinstance(outcome, LogLocked):
+                self._wait_for_lock(pending)
+            else:
+                pending.finish(outcome)
+        _notify_readers(group, outcomes)
+
+    def _wait_for_lock(self, pending: PendingAppend) -> None:
+        if pending.lock_deadline is None:
+            LOCK_WAITS.inc()
+            timeout_ms = settings.DATABASES[DEFAULT_DB_ALIAS]["TIMEOUTS_MS"]["lock_timeout"]
+            pending.lock_deadline = monotonic() + (timeout_ms / 1000 or inf)
+        if monotonic() < pending.lock_deadline:
+            self._enqueue(LOCK_LANE, pending)
+        else:
+            pending.finish(
+                OperationalError(f"A segment of {pending.name} is locked beyond the lock timeout.")
+            )
+
+
+def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
+    stored = [
+        (pending.request.incarnation, batch, result.base_offset)
+        for pending, outcome in zip(group, outcomes, strict=True)
+        if isinstance(outcome, list)
+        for batch, result in zip(pending.request.batches, outcome, strict=True)
+        if not result.duplicate
+    ]
+    for incarnation, batch, base_offset in stored:
+        tail_cache.add(
+            incarnation, batch.segment_id, StoredBatch(base_offset, batch.header.count, batch.payload)
+        )
+    if keys := {segment_key(incarnation, batch.segment_id) for incarnation, batch, _ in stored}:
+        notifier.fire(*keys, skip=tail_cache)
+        pubsub.notify_other_nodes(keys)

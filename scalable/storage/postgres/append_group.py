@@ -1,0 +1,77 @@
+"""Build the arguments of the SQL function `segment_append`.
+
+The rows are sent as JSON, which takes far less time to encode than an array for each column.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from scalable.storage.base import AppendRequest
+from scalable.wire.records.header import NO_SEQUENCE
+
+
+class LogRow(msgspec.Struct):
+    incarnation: int
+    segment_id: int
+    awaited: bool
+
+
+class BatchRow(msgspec.Struct):
+    """A batch without its payload. Indexes and `start` count from 1, as in SQL.
+
+    `stream_index` numbers the pairs of a log and a producer. Hashes of None stand for the segment's whole
+    range. `start` and `size` locate the payload in the concatenated payloads.
+    """
+
+    starts_request: bool
+    log_index: int
+    stream_index: int
+    producer: str | None
+    expiry: str
+    count: int
+    hash_min: int | None
+    hash_max: int | None
+    first_sequence: int
+    last_sequence: int
+    deliver_at_ms: int
+    start: int
+    size: int
+
+
+def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendRequest) -> dict[str, object]:
+    """Encode requests that are sorted by producer. The statement may wait for the logs of `awaited`."""
+    keys = sorted({(each.incarnation, batch.segment_id) for each in requests for batch in each.batches})
+    awaited_keys = {(awaited.incarnation, batch.segment_id) for batch in awaited.batches}
+    log_indexes = {key: index for index, key in enumerate(keys, start=1)}
+    stream_indexes: dict[tuple[int, str | None], int] = {}
+    rows, payloads, start = [], [], 1
+    for request in requests:
+        for position, batch in enumerate(request.batches):
+            header, log_index = batch.header, log_indexes[request.incarnation, batch.segment_id]
+            producer = None if header.first_sequence == NO_SEQUENCE else request.producer
+            hash_min, hash_max = (None, None) if header.unrouted else (header.hash_min, header.hash_max)
+            rows.append(
+                BatchRow(
+                    starts_request=position == 0,
+                    log_index=log_index,
+                    stream_index=stream_indexes.setdefault((log_index, producer), len(stream_indexes) + 1),
+                    producer=producer,
+                    expiry=request.expiry,
+                    count=header.count,
+                    hash_min=hash_min,
+                    hash_max=hash_max,
+                    first_sequence=header.first_sequence,
+                    last_sequence=header.last_sequence,
+                    deliver_at_ms=header.deliver_at_ms,
+                    start=start,
+                    size=len(batch.payload),
+                )
+            )
+            payloads.append(batch.payload)
+            start += len(batch.payload)
+    return {
+        "logs": msgspec.json.encode([LogRow(*key, key in awaited_keys) for key in keys]).decode(),
+        "batches": msgspec.json.encode(rows).decode(),
+        "payloads": b"".join(payloads),
+    }

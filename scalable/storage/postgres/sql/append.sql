@@ -1,0 +1,153 @@
+-- Append a group of requests to any number of logs. See docs/design/group-commit.md.
+
+-- Wait for the locks of the logs that are marked as awaited.
+CREATE FUNCTION segment_await_logs(logs jsonb) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM segment_lock(k.incarnation, k.segment_id)
+    FROM jsonb_to_recordset(logs) AS k (incarnation bigint, segment_id bigint, awaited boolean) WHERE k.awaited;
+END
+$$;
+
+-- The same, but release the locks and return if one of them is not available soon.
+CREATE FUNCTION segment_await_logs_briefly(logs jsonb) RETURNS void
+LANGUAGE plpgsql
+SET lock_timeout = '50ms' AS $$
+BEGIN
+    PERFORM segment_await_logs(logs);
+EXCEPTION WHEN lock_not_available OR query_canceled THEN  -- A timeout between two waits appears as a cancellation.
+    RETURN;
+END
+$$;
+
+-- Store each request completely or not at all. No row is updated, because a log's next offset is derived from
+-- its last batch.
+--
+-- `logs` is in lock order. `batches` is sorted by producer, to lock those in order too, and then by request.
+-- scalable/storage/postgres/append_group.py describes their fields.
+--
+-- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
+-- locked, outside_range or partly_duplicate. The other results of that request have no meaning.
+CREATE FUNCTION segment_append(
+    logs jsonb, batches jsonb, payloads bytea, p_wait text,
+    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[]
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    batch           record;
+    state           segment_sequence;
+    error           text;
+    verdict         text;
+    last_stored     bigint;
+    locked          bigint[];
+    new_rows        segment_batch[] := '{}';
+    -- What the accepted batches add: messages and bytes by log_index, and the last sequence by stream_index.
+    added_messages  bigint[] := array_fill(0, ARRAY[jsonb_array_length(logs)]);
+    added_bytes     bigint[] := added_messages;
+    added_sequences bigint[] := '{}';
+    -- The same values before the current request, to undo it.
+    kept_messages   bigint[];
+    kept_bytes      bigint[];
+    kept_sequences  bigint[];
+    kept_rows       integer;
+    row_count       integer := 0;
+BEGIN
+    IF p_wait = 'fully' THEN
+        PERFORM segment_await_logs(logs);
+    ELSIF p_wait = 'briefly' THEN
+        PERFORM segment_await_logs_briefly(logs);
+    END IF;
+    locked := ARRAY(
+        SELECT (SELECT l.log_id FROM segment_log l WHERE l.incarnation = k.incarnation AND l.segment_id = k.segment_id
+                FOR NO KEY UPDATE SKIP LOCKED)
+        FROM jsonb_to_recordset(logs) AS k (incarnation bigint, segment_id bigint));
+
+    -- Each LIMIT keeps its subquery an index lookup per batch.
+    FOR batch IN
+        SELECT r.*, l.*, known.state, known.last_stored,
+               coalesce(r.hash_min, l.hash_start) AS hash_low, coalesce(r.hash_max, l.hash_end) AS hash_high,
+               coalesce(tail.next_offset, l.start_offset) AS next_offset, coalesce(tail.end_bytes, 0) AS end_bytes,
+               greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at
+        FROM ROWS FROM (jsonb_to_recordset(batches) AS (
+            starts_request boolean, log_index integer, stream_index integer, producer text, expiry text,
+            count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
+            deliver_at_ms bigint, start integer, size integer)) WITH ORDINALITY AS r
+        LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
+        LEFT JOIN LATERAL (
+            SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.appended_at FROM segment_batch b
+            WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1) tail ON true
+        LEFT JOIN LATERAL (
+            SELECT s AS state, greatest(s.deleted_sequence, (
+                SELECT b.last_sequence FROM segment_batch b WHERE b.log_id = s.log_id AND b.producer_id = s.producer_id
+                ORDER BY b.last_sequence DESC LIMIT 1)) AS last_stored
+            FROM segment_sequence s WHERE s.log_id = l.log_id AND s.producer_id = (
+                SELECT p.producer_id FROM segment_producer p
+                WHERE p.incarnation = l.incarnation AND p.name = r.producer AND segment_producer_is_current(p, r.expiry))
+            LIMIT 1) known ON true
+        ORDER BY r.ordinality
+    LOOP
+        errors[batch.ordinality] := NULL;
+        base_offsets[batch.ordinality] := -1;
+        duplicates[batch.ordinality] := false;
+        IF batch.starts_request THEN
+            error := NULL;
+            kept_messages := added_messages;
+            kept_bytes := added_bytes;
+            kept_sequences := added_sequences;
+            kept_rows := row_count;
+        END IF;
+        CONTINUE WHEN error IS NOT NULL;
+
+        state := batch.state;
+        IF batch.log_id IS NULL THEN
+            PERFORM FROM jsonb_to_record(logs[batch.log_index - 1]) AS k (incarnation bigint, segment_id bigint, awaited boolean)
+            JOIN segment_log USING (incarnation, segment_id) WHERE NOT (k.awaited AND p_wait = 'fully');
+            verdict := CASE WHEN FOUND THEN 'locked' ELSE 'missing' END;
+        ELSIF batch.end_offset IS NOT NULL THEN
+            verdict := 'terminated';
+        ELSIF batch.hash_low < batch.hash_start OR batch.hash_high > batch.hash_end THEN
+            verdict := 'outside_range';
+        ELSIF batch.producer IS NULL THEN
+            verdict := 'new';
+        ELSE
+            last_stored := batch.last_stored;
+            IF last_stored IS NULL THEN
+                state := segment_use_producer(batch.log, batch.producer, batch.expiry);
+                last_stored := segment_last_sequence(state);
+            END IF;
+            verdict := segment_classify_batch(
+                state, greatest(last_stored, added_sequences[batch.stream_index]),
+                batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence);
+        END IF;
+
+        IF verdict = 'new' THEN
+            base_offsets[batch.ordinality] := batch.next_offset + added_messages[batch.log_index];
+            added_messages[batch.log_index] := added_messages[batch.log_index] + batch.count;
+            added_bytes[batch.log_index] := added_bytes[batch.log_index] + batch.size;
+            added_sequences[batch.stream_index] := batch.last_sequence;
+            row_count := row_count + 1;
+            new_rows[row_count] := ROW(
+                batch.log_id, base_offsets[batch.ordinality], batch.count, batch.hash_low, batch.hash_high,
+                state.producer_id, batch.first_sequence, batch.last_sequence,
+                batch.end_bytes + added_bytes[batch.log_index], substr(payloads, batch.start, batch.size),
+                batch.appended_at, nullif(batch.deliver_at_ms, 0))::segment_batch;
+        ELSIF verdict = 'duplicate' THEN
+            duplicates[batch.ordinality] := true;
+            base_offsets[batch.ordinality] := coalesce((
+                SELECT b.base_offset FROM segment_batch b
+                WHERE b.log_id = batch.log_id AND b.producer_id = state.producer_id
+                  AND b.last_sequence = batch.last_sequence AND b.first_sequence = batch.first_sequence), -1);
+        ELSE
+            error := verdict;
+            errors[batch.ordinality] := error;
+            added_messages := kept_messages;
+            added_bytes := kept_bytes;
+            added_sequences := kept_sequences;
+            row_count := kept_rows;
+        END IF;
+    END LOOP;
+    -- Use subscripts, because unnest would copy every payload.
+    INSERT INTO segment_batch SELECT (new_rows[i]).* FROM generate_series(1, row_count) AS i;
+END
+$$;
