@@ -55,6 +55,7 @@ nav:
       - how-to/cli.md
       - how-to/messages.md
       - how-to/autoscaling.md
+      - how-to/scale-consumers.md
       - how-to/spark-connector.md
       - how-to/spark-jobs.md
       - how-to/deployment.md
@@ -88,6 +89,7 @@ nav:
       - design/segment-dag.md
       - design/operations.md
       - design/storage.md
+      - design/stream-reads.md
       - design/timelines.md
       - design/producers.md
       - design/subscriptions.md

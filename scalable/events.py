@@ -72,6 +72,14 @@ class SegmentAppended(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class SegmentTrimmed(Event):
+    """A segment's oldest messages were deleted."""
+
+    incarnation: int
+    segment_id: int
+
+
+@dataclass(frozen=True, slots=True)
 class SegmentTerminated(Event):
     """A segment stopped accepting messages."""
 

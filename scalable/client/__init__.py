@@ -12,6 +12,7 @@ from scalable.client.blocking.consumers import (
 )
 from scalable.client.blocking.producer import Producer
 from scalable.client.connection import ConnectionLost, FrameOverLimit, ServiceAddress
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
     AsyncMultiTopicStreamConsumer,
@@ -23,12 +24,12 @@ from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
-from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.credentials import TokenFile
 from scalable.client.errors import DeserializationError, SendTimeout, SerializationError, UsedAfterFork
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
 from scalable.client.producer.shutdown import install_sigterm_handler
+from scalable.client.producer.validation import OutgoingMessage
 from scalable.client.serializers import JSON, TEXT, Serializer
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
@@ -178,6 +179,7 @@ __all__ = [
     "OperationNotFound",
     "OperationNotRetriable",
     "OperationWaitLimit",
+    "OutgoingMessage",
     "PolicyInvalid",
     "PositionInvalid",
     "PositionVector",

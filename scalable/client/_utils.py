@@ -48,6 +48,10 @@ class Yielder:
     def __init__(self) -> None:
         self._due_at = 0.0
 
+    def make_due(self) -> None:
+        """Yield in the next call, because a background task has urgent work."""
+        self._due_at = 0.0
+
     async def yield_if_due(self) -> None:
         if monotonic() >= self._due_at:
             for _ in range(self.LOOP_ITERATIONS):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -60,7 +60,7 @@ def deserialize(message: MessageT, serializer: Serializer | None) -> MessageT:
     if serializer is None or raw.value is None:
         return message
     try:
-        return cast("MessageT", replace(raw, value=serializer.decode(raw.value)))
+        return cast("MessageT", msgspec.structs.replace(raw, value=serializer.decode(raw.value)))
     except Exception as error:
         raise DeserializationError(
             f"Cannot deserialize {raw.message_id} of {raw.topic}: {error}. "

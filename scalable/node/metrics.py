@@ -26,7 +26,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import appender, health_metrics, pubsub, storage_metrics
+from scalable.node import appender, health_metrics, lag_metrics, pubsub, storage_metrics
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.node.tail_cache import tail_cache
@@ -137,6 +137,7 @@ class ClusterCollector(Collector):
                 *_metrics(read_metrics()),
                 *storage_metrics.cluster_metrics(),
                 *health_metrics.cluster_metrics(),
+                *lag_metrics.cluster_metrics(),
             ]
         except DatabaseError:
             logger.warning("Could not read the cluster metrics", exc_info=True)

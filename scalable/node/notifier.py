@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ def activity_key(incarnation: int) -> str:
 
 
 def segment_key(incarnation: int, segment_id: int) -> str:
-    """Fires when a segment is appended to or sealed."""
+    """Fires when a segment is appended to, trimmed or sealed."""
     return f"segment:{incarnation}:{segment_id}"
 
 
@@ -66,6 +66,11 @@ def policy_key(tenant: str, namespace: str) -> str:
 def access_key() -> str:
     """Fires when permissions or tokens change."""
     return "access"
+
+
+class Listener(Protocol):
+    def notify(self, key: str) -> None:
+        """Handle a fired key on the event loop."""
 
 
 class Watch:
@@ -132,7 +137,7 @@ class Notifier:
     """Routes notifications to the waiters of this process."""
 
     def __init__(self) -> None:
-        self._watches: dict[str, set[Watch]] = {}
+        self._watches: dict[str, set[Listener]] = {}
         self._blocked: dict[str, set[threading.Event]] = {}
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -147,10 +152,10 @@ class Notifier:
         """Return a context manager that watches these keys. Enter it before reading the database."""
         return Watch(self, keys)
 
-    def fire(self, *keys: str) -> None:
-        """Wake the waiters of these keys. Must be called on the event loop."""
+    def fire(self, *keys: str, skip: Listener | None = None) -> None:
+        """Wake the waiters of these keys, except `skip`. Must be called on the event loop."""
         self._wake_blocked(keys)
-        self._notify(keys)
+        self._notify(keys, skip)
 
     def fire_threadsafe(self, *keys: str) -> None:
         """Wake the waiters of these keys from any thread."""
@@ -191,20 +196,21 @@ class Notifier:
             if loop is not self._loop:
                 self._loop, self._pending = loop, set()
 
-    def subscribe(self, key: str, watch: Watch) -> None:
+    def subscribe(self, key: str, watch: Listener) -> None:
         self._watches.setdefault(key, set()).add(watch)
 
-    def unsubscribe(self, key: str, watch: Watch) -> None:
+    def unsubscribe(self, key: str, watch: Listener) -> None:
         waiters = self._watches.get(key)
         if waiters is not None:
             waiters.discard(watch)
             if not waiters:
                 del self._watches[key]
 
-    def _notify(self, keys: Iterable[str]) -> None:
+    def _notify(self, keys: Iterable[str], skip: Listener | None = None) -> None:
         for key in keys:
             for watch in tuple(self._watches.get(key, ())):
-                watch.notify(key)
+                if watch is not skip:
+                    watch.notify(key)
 
     def _call_soon(self, loop: asyncio.AbstractEventLoop) -> None:
         try:

@@ -281,6 +281,8 @@ def _trim(key: SegmentKey, before_offset: int) -> bool:
         if before_offset <= start_offset:
             return False
         trimmed_to = get_storage().trim(key, before_offset=before_offset, max_batches=BATCHES_PER_ROUND)
+        if trimmed_to > start_offset:
+            events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))
         return start_offset < trimmed_to < before_offset
     except SegmentStoreMissing:
         return False

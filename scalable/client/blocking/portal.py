@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import ParamSpec, Protocol, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 
 from anyio.from_thread import BlockingPortal
 
@@ -50,7 +50,7 @@ class Portal:
 
         def run_loop() -> None:
             try:
-                asyncio.run(serve())
+                self._run_loop(serve())
             except Exception as error:
                 if ready.done():
                     raise
@@ -64,6 +64,9 @@ class Portal:
         self._lock = threading.RLock()
         self._stopped = self.closing = False
         self._process = current_process()
+
+    def _run_loop(self, main: Coroutine[Any, Any, None]) -> None:
+        asyncio.run(main)
 
     def run(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Await a coroutine function in the event loop and return its result."""

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import islice
+from math import ceil
 from types import TracebackType
 from typing import Generic, Literal, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
+from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
 from scalable.client.serializers import Serializer, deserialize, validate_serializer
@@ -28,6 +32,7 @@ from scalable.wire.records.header import peek_uncompressed_bytes
 MessageT = TypeVar("MessageT")
 
 DEFAULT_TIMEOUT_SECONDS = 30.0
+DEFAULT_BATCH_MESSAGES = 1_000
 DEFAULT_RECEIVE_BUFFER_BYTES = 64 * 1024 * 1024
 
 Start = Literal["earliest", "latest"] | datetime | int | Checkpoint
@@ -50,6 +55,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving = False
+        self._undecodable: DeserializationError | None = None
+        """The error that ended the last batch early. The next call raises it."""
         self._started = False
         self.on_change: Callable[[], None] | None = None
         """Called in the event loop when a message may be available or the consumer stops.
@@ -68,6 +75,14 @@ class BaseConsumer(ABC, Generic[MessageT]):
     @abstractmethod
     def _next_message(self) -> MessageT | None:
         """Return the next prefetched message, if any."""
+
+    def _next_messages(self, limit: int) -> list[MessageT]:
+        """Return up to `limit` more prefetched messages for the batch that `_next_message` has begun."""
+        return list(islice(iter(self._next_message, None), limit))
+
+    def _record_progress(self) -> None:
+        require_process(self._process, "consumer")
+        self._poll_timer.reset()
 
     def _mark_started(self) -> None:
         self._require_open()
@@ -101,29 +116,72 @@ class BaseConsumer(ABC, Generic[MessageT]):
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
         """
-        require_process(self._process, "consumer")
+        self._record_progress()
+        # Yield before taking a message, so that a cancellation cannot lose it.
+        await self._yielder.yield_if_due()
+        message = self._take_message()
+        if message is not None:
+            return message
         with self._poll_timer:
-            # Yield before taking a message, so that a cancellation cannot lose it.
-            await self._yielder.yield_if_due()
-            message = self._take_message()
-            if message is not None:
-                return message
             async with time_limit(timeout_seconds):
                 while (message := self._take_message()) is None:
                     self._raise_failure()
                     await self._changed.wait()
-            return message
+        return message
+
+    async def receive_batch(
+        self, max_messages: int = DEFAULT_BATCH_MESSAGES, timeout_seconds: float | None = None
+    ) -> list[MessageT]:
+        """Wait for a message, and return it with the messages that are already buffered.
+
+        The call never waits to fill the batch. It therefore returns early at the end of a sealed segment,
+        whose children follow only after its messages are processed.
+
+        Args:
+            max_messages: The most messages to return.
+            timeout_seconds: How long to wait for the first message. `None` waits indefinitely.
+
+        Returns:
+            At least one message. They can come from several segments.
+
+        Raises:
+            TimeoutError: No message arrived in time.
+            ValueError: `max_messages` is not a positive integer.
+            DeserializationError: The serializer could not decode the next message. A batch ends before such
+                a message, and the following call raises the error.
+            ConnectionLost: The consumer is closed.
+            ScalableError: The consumer has failed, for example with `TopicDeleted`.
+        """
+        validate_max_messages(max_messages)
+        return self._fill_batch(await self.receive(timeout_seconds), max_messages)
+
+    def _fill_batch(self, first: MessageT, max_messages: int) -> list[MessageT]:
+        if self._serializer is None:
+            return [first, *self._next_messages(max_messages - 1)]
+        messages = [first]
+        try:
+            # Take one at a time, so that the messages after an undecodable one stay buffered.
+            while len(messages) < max_messages and (taken := self._next_messages(1)):
+                messages.append(deserialize(taken[0], self._serializer))
+        except DeserializationError as error:
+            self._undecodable = error
+        return messages
 
     def _raise_unless_closed(self) -> None:
         if not self._leaving:
             self._raise_failure()
 
     def _take_message(self) -> MessageT | None:
+        if self._undecodable is not None:
+            error, self._undecodable = self._undecodable, None
+            raise error
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
         usable = self._failure is None or isinstance(self._failure, BatchInvalid)
         message = self._next_message() if usable else None
-        return None if message is None else deserialize(message, self._serializer)
+        if message is None or self._serializer is None:
+            return message
+        return deserialize(message, self._serializer)
 
     async def _wait_for_failure(self) -> BaseException:
         """Wait until the consumer stops and return the cause."""
@@ -164,6 +222,11 @@ class BaseConsumer(ABC, Generic[MessageT]):
         require_process(self._process, "consumer")
         if self._failure is not None:
             raise self._failure
+
+
+def validate_max_messages(max_messages: object) -> None:
+    if not isinstance(max_messages, int) or max_messages < 1:
+        raise ValueError(f"max_messages must be a positive integer, got {max_messages!r}.")
 
 
 JoinedIds = tuple[int | None, int | None]
@@ -268,25 +331,28 @@ class SharedPrefetch(Prefetch):
 
 
 class ReceiveWindow:
-    """Keeps one socket's deliveries within the byte budget.
+    """Keeps one socket's deliveries within its equal share of the byte budget.
 
     The server delivers until the total for the socket reaches `limit_bytes`. Send the first limit in `hello`
     and later ones in `window` frames. The limit is absolute, so discarded deliveries cannot leak capacity.
     """
 
-    def __init__(self, prefetch: Prefetch, buffered_bytes: int) -> None:
+    def __init__(
+        self, prefetch: Prefetch, buffered_bytes: int, count_sockets: Callable[[], int] = lambda: 1
+    ) -> None:
+        self._count_sockets = count_sockets
         self._prefetch = prefetch
         self._received_bytes = 0
-        self.limit_bytes = max(0, prefetch.bytes_per_topic - buffered_bytes)
+        self.limit_bytes = max(0, math.ceil((prefetch.bytes_per_topic - buffered_bytes) / count_sockets()))
 
     def on_delivery(self, batch: bytes) -> None:
         self._received_bytes += peek_uncompressed_bytes(batch)
 
-    def update(self, buffered_bytes: int) -> bool:
-        """Move the limit if it is off by at least half of the budget. Return whether it moved."""
-        budget_bytes = self._prefetch.bytes_per_topic
-        target_bytes = max(0, self._received_bytes + budget_bytes - buffered_bytes)
-        if abs(target_bytes - self.limit_bytes) * 2 < budget_bytes:
+    def update(self, buffered_bytes: int, *, sockets: int = 1) -> bool:
+        """Move the limit if it is off by half of this socket's share. Return whether it moved."""
+        budget_bytes, sockets = self._prefetch.bytes_per_topic, self._count_sockets()
+        target_bytes = max(0, self._received_bytes + ceil((budget_bytes - buffered_bytes) / sockets))
+        if abs(target_bytes - self.limit_bytes) * 2 * sockets < budget_bytes:
             return False
         self.limit_bytes = target_bytes
         return True

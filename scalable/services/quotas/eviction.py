@@ -14,6 +14,7 @@ from sys import maxsize
 
 from django.db import transaction
 
+from scalable import events
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.topics import quotas as metadata
@@ -129,6 +130,7 @@ def _delete(incarnation: int, offsets: Offsets, counter: str) -> int:
         key = SegmentKey(incarnation, segment_id)
         start = storage.stats(key).start_offset
         trimmed[key] = start, storage.trim(key, before_offset=offset, max_batches=BATCHES_PER_ROUND)
+        events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))
     missed: Counter[str] = Counter()
     unacknowledged = 0
     for key, (start, end) in trimmed.items():

@@ -1,6 +1,6 @@
 """Create, find and delete subscriptions, and verify segment ownership."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -10,6 +10,7 @@ from scalable import events
 from scalable.domain.errors import (
     GenerationSuperseded,
     InvalidParameter,
+    ScalableError,
     SegmentNotOwned,
     SessionSuperseded,
     SubscriptionInUse,
@@ -34,8 +35,20 @@ from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 
 InitialPosition = Literal["earliest", "latest"]
+MAX_OWNER_LOOKUPS = 4
+"""For more segments than this, it is cheaper to read all owners of the subscription at once."""
+
 Owned = Mapping[BucketKey, Ownership]
 """Owners by segment and entry bucket."""
+
+
+@dataclass(frozen=True, slots=True)
+class OwnershipClaim:
+    """A consumer's claim to own a segment or bucket. `begin_at` is its own start offset, if it has one."""
+
+    key: BucketKey
+    generation: int
+    begin_at: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,25 +186,42 @@ def delete_subscription(*, name: TopicName, subscription: str, force: bool = Fal
 
 
 def verify_ownership(
-    *,
-    subscription: SubscriptionRecord,
-    consumer: str,
-    segment_id: int,
-    generation: int,
-    bucket: int = 0,
-    begin_at: int | None = None,
-    session_id: str = "",
-) -> ReadPosition:
-    """Verify that the consumer owns the segment or bucket at this generation, and return its position.
+    *, subscription: SubscriptionRecord, consumer: str, claims: Sequence[OwnershipClaim], session_id: str = ""
+) -> list[ReadPosition | ScalableError]:
+    """Verify a consumer's claims and return the position or the error of each. Raises SessionSuperseded.
 
-    `begin_at`, the consumer's own start offset, must not be past the end of the segment.
-
-    Raises SessionSuperseded, SegmentNotOwned, GenerationSuperseded, PositionInvalid or SegmentStoreMissing.
+    The errors are SegmentNotOwned, GenerationSuperseded, PositionInvalid and SegmentStoreMissing.
     """
-    owned = metadata.ownership(subscription.subscription_id, BucketKey(segment_id, bucket))
+    owners = _read_owners(subscription.subscription_id, claims)
     # Check the session after reading the ownership. If another instance takes over the consumer's name later,
     # it raises the generation, so this consumer's acknowledgements are still rejected.
     verify_session(subscription.subscription_id, consumer, session_id)
+    is_checkpoint = subscription.type is SubscriptionType.CHECKPOINT
+    released = checkpoints.positions(subscription.subscription_id) if is_checkpoint else {}
+    outcomes: list[ReadPosition | ScalableError] = []
+    for claim in claims:
+        try:
+            outcomes.append(_verify_claim(subscription, consumer, claim, owners, released))
+        except ScalableError as error:
+            outcomes.append(error)
+    return outcomes
+
+
+def _read_owners(subscription_id: int, claims: Sequence[OwnershipClaim]) -> Owned:
+    if len(claims) > MAX_OWNER_LOOKUPS:
+        return metadata.ownerships(subscription_id).owned
+    return {claim.key: found for claim in claims if (found := metadata.ownership(subscription_id, claim.key))}
+
+
+def _verify_claim(
+    subscription: SubscriptionRecord,
+    consumer: str,
+    claim: OwnershipClaim,
+    owners: Owned,
+    released: Mapping[int, int],
+) -> ReadPosition:
+    segment_id, bucket = claim.key
+    owned, generation = owners.get(claim.key), claim.generation
     if owned is None or generation > owned.generation:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
     if generation < owned.generation:
@@ -202,12 +232,11 @@ def verify_ownership(
     cursor = get_storage().cursor(key, subscription=find_cursor_name(subscription, segment_id, bucket))
     if owned.owner != consumer or cursor is None:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
-    if begin_at is not None:
-        validate_position(key, begin_at)
+    if claim.begin_at is not None:
+        validate_position(key, claim.begin_at)
     bucket_range = find_bucket(subscription, segment_id, bucket)
-    position = cursor.position
-    if subscription.type is SubscriptionType.CHECKPOINT:  # The previous owner may have read further.
-        position = max(position, checkpoints.positions(subscription.subscription_id).get(segment_id, 0))
+    # The previous owner in a checkpoint group may have read beyond the cursor.
+    position = max(cursor.position, released.get(segment_id, 0))
     return ReadPosition(segment_id, generation, position, bucket_range, cursor.acknowledged)
 
 

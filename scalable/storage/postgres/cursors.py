@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.base import CursorState, CursorStore, Ranges, SegmentKey
+from scalable.storage.base import CumulativeAck, CursorState, CursorStore, Ranges, SegmentKey
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.base import (
     PostgresBase,
@@ -66,6 +66,16 @@ class PostgresCursorStore(PostgresBase, CursorStore):
                 end_offset=end_offset,
             ) or concurrent_change_error(key, subscription)
         return CursorState(subscription, new_position, cursor_incarnation, generation)
+
+    def try_acknowledge(self, *, incarnation: int, acks: Sequence[CumulativeAck]) -> list[int | None]:
+        parameters = {
+            "incarnation": incarnation,
+            "segment_ids": [ack.segment_id for ack in acks],
+            "cursors": [ack.cursor for ack in acks],
+            "generations": [ack.generation for ack in acks],
+            "positions": [ack.position for ack in acks],
+        }
+        return [position for (position,) in self._execute(queries.TRY_ACKNOWLEDGE, parameters).fetchall()]
 
     def acknowledge_ranges(
         self,

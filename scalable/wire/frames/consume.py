@@ -11,6 +11,7 @@ import msgspec
 from scalable.wire.frames.base import Frame, Number, ServerSent
 
 MAX_ACK_RANGES = 1_000
+MAX_GROUPED_FRAMES = 256
 
 
 class Attach(Frame, frozen=True, tag="attach"):
@@ -86,6 +87,21 @@ class Acked(ServerSent, frozen=True, tag="acked"):
     generation: int = 0
 
 
+Request = Attach | Detach | Flow | Window | Ack
+
+
+class Requests(Frame, frozen=True, tag="requests"):
+    """Several client frames, which the server handles in order."""
+
+    frames: Annotated[list[Request], msgspec.Meta(max_length=MAX_GROUPED_FRAMES)]
+
+
+class Confirmations(ServerSent, frozen=True, tag="confirmations"):
+    """The confirmations of acknowledgements that were stored together."""
+
+    frames: list[Acked]
+
+
 class Skipped(ServerSent, frozen=True, tag="skipped"):
     """Notification that this entry bucket has no undelivered messages below `position`."""
 
@@ -104,4 +120,4 @@ class EndOfSegment(ServerSent, frozen=True, tag="end_of_segment"):
     generation: int = 0
 
 
-ConsumeServerFrame = Detached | Acked | Skipped | EndOfSegment
+ConsumeServerFrame = Detached | Acked | Confirmations | Skipped | EndOfSegment

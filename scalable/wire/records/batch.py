@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from io import BytesIO
 from itertools import accumulate, chain
 from operator import itemgetter, lt
-from typing import Self, TypeVar
+from typing import Protocol, Self, TypeVar
 
 import msgspec
 import zstandard
@@ -98,8 +98,23 @@ class Columns(msgspec.Struct, frozen=True):
     properties: Sequence[Mapping[str, str]]
 
 
+class RecordFields(Protocol):
+    """The fields of a `Record`. A producer encodes its own objects instead of copying them."""
+
+    @property
+    def key(self) -> str | None: ...
+    @property
+    def value(self) -> bytes | None: ...
+    @property
+    def sequence(self) -> int: ...
+    @property
+    def event_time_ms(self) -> int: ...
+    @property
+    def properties(self) -> Mapping[str, str]: ...
+
+
 def encode_batch(
-    records: Sequence[Record],
+    records: Sequence[RecordFields],
     *,
     published_at_ms: int,
     codec: Codec = Codec.NONE,
@@ -202,10 +217,10 @@ def describe_if_oversized(label: str, text: str) -> str | None:
     return f"{label} has {size} bytes, but the limit is {MAX_TEXT_BYTES}; put large data in the message value"
 
 
-def _check_records(records: Sequence[Record]) -> Mode:
+def _check_records(records: Sequence[RecordFields]) -> Mode:
     if not 1 <= len(records) <= MAX_RECORDS:
         raise BatchInvalid(problem=f"it has {len(records)} records, but must have 1 to {MAX_RECORDS}")
-    keyless = sum(record.key is None for record in records)
+    keyless = len([record for record in records if record.key is None])
     if keyless not in {0, len(records)}:
         raise BatchInvalid(problem="keyed and keyless records cannot share a batch")
     sequences = [record.sequence for record in records]
@@ -264,7 +279,7 @@ def _hash_bounds(hashes: Sequence[int] | None, keyless_hash: int | None) -> tupl
 
 
 def _pack_block(
-    records: Sequence[Record], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
+    records: Sequence[RecordFields], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
 ) -> bytes:
     count = len(records)
     values = [record.value or b"" for record in records]
@@ -287,7 +302,7 @@ def _pack_block(
     return b"".join([*parts, *keys, *values, *properties])
 
 
-def _any_properties(records: Sequence[Record]) -> bool:
+def _any_properties(records: Sequence[RecordFields]) -> bool:
     return any([record.properties for record in records])  # noqa: C419 - a list is faster here
 
 

@@ -3,10 +3,11 @@
 from threading import Barrier
 
 import pytest
+from django.db import transaction
 
 from scalable.domain.errors import CursorReset, GenerationSuperseded, PositionInvalid, SubscriptionNotFound
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.storage.base import CursorState, NewStore, SegmentKey, SegmentStorage
+from scalable.storage.base import CumulativeAck, CursorState, NewStore, SegmentKey, SegmentStorage
 from tests.support.storage import (
     batch,
     create_store,
@@ -171,3 +172,15 @@ def test_generations_advance_in_bulk_and_never_decrease(storage: SegmentStorage)
     storage.advance_generations(incarnation=key.incarnation, generations=[(0, "s", 2)])
     storage.advance_generations(incarnation=key.incarnation, generations=[])
     assert {each.subscription: each.generation for each in storage.cursors(key)} == {"s": 3, "other": 1}
+
+
+def test_grouped_acks_skip_locked_and_rejected_cursors(storage: SegmentStorage) -> None:
+    key = new_store(storage, "locked", "fenced", "free")
+    storage.append(key, [batch(0, 3)], producer="p")
+    storage.advance_generations(incarnation=key.incarnation, generations=[(0, "fenced", 1)])
+    acks = [CumulativeAck(0, cursor, 0, 2) for cursor in ("locked", "fenced", "missing", "free")]
+    with transaction.atomic():
+        storage.seek(key, subscription="locked", position=0)
+        (positions,) = in_threads([lambda: storage.try_acknowledge(incarnation=key.incarnation, acks=acks)])
+    assert positions == [None, None, None, 2]
+    assert [cursor.subscription for cursor in storage.cursors(key) if cursor.position] == ["free"]

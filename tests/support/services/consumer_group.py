@@ -18,6 +18,7 @@ from scalable.services.subscriptions.lifecycle import InitialPosition
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.wire.frames import Ack
 
 URL = "http://node"
 
@@ -126,13 +127,15 @@ class Group:
     def acknowledge(
         self, segment_id: int, position: int, *, generation: int | None = None, bucket: int = 0
     ) -> None:
-        streams.acknowledge(
-            subscription=self.subscription,
+        ack = Ack(
             segment_id=segment_id,
             generation=self.generation(segment_id, bucket) if generation is None else generation,
             position=position,
             bucket=bucket,
         )
+        (outcome,) = streams.acknowledge_many(subscription=self.subscription, acks=[ack])
+        if isinstance(outcome, Exception):
+            raise outcome
 
     def drain(self, segment_id: int, *, bucket: int = 0) -> None:
         """Acknowledge every message in a segment or entry bucket."""

@@ -1,37 +1,31 @@
 """Batch, verify and store the acknowledgements of a stream consumer.
 
-Each segment or entry bucket needs one write, with its latest position and any individual ranges. Ownership
-is checked first. The generation alone proves nothing, because another consumer could know it.
+One write runs at a time. The acknowledgements that arrive meanwhile are merged and form the next write.
 """
 
 import asyncio
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 from scalable.api.core.errors import internal_error
 from scalable.api.ws.core.ack_batch import merge_ranges
-from scalable.api.ws.core.concurrency import run_limited
+from scalable.api.ws.stream.ownership import OwnershipVerifier
 from scalable.domain.errors import (
     FrameInvalid,
-    GenerationSuperseded,
     ScalableError,
-    SegmentNotOwned,
 )
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.services.messaging import streams
-from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames import Ack, Acked, Frame
+from scalable.services.subscriptions.lifecycle import OwnershipClaim
+from scalable.wire.frames import Ack, Acked, Confirmations, Frame
+from scalable.wire.frames.consume import MAX_GROUPED_FRAMES
 
-BATCH_DELAY_SECONDS = 0.003
 MAX_WAITING_ACKS = 4_096
 """With this many segments or buckets pending, the socket flushes before it reads another frame."""
 MAX_WAITING_RANGES = 16_384
 """The same limit for the ranges of a single segment or bucket."""
-MAX_KNOWN_OWNED = 65_536
 
 
 class Acknowledgements:
@@ -39,26 +33,16 @@ class Acknowledgements:
 
     def __init__(
         self,
-        subscription: SubscriptionRecord,
-        consumer: str,
+        ownership: OwnershipVerifier,
         *,
-        session_id: str,
         push: Callable[[Frame], None],
         send_error: Callable[[Ack, ScalableError], None],
     ) -> None:
-        self._subscription, self._consumer = subscription, consumer
-        self._session_id = session_id
+        self._subscription, self._ownership = ownership.subscription, ownership
         self._push, self._reject = push, send_error
-        self._owned: dict[BucketKey, int] = {}
         self._waiting: dict[BucketKey, Ack] = {}
         self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
-
-    def know_owned(self, key: BucketKey, generation: int) -> None:
-        """Cache a successful ownership check. Fencing by generation catches later changes of owner."""
-        if len(self._owned) >= MAX_KNOWN_OWNED:
-            self._owned.clear()
-        self._owned[key] = generation
 
     async def add(self, ack: Ack) -> None:
         """Queue an acknowledgement, flushing first if the buffer is full. Raises FrameInvalid."""
@@ -85,59 +69,58 @@ class Acknowledgements:
         """Flush acknowledgements until cancelled."""
         while True:
             await self._has_pending.wait()
-            await asyncio.sleep(BATCH_DELAY_SECONDS)
             await self._flush()
 
     async def _flush(self) -> None:
         async with self._writing:
             self._has_pending.clear()
-            acks, self._waiting = self._waiting, {}
-            for failure in await run_limited(partial(self._write, ack) for ack in acks.values()):
-                raise failure
+            acks, self._waiting = list(self._waiting.values()), {}
+            for start in range(0, len(acks), MAX_GROUPED_FRAMES):
+                await self._write(acks[start : start + MAX_GROUPED_FRAMES])
 
-    async def _write(self, ack: Ack) -> None:
+    async def _write(self, acks: Sequence[Ack]) -> None:
+        outcomes: Sequence[int | ScalableError]
         try:
-            await self._check_owner(ack)
-            state = await node.call(
-                streams.acknowledge,
-                subscription=self._subscription,
-                segment_id=ack.segment_id,
-                generation=ack.generation,
-                position=ack.position,
-                bucket=ack.bucket,
-                ranges=ack.ranges,
-            )
-        except (GenerationSuperseded, SegmentNotOwned) as error:
-            self._owned.pop(BucketKey(ack.segment_id, ack.bucket), None)
-            self._reject(ack, error)
-        except ScalableError as error:
-            self._reject(ack, error)
+            acks = await self._reject_unowned(acks)
+            outcomes = await node.call(streams.acknowledge_many, subscription=self._subscription, acks=acks)
         except Exception as error:
-            self._reject(ack, internal_error(error))
-        else:
-            self._push(
-                Acked(
-                    segment_id=ack.segment_id,
-                    position=state.position,
-                    bucket=ack.bucket,
-                    ranges=ack.ranges,
-                    generation=ack.generation,
-                )
-            )
+            outcomes = [error if isinstance(error, ScalableError) else internal_error(error)] * len(acks)
+        confirmed = []
+        for ack, outcome in zip(acks, outcomes, strict=True):
+            if isinstance(outcome, ScalableError):
+                self._ownership.forget(BucketKey(ack.segment_id, ack.bucket))
+                self._reject(ack, outcome)
+            else:
+                confirmed.append(_confirmation(ack, outcome))
+        if confirmed:
+            self._push(Confirmations(frames=confirmed))
 
-    async def _check_owner(self, ack: Ack) -> None:
-        key = BucketKey(ack.segment_id, ack.bucket)
-        if self._owned.get(key) != ack.generation:
-            await node.call(
-                subscriptions.verify_ownership,
-                subscription=self._subscription,
-                consumer=self._consumer,
-                session_id=self._session_id,
-                segment_id=ack.segment_id,
-                generation=ack.generation,
-                bucket=ack.bucket,
-            )
-            self.know_owned(key, ack.generation)
+    async def _reject_unowned(self, acks: Sequence[Ack]) -> list[Ack]:
+        """Return the acknowledgements for segments that the consumer owns, and reject the others."""
+        owned, unverified = [], {}
+        for ack in acks:
+            key = BucketKey(ack.segment_id, ack.bucket)
+            if self._ownership.is_verified(key, ack.generation):
+                owned.append(ack)
+            else:
+                unverified[OwnershipClaim(key, ack.generation)] = ack
+        outcomes = await self._ownership.verify(list(unverified))
+        for ack, outcome in zip(unverified.values(), outcomes, strict=True):
+            if isinstance(outcome, ScalableError):
+                self._reject(ack, outcome)
+            else:
+                owned.append(ack)
+        return owned
+
+
+def _confirmation(ack: Ack, position: int) -> Acked:
+    return Acked(
+        segment_id=ack.segment_id,
+        position=position,
+        bucket=ack.bucket,
+        ranges=ack.ranges,
+        generation=ack.generation,
+    )
 
 
 def _merged(previous: Ack, later: Ack) -> Ack:

@@ -1,25 +1,30 @@
-"""Deliver a segment or entry bucket to its consumer, subject to flow control."""
+"""Deliver the segments and entry buckets of one consume socket, subject to flow control.
+
+One task serves all readers in rounds. A round visits only the readers that are ready. It needs at most one
+database statement, for the batches that the tail cache lacks, and sends one delivery frame.
+"""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass, field
-from time import monotonic
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 
+from scalable.api.ws.core.send_queue import SendQueue
 from scalable.api.ws.core.send_window import SendWindow
-from scalable.domain.errors import BatchInvalid
-from scalable.domain.keyspace import HashRange
+from scalable.api.ws.stream.ownership import OwnershipVerifier
+from scalable.api.ws.stream.reader import SegmentReader
+from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
+from scalable.node.tail_cache import tail_cache
 from scalable.services.messaging import streams
-from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.subscriptions.lifecycle import ReadPosition
-from scalable.storage.base import ReadResult, StoredBatch
+from scalable.services.subscriptions.lifecycle import OwnershipClaim
+from scalable.storage.base import ReadRequest, ReadResult, StoredBatch
 from scalable.wire.frames import (
     Acked,
+    Attach,
     Delivery,
     EndOfSegment,
     Frame,
@@ -27,192 +32,231 @@ from scalable.wire.frames import (
     encode,
     encode_delivery,
 )
-from scalable.wire.records.bucket_batch import slice_batch
 
-PAGE_BYTES = 1024 * 1024
-PAGE_BATCHES = 64
+ROUND_BYTES = 1024 * 1024
+ROUND_BATCHES = 1_024
+ROUND_READERS = 256
 SKIPPED_SECONDS = 1.0
-"""The minimum interval between `skipped` frames for an idle entry bucket."""
+"""How often idle entry buckets report the offsets that they have skipped."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReaderContext:
-    """State shared by the readers of one socket. `pages` limits how many pages they hold in memory."""
+class _Round:
+    """The deliveries of one frame."""
 
-    topic: TopicName
-    subscription: SubscriptionRecord
-    consumer: str
-    pages: asyncio.Semaphore
-    deliver: Callable[[str | bytes], Awaitable[None]]
-    owned: Callable[[BucketKey, int], None]
-    """Called with the bucket and generation after a successful ownership check."""
-    session_id: str
-    window: SendWindow
-    delivering: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Makes the readers take turns at the window."""
+    def __init__(self, window: SendWindow) -> None:
+        self.deliveries: list[Delivery] = []
+        self.scanned_batches = 0
+        self._size_bytes = 0
+        self._window = window
+
+    @property
+    def is_full(self) -> bool:
+        return (
+            self._size_bytes >= ROUND_BYTES
+            or self.scanned_batches >= ROUND_BATCHES
+            or not self._window.is_open
+        )
+
+    def add(self, delivery: Delivery) -> None:
+        self.deliveries.append(delivery)
+        self._size_bytes += len(delivery.batch)
+        self._window.on_delivery(delivery.batch)
 
 
-class SegmentReader:
-    """Reads one segment or entry bucket, starting at `position` or else at the cursor.
-
-    Each record costs one permit. Batches are delivered whole, so permits can go negative by less than a
-    batch. An entry bucket receives only the sub-blocks that contain its records.
-    """
+class Dispatcher:
+    """The readers of one socket. `on_error` must detach the reader that has failed."""
 
     def __init__(
-        self, context: ReaderContext, *, key: BucketKey, generation: int, position: int | None = None
+        self,
+        topic: TopicName,
+        ownership: OwnershipVerifier,
+        *,
+        send_queue: SendQueue,
+        on_error: Callable[[SegmentReader, ScalableError], None],
     ) -> None:
-        self.key = key
-        self.generation = generation
-        self.permits = 0
-        self.task: asyncio.Task[None] | None = None
-        self._context = context
-        self._bucket_range: HashRange | None = None
-        self._start = position
-        self._offset = self._reported_offset = 0
-        self._reported_at = 0.0
-        self._batch_messages = 1
-        self._appended = asyncio.Event()
-        self._permitted = asyncio.Event()
+        self.readers: dict[BucketKey, SegmentReader] = {}
+        self.window = SendWindow()
+        self._topic, self._incarnation = topic, ownership.subscription.incarnation
+        self._ownership, self._send_queue, self._on_error = ownership, send_queue, on_error
+        self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
+        self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
+        self._skipping: set[SegmentReader] = set()
+        self._has_starting = asyncio.Event()
+        self._has_ready = asyncio.Event()
+        self._has_skipping = asyncio.Event()
 
-    def grant(self, permits: int) -> None:
-        self.permits += permits
-        if self.permits > 0:
-            self._permitted.set()
+    def attach(self, frame: Attach) -> SegmentReader:
+        """Create a reader without permits. It replaces any reader of the same segment or bucket."""
+        reader = SegmentReader(frame, self._on_ready)
+        self.detach(reader.key)
+        self.readers[reader.key] = reader
+        tail_cache.follow(self._incarnation, frame.segment_id, reader)
+        self._starting[reader] = None
+        self._has_starting.set()
+        return reader
 
-    def wake(self) -> None:
-        """Make the reader check for new messages or a seal."""
-        self._appended.set()
+    def detach(self, key: BucketKey) -> SegmentReader | None:
+        """Stop a reader and return it. The dispatcher queues no further frames for it."""
+        reader = self.readers.pop(key, None)
+        if reader is not None:
+            reader.active = False
+            self._starting.pop(reader, None)
+            self._ready.pop(reader, None)
+            self._skipping.discard(reader)
+            tail_cache.unfollow(self._incarnation, key.segment_id, reader)
+        return reader
 
-    async def run(self) -> None:
-        """Deliver up to the segment's end.
+    def poll(self) -> None:
+        """Make every reader check the database, in case a notification was lost."""
+        for reader in self.readers.values():
+            reader.on_changed()
 
-        Raises SegmentNotOwned, GenerationSuperseded, PositionInvalid, TopicDeleted.
-        """
-        await self._begin()
+    def close(self) -> None:
+        for key in list(self.readers):
+            self.detach(key)
+
+    async def start_readers(self) -> None:
+        """Verify the ownership of new readers and start them, until cancelled."""
         while True:
-            await self._wait_for_permits()
-            self._appended.clear()
-            async with self._context.pages:
-                page = await self._read()
-                await self._deliver(page)
-            if self._offset >= page.next_offset:
-                if page.at_end:
-                    break
-                if page.next_offset >= page.end_offset:
-                    await self._wait_for_append()
-        segment_id, bucket = self.key
-        end_offset, generation = page.end_offset, self.generation
-        await self._send(
-            EndOfSegment(segment_id=segment_id, end_offset=end_offset, bucket=bucket, generation=generation)
-        )
+            await self._has_starting.wait()
+            while self._starting:
+                await self._send_queue.wait_until_ready()
+                await self._start(list(islice(self._starting, ROUND_READERS)))
+            self._has_starting.clear()
 
-    async def _begin(self) -> None:
-        async with self._context.pages:  # Limit the executor calls when many readers start together.
-            ownership = await self._check_ownership()
-        self._context.owned(self.key, self.generation)
-        self._bucket_range = ownership.bucket_range
-        self._offset = self._reported_offset = ownership.position if self._start is None else self._start
-        if ownership.bucket_range is not None:
-            segment_id, bucket = self.key
-            ranges = list(ownership.acknowledged)
-            await self._send(
-                Acked(
-                    segment_id=segment_id,
-                    bucket=bucket,
-                    position=ownership.position,
-                    ranges=ranges,
-                    generation=self.generation,
-                )
+    async def deliver(self) -> None:
+        """Deliver batches until cancelled."""
+        while True:
+            await self._has_ready.wait()
+            while self._ready and self._send_queue.close_request is None:
+                await self._send_queue.wait_until_ready()
+                await self.window.wait_until_open()
+                readers = list(islice(self._ready, ROUND_READERS))
+                misses = [reader for reader in readers if reader.stale or not self._is_cached(reader)]
+                self._deliver_round(readers, await self._read(misses) if misses else {})
+                if self._ready:
+                    await asyncio.sleep(0)  # Rounds from the cache never suspend.
+            self._has_ready.clear()
+
+    async def report_skipped(self) -> None:
+        """Report the offsets that idle readers skipped because other buckets own them, until cancelled."""
+        while True:
+            await self._has_skipping.wait()
+            self._has_skipping.clear()
+            readers, self._skipping = self._skipping, set()
+            for reader in readers:
+                await self._send_queue.wait_until_ready()
+                if reader.active and reader.offset > reader.reported_offset:
+                    reader.reported_offset = reader.offset
+                    self._send(reader, Skipped, position=reader.offset)
+            await asyncio.sleep(SKIPPED_SECONDS)
+
+    def _on_ready(self, reader: SegmentReader) -> None:
+        self._ready[reader] = None
+        self._has_ready.set()
+
+    async def _start(self, readers: Sequence[SegmentReader]) -> None:
+        claims = [OwnershipClaim(each.key, each.generation, each.requested_offset) for each in readers]
+        for reader, outcome in zip(readers, await self._ownership.verify(claims), strict=True):
+            if reader not in self._starting:
+                continue
+            del self._starting[reader]
+            if isinstance(outcome, ScalableError):
+                self._on_error(reader, outcome)
+                continue
+            reader.start(outcome)
+            if outcome.bucket_range is not None:
+                self._send(reader, Acked, position=outcome.position, ranges=list(outcome.acknowledged))
+
+    def _is_cached(self, reader: SegmentReader) -> bool:
+        return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset) is not None
+
+    async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
+        """Read pages for as many readers as fit in a round. Buckets at the same offset share a page."""
+        groups: dict[tuple[int, int], list[SegmentReader]] = {}
+        for reader in readers:
+            reader.stale = False  # Reset it first, so that a change during the read is not lost.
+            groups.setdefault((reader.key.segment_id, reader.offset), []).append(reader)
+        requests = [ReadRequest(*at, sum(each.permits for each in group)) for at, group in groups.items()]
+        outcomes = iter(await self._read_pages(requests))
+        pages = {}
+        for group in groups.values():
+            outcome = next(outcomes, None)
+            for reader in group:
+                if outcome is None:
+                    reader.stale = True
+                elif isinstance(outcome, ReadResult):
+                    reader.on_page(outcome)
+                    pages[reader] = outcome
+                elif reader.active:
+                    self._on_error(reader, outcome)
+        return pages
+
+    async def _read_pages(self, requests: Sequence[ReadRequest]) -> Sequence[ReadResult | ScalableError]:
+        try:
+            return await node.call(
+                streams.read_many,
+                name=self._topic,
+                incarnation=self._incarnation,
+                requests=requests,
+                max_bytes=ROUND_BYTES,
+                max_batches=ROUND_BATCHES,
             )
+        except ScalableError as error:
+            return [error] * len(requests)
 
-    async def _check_ownership(self) -> ReadPosition:
-        return await node.call(
-            subscriptions.verify_ownership,
-            subscription=self._context.subscription,
-            consumer=self._context.consumer,
-            session_id=self._context.session_id,
-            segment_id=self.key.segment_id,
-            generation=self.generation,
-            bucket=self.key.bucket,
-            begin_at=self._start,
-        )
+    def _deliver_round(
+        self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
+    ) -> None:
+        """Serve readers in order until the round is full. The others stay at the front of the line."""
+        current, served = _Round(self.window), []
+        for reader in readers:
+            if current.is_full:
+                break
+            page = pages.get(reader)
+            if not reader.active or (page is None and reader.stale):
+                continue
+            if page is None:
+                tail_cache.hits += self._take(reader, self._cached_batches(reader), current)
+            else:
+                tail_cache.misses += self._take(reader, page.batches, current)
+            served.append(reader)
+        if current.deliveries:
+            self._send_queue.put(encode_delivery(*current.deliveries), force=True)
+        for reader in served:
+            self._end_turn(reader)
 
-    async def _wait_for_append(self) -> None:
-        """Wait for an append. Meanwhile, report any offsets skipped because they belong to other buckets."""
-        if self._bucket_range is not None and self._offset > self._reported_offset:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._reported_at + SKIPPED_SECONDS - monotonic()):
-                    await self._appended.wait()
-                    return
-            self._reported_offset, self._reported_at = self._offset, monotonic()
-            segment_id, bucket = self.key
-            await self._send(
-                Skipped(
-                    segment_id=segment_id,
-                    bucket=bucket,
-                    position=self._offset,
-                    generation=self.generation,
+    def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
+        while batch := tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset):
+            yield batch
+
+    def _take(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
+        """Add batches to the round while it has room and the reader has permits. Return their number."""
+        before = current.scanned_batches
+        for batch in batches:
+            current.scanned_batches += 1
+            if taken := reader.take(batch):
+                delivery, count = taken
+                current.add(delivery)
+                size = len(delivery.batch)
+                sampler.count_out(
+                    self._topic, self._incarnation, delivery.segment_id, messages=count, size=size
                 )
-            )
-        await self._appended.wait()
+            if reader.permits <= 0 or current.is_full:
+                break
+        return current.scanned_batches - before
 
-    async def _wait_for_permits(self) -> None:
-        while self.permits <= 0:
-            self._permitted.clear()
-            await self._permitted.wait()
+    def _end_turn(self, reader: SegmentReader) -> None:
+        del self._ready[reader]
+        if reader.at_end:
+            reader.active = False
+            self._send(reader, EndOfSegment, end_offset=reader.end_offset)
+        elif reader.bucket_range is not None and reader.reported_offset < reader.end_offset <= reader.offset:
+            self._skipping.add(reader)
+            self._has_skipping.set()
+        reader.check_ready()
 
-    async def _read(self) -> ReadResult:
-        return await node.call(
-            streams.read,
-            name=self._context.topic,
-            incarnation=self._context.subscription.incarnation,
-            segment_id=self.key.segment_id,
-            offset=self._offset,
-            max_bytes=PAGE_BYTES,
-            max_batches=min(PAGE_BATCHES, self.permits // self._batch_messages + 1),
-        )
-
-    async def _deliver(self, page: ReadResult) -> None:
-        """Deliver batches until the permits run out. The rest of the page is read again later."""
-        for batch in page.batches:
-            if self.permits <= 0:
-                return
-            await self._deliver_batch(batch)
-        self._offset = page.next_offset
-
-    async def _deliver_batch(self, batch: StoredBatch) -> None:
-        first, end = max(self._offset, batch.base_offset), batch.base_offset + batch.count
-        payload, count = batch.payload, end - first
-        if self._bucket_range is not None:
-            payload, count = _filter_batch(batch, self._bucket_range)
-        if count:
-            segment_id, bucket = self.key
-            delivery = Delivery(segment_id, self.generation, batch.base_offset, first, payload, bucket)
-            async with self._context.delivering:
-                await self._context.window.wait_until_open()
-                await self._context.deliver(encode_delivery(delivery))
-                self._context.window.on_delivery(payload)
-            self.permits -= count
-            self._reported_offset, self._batch_messages = end, count
-            self._count_out(count, len(payload))
-        self._offset = end
-
-    def _count_out(self, messages: int, size: int) -> None:
-        incarnation = self._context.subscription.incarnation
-        sampler.count_out(self._context.topic, incarnation, self.key.segment_id, messages=messages, size=size)
-
-    async def _send(self, frame: Frame) -> None:
-        await self._context.deliver(encode(frame))
-
-
-def _filter_batch(batch: StoredBatch, bucket_range: HashRange) -> tuple[bytes, int]:
-    """Return the part of a batch that belongs to a bucket, and its record count.
-
-    A batch with a corrupt header is returned whole so that the consumer reports the error.
-    """
-    try:
-        cut = slice_batch(batch.payload, bucket_range, base_offset=batch.base_offset)
-    except BatchInvalid:
-        return batch.payload, batch.count
-    return (b"", 0) if cut is None else (cut.payload, cut.count)
+    def _send(self, reader: SegmentReader, frame_type: Callable[..., Frame], **fields: object) -> None:
+        segment_id, bucket = reader.key
+        frame = frame_type(segment_id=segment_id, bucket=bucket, generation=reader.generation, **fields)
+        self._send_queue.put(encode(frame), force=True)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Literal, NamedTuple
 
@@ -12,11 +11,11 @@ import msgspec
 
 from scalable.client.connection import Urls
 from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
-from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.names import NamespaceName, TopicName
@@ -96,13 +95,12 @@ class DeliveryTracker:
         self._entries = sum(map(len, self._numbers.values()))
 
 
-@dataclass(frozen=True, slots=True)
-class MultiTopicMessage(Message):
+class MultiTopicMessage(Message, frozen=True, kw_only=True):
     """A `Message` received by a multi-topic consumer."""
 
-    consumer: int = field(kw_only=True)
+    consumer: int
     """Identifies the per-topic consumer that acknowledgements are routed to."""
-    number: int = field(kw_only=True)
+    number: int
     """The message's index in delivery order, across all topics."""
 
 
@@ -179,6 +177,14 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer.acknowledge(message)
 
+    def acknowledge_batch(self, messages: Iterable[MultiTopicMessage]) -> bool:
+        """Acknowledge several messages. See `MultiTopicStreamConsumer.acknowledge_batch`."""
+        positions: dict[Ownership, int] = {}
+        for message in messages:
+            ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
+            positions[ownership] = max(message.message_id.offset + 1, positions.get(ownership, 0))
+        return self._acknowledge_segments(positions)
+
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
 
@@ -215,12 +221,15 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         """Acknowledge every message received so far."""
         self.acknowledge_positions(self.positions())
 
-    def _acknowledge_segments(self, positions: Mapping[Ownership, int]) -> None:
+    def _acknowledge_segments(self, positions: Mapping[Ownership, int]) -> bool:
         self._tracker.acknowledge(positions)
+        accepted = True
         for ownership, position in positions.items():
             consumer = self._consumers.get(ownership.consumer)
-            if consumer is not None:
-                consumer._acknowledge_owned(ownership.segment_id, position, generation=ownership.generation)
+            accepted &= consumer is not None and consumer._acknowledge_owned(
+                ownership.segment_id, position, generation=ownership.generation
+            )
+        return accepted
 
     def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncStreamConsumer:
         late = added_later and self._initial_position == "latest"

@@ -285,8 +285,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             await self._wait_for_acks()
 
     async def _wait_for_acks(self) -> None:
-        for fetcher in self._fetchers:
-            fetcher.flush()
+        self._send_acks()
         while self._receive_queue.has_pending_acks:
             self._raise_failure()
             with self._poll_timer:
@@ -387,6 +386,10 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         for fetcher in self._fetchers:
             fetcher.wake()
 
+    def _send_acks(self) -> None:
+        for fetcher in self._fetchers:
+            fetcher.flush()
+
     def _on_frame(self) -> None:
         if self._dead_letters is not None:
             self._schedule_dead_letters(self._dead_letters)
@@ -407,7 +410,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             if await dead_letters.publish(message):
                 # Acknowledge last, so that a crash can duplicate the message but never lose it.
                 self._receive_queue.acknowledge(message)
-                self._wake_fetchers()
+                self._send_acks()
         finally:
             del self._dead_letter_tasks[location]
 

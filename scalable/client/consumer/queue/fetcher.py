@@ -40,7 +40,7 @@ from scalable.wire.frames import (
 )
 from scalable.wire.frames.queue import group_by_ranges
 
-ACK_DELAY_SECONDS = 0.005
+ACK_INTERVAL_SECONDS = 0.1
 """After sending acknowledgements, the fetcher collects further ones for this long."""
 FRAME_RANGES = 3
 """The size of a frame's other fields, measured in ranges."""
@@ -94,7 +94,7 @@ class QueueFetcher:
             self._wake.set()
 
     def on_acknowledged(self) -> None:
-        if not self._holds_acks:
+        if not self._holds_acks or self._receive_queue.isolation.is_active:
             self._wake.set()
 
     def leave(self) -> None:
@@ -201,12 +201,15 @@ class QueueFetcher:
 
     def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
         changed = [segment for segment in segments if segment.acknowledged or segment.returned]
-        # During isolation, the application is waiting for the confirmation.
-        is_due = now >= self._next_ack_at or self._receive_queue.isolation.is_active
-        self._holds_acks = bool(changed) and not is_due and all(segment.attached for segment in changed)
-        if self._holds_acks or not changed:
+        is_due = (
+            now >= self._next_ack_at
+            or self._receive_queue.isolation.is_active  # The application waits for the confirmation.
+            or any(segment.returned or not segment.attached for segment in changed)
+        )
+        self._holds_acks = bool(changed) and not is_due
+        if not (changed and is_due):
             return []
-        self._next_ack_at = now + ACK_DELAY_SECONDS
+        self._next_ack_at = now + min(ACK_INTERVAL_SECONDS, self._receive_queue.lease_seconds * TICK_FRACTION)
         return [frame for segment in changed for frame in self._receive_queue.take_outcomes(segment)]
 
     def _attach(self, segment: QueueSegment, prefetch: int) -> QueueAttach:

@@ -19,14 +19,16 @@ from scalable.client.consumer.base import (
     parse_checkpoint_body,
     registration,
 )
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
-from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.fork import require_process
 from scalable.client.serializers import Serializer
 from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.wire.frames import (
     AssignedSegment,
@@ -48,9 +50,14 @@ class CheckpointSegment(OwnedSegment):
 
     end_due = end_reported = False
 
-    def __init__(self, assigned: AssignedSegment, on_skipped: Callable[[Skipped], None]) -> None:
+    def __init__(
+        self,
+        assigned: AssignedSegment,
+        on_skipped: Callable[[Skipped], None],
+        on_ended: Callable[[CheckpointSegment], None] = lambda _: None,
+    ) -> None:
         super().__init__(assigned)
-        self._record_skipped = on_skipped
+        self._record_skipped, self._on_ended = on_skipped, on_ended
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer new messages and record any gap left by trimming."""
@@ -67,7 +74,8 @@ class CheckpointSegment(OwnedSegment):
             self._record_skipped(Skipped(self.segment_id, (self.segment_id,)))
 
     def _pass_end(self) -> None:
-        """Do nothing: the consumer reports the end to the controller instead of acknowledging it."""
+        """Let the consumer report the end to the controller instead of acknowledging it."""
+        self._on_ended(self)
 
     def finish(self) -> bool:
         """Advance to the end offset if no messages remain, and return whether the end was reached."""
@@ -135,7 +143,12 @@ class AsyncCheckpointConsumer(GroupMember):
         self._request_ids = count(1)
         self._failed = self._restoring = False
         self._restored = 0
-        self._processing_segment_id: int | None = None
+        self._processing: dict[int, int] = {}
+        """The first offset, by segment id, of the messages that the application received last."""
+        self._ended: set[CheckpointSegment] = set()
+        """The segments whose end has arrived since the application last asked for messages."""
+        self._reportable: dict[OwnedSegment, None] = {}
+        """The segments that are finished or being released."""
 
     def checkpoint(self) -> Checkpoint:
         """Return the position after the last message that this consumer received from each segment.
@@ -215,13 +228,13 @@ class AsyncCheckpointConsumer(GroupMember):
                     committed = checkpoint
 
     def _processed_checkpoint(self) -> Checkpoint | None:
-        """Return the checkpoint before the message that the application is processing, if it received any."""
+        """Return the checkpoint before the messages that the application is processing, if it has any."""
         if not self._finished:
             return None
         checkpoint = self.checkpoint()
         positions = dict(checkpoint.positions)
-        if self._processing_segment_id in self._finished:
-            positions[self._processing_segment_id] = self._finished[self._processing_segment_id] - 1
+        for segment_id in self._processing.keys() & self._finished.keys():
+            positions[segment_id] = self._processing[segment_id]
         return replace(checkpoint, positions=positions)
 
     # Controller session
@@ -273,6 +286,11 @@ class AsyncCheckpointConsumer(GroupMember):
             self._finished.clear()
             owned.clear()
         super()._on_assignment(assignment)
+        self._reportable = {
+            segment: None
+            for segment in self._receive_queue.owned.values()
+            if segment.releasing or segment in self._reportable
+        }
         self._check_pruned(
             [segment for key, segment in owned.items() if key not in self._receive_queue.owned]
         )
@@ -297,7 +315,7 @@ class AsyncCheckpointConsumer(GroupMember):
         A consumer that regains a segment after its session expired may be ahead of the group's commit. It
         resumes from its own position, because the application has already processed those messages.
         """
-        segment = CheckpointSegment(assigned, self.skipped.append)
+        segment = CheckpointSegment(assigned, self.skipped.append, self._ended.add)
         segment.received = segment.consumed = max(
             segment.received, self._finished.get(assigned.segment_id, 0)
         )
@@ -307,27 +325,42 @@ class AsyncCheckpointConsumer(GroupMember):
         """Return the next message. The call implies that the previous message has been processed."""
         if self._restoring:
             return None
-        done, self._processing_segment_id = self._processing_segment_id, None
-        for segment in self._receive_queue.owned.values():
-            if isinstance(segment, CheckpointSegment) and segment.finish():
-                segment.end_due = True
-                self._notify()
-            elif segment.releasing and segment.segment_id == done:
-                self._notify()
+        self._finish_processed()
         message = super()._next_message()
         if message is not None:
-            # Record the position now, because the fetcher can drop the segment before the new assignment
-            # arrives.
-            message_id = message.message_id
-            self._finished[message_id.segment_id] = message_id.offset + 1
-            self._processing_segment_id = message_id.segment_id
+            self._record_received(message)
         return message
+
+    def _next_messages(self, limit: int) -> list[Message]:
+        messages = super()._next_messages(limit)
+        for message in messages:
+            self._record_received(message)
+        return messages
+
+    def _record_received(self, message: Message) -> None:
+        # Record the position now, because the fetcher can drop the segment before the new assignment arrives.
+        message_id = message.message_id
+        self._finished[message_id.segment_id] = message_id.offset + 1
+        self._processing.setdefault(message_id.segment_id, message_id.offset)
+
+    def _finish_processed(self) -> None:
+        segments = [*self._ended, *map(self._receive_queue.owned.get, map(BucketKey, self._processing))]
+        self._ended.clear()
+        self._processing.clear()
+        for segment in segments:
+            if isinstance(segment, CheckpointSegment) and segment.finish():
+                segment.end_due = True
+                self._reportable[segment] = None
+            if segment in self._reportable:
+                self._notify()
 
     async def _release_segments(self, connection: Connection) -> None:
         outgoing, self._outgoing = self._outgoing, []
         for frame in outgoing:
             await connection.send(frame)
-        for segment in list(self._receive_queue.owned.values()):
+        for segment in list(self._reportable):
+            if self._receive_queue.owned.get(segment.key) is not segment:
+                continue
             if isinstance(segment, CheckpointSegment) and segment.end_due and not segment.end_reported:
                 segment.end_reported = True
                 self._finished[segment.segment_id] = segment.consumed
@@ -338,7 +371,7 @@ class AsyncCheckpointConsumer(GroupMember):
                         position=segment.consumed,
                     )
                 )
-            elif segment.may_be_released and segment.segment_id != self._processing_segment_id:
+            elif segment.may_be_released and segment.segment_id not in self._processing:
                 # Releasing earlier would let the next owner process the same keys concurrently.
                 self._receive_queue.drop(segment)
                 await self._release(connection, segment)

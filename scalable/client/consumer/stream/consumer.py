@@ -13,9 +13,9 @@ from scalable.client.consumer.base import (
     Start,
     registration,
 )
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
-from scalable.client.consumer.stream.receive_queue import Message
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.names import TopicName
@@ -103,13 +103,16 @@ class AsyncStreamConsumer(GroupMember):
 
         See `StreamConsumer.acknowledge`.
         """
-        self._poll_timer.reset()
+        self._record_progress()
         message_id = message.message_id
-        accepted = self._receive_queue.acknowledge(
+        return self._receive_queue.acknowledge(
             message_id.segment_id, message_id.offset + 1, generation=message.generation
         )
-        self._wake_fetchers()
-        return accepted
+
+    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+        """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
+        self._record_progress()
+        return self._receive_queue.acknowledge_messages(messages)
 
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
@@ -120,10 +123,10 @@ class AsyncStreamConsumer(GroupMember):
 
         See `StreamConsumer.acknowledge_positions`.
         """
+        self._record_progress()
         generations = positions.generations if isinstance(positions, Positions) else {}
         for segment_id, position in positions.items():
             self._receive_queue.acknowledge(segment_id, position, generation=generations.get(segment_id))
-        self._wake_fetchers()
 
     def _owned_positions(self) -> list[tuple[int, int, int]]:
         """Return (segment id, generation, position) for each assigned segment."""
@@ -134,9 +137,8 @@ class AsyncStreamConsumer(GroupMember):
 
     def _acknowledge_owned(self, segment_id: int, position: int, *, generation: int) -> bool:
         """Acknowledge up to `position`. Return False if the segment's generation has changed."""
-        accepted = self._receive_queue.acknowledge(segment_id, position, generation=generation)
-        self._wake_fetchers()
-        return accepted
+        self._record_progress()
+        return self._receive_queue.acknowledge(segment_id, position, generation=generation)
 
     def acknowledge_all(self) -> None:
         """Acknowledge every message received so far."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from time import monotonic
 
 from scalable.client.connection import (
@@ -19,43 +20,62 @@ from scalable.client.connection import (
 )
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned, SessionSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
     Ack,
     Acked,
     Attach,
+    Confirmations,
+    Deliveries,
     Delivery,
     Detach,
     Detached,
     EndOfSegment,
     ErrorFrame,
     Flow,
+    Requests,
     Skipped,
     Window,
 )
+from scalable.wire.frames.consume import MAX_GROUPED_FRAMES, Request
 
-ACK_DELAY_SECONDS = 0.005
-"""Acknowledgements made within this interval are sent as one frame per segment."""
+ACK_INTERVAL_SECONDS = 0.1
+"""Acknowledgements are sent at most this often, unless something waits for them."""
+MAX_REQUEST_BYTES = 256
+"""An upper bound for the encoded size of a request without ranges."""
 RETRY_SECONDS = 1.0
 
 
 class StreamFetcher:
-    """Maintains the consume socket to one node and calls `on_change` after each frame."""
+    """Maintains the consume socket to one node and calls `on_change` after each frame.
+
+    `on_urgent` is called when the fetcher needs the event loop soon, for example to grant permits.
+    `count_sockets` returns the number of fetchers that share the receive buffer.
+    """
 
     def __init__(
         self,
-        address: ServiceAddress,
+        route: NodeRoute,
         membership: Membership,
         *,
         receive_queue: StreamReceiveQueue,
         prefetch: Prefetch,
         on_change: Callable[[], None],
+        on_urgent: Callable[[], None] = lambda: None,
+        count_sockets: Callable[[], int] = lambda: 1,
     ) -> None:
-        self._address, self._membership = address, membership
-        self._url = address.url
+        self._route, self._membership = route, membership
+        self._count_sockets = count_sockets
+        self._url = route.url
         self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
-        self._on_change = on_change
+        self._on_change, self._on_urgent = on_change, on_urgent
+        self._due: dict[OwnedSegment, None] = {}
+        self._acks_due: dict[OwnedSegment, None] = {}
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._next_ack_at = 0.0
+        self._all_due = self._window_due = False
         self._wake = asyncio.Event()
         self._backoff = Backoff()
         self._window = ReceiveWindow(prefetch, 0)
@@ -70,12 +90,35 @@ class StreamFetcher:
         return self._url
 
     def wake(self) -> None:
-        """Wake the send loop."""
+        """Check all segments and send everything that is pending, including acknowledgements."""
+        self._all_due = True
         self._wake.set()
+
+    def send_now(self, segment: OwnedSegment) -> None:
+        """Send one segment's pending requests."""
+        self._due[segment] = None
+        self._wake.set()
+        self._on_urgent()
+
+    def send_with_next_acks(self, segment: OwnedSegment) -> None:
+        """Include a segment in the next group of acknowledgements."""
+        if not self._acks_due:
+            self._wake.set()
+        self._acks_due[segment] = None
 
     async def run(self) -> None:
         """Run until cancelled or until a non-retriable error occurs."""
-        await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self._consumer}")
+        self._receive_queue.on_bytes_freed.append(self._check_window)
+        try:
+            await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self._consumer}")
+        finally:
+            self._receive_queue.on_bytes_freed.remove(self._check_window)
+
+    def _check_window(self) -> None:
+        sockets = len(self._receive_queue.on_bytes_freed) or 1  # Each running fetcher has one callback.
+        if self._window.update(self._receive_queue.buffered_bytes, sockets=sockets):
+            self._window_due = True
+            self._wake.set()
 
     def _local_segments(self) -> list[OwnedSegment]:
         return [segment for segment in self._receive_queue.owned.values() if self._is_local(segment)]
@@ -91,16 +134,21 @@ class StreamFetcher:
         """
         return self._is_attached(segment) and segment.attached and self._is_local(segment)
 
-    async def _session(self) -> None:
+    async def _open(self, window_bytes: int, address: ServiceAddress) -> Connection:
         member = self._membership
-        self._window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
-        hello = member.hello(window_bytes=self._window.limit_bytes)
-        connection = await open_connection(
-            self._address, "consume", member.topic, member.subscription, hello=hello, history=member.history
+        hello = member.hello(window_bytes=window_bytes)
+        return await open_connection(
+            address, "consume", member.topic, member.subscription, hello=hello, history=member.history
         )
+
+    async def _session(self) -> None:
+        self._window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes, self._count_sockets)
+        open_at = partial(self._open, self._window.limit_bytes)
+        connection = await self._route.connect(open_at)
         self._backoff.reset()
+        self.wake()
         try:
-            await race(self._send(connection), self._receive(connection))
+            await race(self._send(connection), self._receive(connection), self._route.end_detour(open_at))
         finally:
             self._attachments.clear()
             self._detaching.clear()
@@ -111,20 +159,48 @@ class StreamFetcher:
             await connection.close()
 
     async def _send(self, connection: Connection) -> None:
+        welcome = connection.welcome
+        group_size = min(MAX_GROUPED_FRAMES, welcome.max_frame_bytes // MAX_REQUEST_BYTES)
         while True:
+            await self._wake.wait()
             self._wake.clear()
-            for segment in list(self._attachments.values()):
+            # Decide on all requests before the first send, during which the assignment can change.
+            requests = list(self._take_requests(self._prefetch.within(welcome.permits)))
+            for group in _group(requests, group_size):
+                await connection.send(group[0] if len(group) == 1 else Requests(frames=group))
+
+    def _take_requests(self, prefetch: int) -> Iterator[Request]:
+        due, self._due = self._due | self._take_due_acks(), {}
+        if self._all_due:
+            self._all_due = False
+            self._check_window()
+            due = dict.fromkeys(self._local_segments())
+            for segment in self._attachments.values():
                 if self._is_stale_attachment(segment):
                     self._detaching.add(segment.key)
-                    await connection.send(Detach(segment_id=segment.segment_id, bucket=segment.key.bucket))
-            for segment in self._local_segments():
-                await self._sync_segment(connection, segment)
-            if self._window.update(self._receive_queue.buffered_bytes):
-                await connection.send(Window(limit_bytes=self._window.limit_bytes))
-            # After a pause, send at once: a blocking handler would delay a timer by a whole message.
-            next_send_at = monotonic() + ACK_DELAY_SECONDS
-            await self._wake.wait()
-            await asyncio.sleep(next_send_at - monotonic())
+                    yield Detach(segment_id=segment.segment_id, bucket=segment.key.bucket)
+        if self._window_due:
+            self._window_due = False
+            yield Window(limit_bytes=self._window.limit_bytes)
+        for segment in filter(self._serves, due):
+            yield from self._sync_segment(segment, prefetch)
+
+    def _take_due_acks(self) -> dict[OwnedSegment, None]:
+        if not self._acks_due:
+            return {}
+        # After a pause, send at once: a blocking handler would delay a timer by a whole message.
+        wait_seconds = self._next_ack_at - monotonic()
+        if wait_seconds > 0:
+            if self._ack_timer is None:
+                self._ack_timer = asyncio.get_running_loop().call_later(wait_seconds, self._on_ack_timer)
+            return {}
+        self._next_ack_at = monotonic() + ACK_INTERVAL_SECONDS
+        due, self._acks_due = self._acks_due, {}
+        return due
+
+    def _on_ack_timer(self) -> None:
+        self._ack_timer, self._next_ack_at = None, 0.0
+        self._wake.set()
 
     def _is_stale_attachment(self, segment: OwnedSegment) -> bool:
         """Return whether the segment moved to another node since it was attached, even if it moved back."""
@@ -139,68 +215,54 @@ class StreamFetcher:
         return self._receive_queue.owned.get(segment.key) is segment
 
     def _serves(self, segment: OwnedSegment) -> bool:
-        """Return whether this fetcher still serves the segment. Assignments can change during any send."""
         return self._is_owned(segment) and self._is_local(segment) and not segment.suspended
 
-    async def _sync_segment(self, connection: Connection, segment: OwnedSegment) -> None:
-        while self._serves(segment) and (ack := segment.next_ack()) is not None:
-            await connection.send(ack)
-        if not self._serves(segment):
-            return
+    def _sync_segment(self, segment: OwnedSegment, prefetch: int) -> Iterator[Request]:
+        segment.sender = self
+        while (ack := segment.next_ack()) is not None:
+            yield ack
         segment_id, bucket = segment.key
         if segment.has_gap and segment.attached and not segment.detaching:
             segment.detaching = True
-            await connection.send(Detach(segment_id=segment_id, bucket=bucket))
+            yield Detach(segment_id=segment_id, bucket=bucket)
         elif not (segment.releasing or segment.attached or self._attachments.get(segment.key) is segment):
-            await self._attach(connection, segment)
-        elif (
-            segment.attached
-            and not segment.has_gap
-            and (permits := segment.take_permits(self._prefetch_limit(connection)))
-        ):
-            await connection.send(Flow(segment_id=segment_id, permits=permits, bucket=bucket))
+            yield from self._attach(segment, prefetch)
+        elif segment.attached and not segment.has_gap and (permits := segment.take_permits(prefetch)):
+            yield Flow(segment_id=segment_id, permits=permits, bucket=bucket)
 
-    def _prefetch_limit(self, connection: Connection) -> int:
-        return self._prefetch.within(connection.welcome.permits)
-
-    async def _attach(self, connection: Connection, segment: OwnedSegment) -> None:
+    def _attach(self, segment: OwnedSegment, prefetch: int) -> Iterator[Request]:
         segment.attached = True
         self._attachments[segment.key] = segment
         self._detaching.discard(segment.key)  # A pending detach belongs to an earlier generation.
-        permits = segment.initial_permits(self._prefetch_limit(connection))
+        permits = segment.initial_permits(prefetch)
         segment_id, bucket = segment.key
         if self._membership.history.timeline_changed and segment.attach_position is None:
             # A rollback may have lost confirmed acknowledgements, although it kept their messages.
-            await connection.send(
-                Ack(
-                    segment_id=segment_id,
-                    generation=segment.generation,
-                    position=segment.durable,
-                    bucket=bucket,
-                )
+            yield Ack(
+                segment_id=segment_id, generation=segment.generation, position=segment.durable, bucket=bucket
             )
-        await connection.send(
-            Attach(
-                segment_id=segment_id,
-                generation=segment.generation,
-                permits=permits,
-                bucket=bucket,
-                position=segment.attach_position,
-            )
+        yield Attach(
+            segment_id=segment_id,
+            generation=segment.generation,
+            permits=permits,
+            bucket=bucket,
+            position=segment.attach_position,
         )
 
     async def _receive(self, connection: Connection) -> None:
         while True:
-            frame = await connection.receive()
-            if isinstance(frame, Delivery):
-                self._on_delivery(frame)
-            elif isinstance(frame, ErrorFrame):
-                self._on_error(frame)
-            elif isinstance(frame, Acked | Detached | Skipped | EndOfSegment):
-                self._on_progress(frame)
-            # Any frame can require a reply. For example, a delivery of only duplicates frees permits without
-            # the application receiving anything.
-            self.wake()
+            match frame := await connection.receive():
+                case Deliveries():
+                    for delivery in frame.batches:
+                        self._on_delivery(delivery)
+                    self._check_window()
+                case Confirmations():
+                    for acked in frame.frames:
+                        self._on_progress(acked)
+                case ErrorFrame():
+                    self._on_error(frame)
+                case Acked() | Detached() | Skipped() | EndOfSegment():
+                    self._on_progress(frame)
             self._on_change()
 
     def _on_delivery(self, delivery: Delivery) -> None:
@@ -215,6 +277,8 @@ class StreamFetcher:
         accepted = segment is not None and self._accepts_deliveries(segment)
         if isinstance(frame, Detached):
             self._end_attachment(key, frame.generation)
+            if segment is not None:
+                self.send_now(segment)
         if segment is None or frame.generation != segment.generation:
             return  # A newer assignment overtook this frame.
         match frame:
@@ -257,3 +321,18 @@ class StreamFetcher:
     def _resume(self, segment: OwnedSegment) -> None:
         segment.suspended = False
         self.wake()
+
+
+def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
+    """Divide requests into frames of at most `size`, counting each acknowledged range as a request."""
+    group: list[Request] = []
+    total = 0
+    for request in requests:
+        weight = 1 + len(request.ranges) if isinstance(request, Ack) else 1
+        if group and total + weight > size:
+            yield group
+            group, total = [], 0
+        group.append(request)
+        total += weight
+    if group:
+        yield group

@@ -21,8 +21,10 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.fetcher import StreamFetcher
-from scalable.client.consumer.stream.receive_queue import Message, StreamReceiveQueue
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.consumer.stream.route import NodeRoute
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
@@ -46,12 +48,13 @@ from scalable.wire.frames import (
     Register,
 )
 
-DEFAULT_PREFETCH_MESSAGES = 1_000
+DEFAULT_PREFETCH_MESSAGES = 5_000
 LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
 MAX_LEAVE_RETRY_SECONDS = 1.0
 """The longest retry delay while leaving. It is short so that a new leader is reached in time."""
 MAX_PROGRESS_REPORT_SECONDS = 15.0
+UNUSED_FETCHER_SECONDS = 30.0
 CLOSE_LEFT = 1000
 """The close code with which the server confirms a leave."""
 
@@ -77,7 +80,7 @@ class GroupMember(BaseConsumer[Message]):
         self.topic = TopicName.resolve(topic)
         self.subscription = subscription
         self._membership = Membership(self.name, self.topic, subscription)
-        self._address = ServiceAddress(url, token)
+        self._address = self._controller_address = ServiceAddress(url, token)
         self._leader_url: str | None = None
         self._prefetch = Prefetch.of(prefetch_messages, receive_buffer_bytes)
         self._receive_queue = self._make_receive_queue()
@@ -200,10 +203,10 @@ class GroupMember(BaseConsumer[Message]):
     # Messages
 
     def _next_message(self) -> Message | None:
-        message = None if self._leaving else self._receive_queue.next_message()
-        if message is not None:
-            self._wake_fetchers()
-        return message
+        return None if self._leaving else self._receive_queue.next_message()
+
+    def _next_messages(self, limit: int) -> list[Message]:
+        return [] if self._leaving else self._receive_queue.next_messages(limit)
 
     @property
     def owned_segments(self) -> tuple[int, ...]:
@@ -256,7 +259,7 @@ class GroupMember(BaseConsumer[Message]):
         except NotLeader as redirect:
             self._leader_url = redirect.url
             raise
-        self._leave_sent = False
+        self._controller_address, self._leave_sent = address, False
         try:
             if self._closing and self._membership.subscription_id:
                 # Do not register again: that would evict a newer consumer with the same name.
@@ -267,6 +270,7 @@ class GroupMember(BaseConsumer[Message]):
                     self._receive_frames(connection),
                     self._report(connection),
                     self._report_progress(connection),
+                    self._close_unused_fetchers(),
                 )
         except NotLeader as redirect:
             self._leader_url = redirect.url
@@ -346,13 +350,25 @@ class GroupMember(BaseConsumer[Message]):
         if url in self._fetchers:
             return
         fetcher = StreamFetcher(
-            self._address.at(url),
+            NodeRoute(url, lambda: self._controller_address),
             self._membership,
             receive_queue=self._receive_queue,
             prefetch=self._prefetch,
             on_change=self._notify,
+            count_sockets=lambda: len(self._fetchers) or 1,
+            on_urgent=self._yielder.make_due,
         )
         self._fetchers[url] = fetcher, asyncio.create_task(self._serve(fetcher), name=f"{self.name} at {url}")
+
+    async def _close_unused_fetchers(self) -> None:
+        """Disconnect from nodes that serve no segment. Not at once, since a child segment may follow."""
+        while True:
+            await asyncio.sleep(UNUSED_FETCHER_SECONDS)
+            used = {segment.assigned.url.rstrip("/") for segment in self._receive_queue.owned.values()}
+            tasks = [self._fetchers.pop(url)[1] for url in self._fetchers.keys() - used]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _serve(self, fetcher: StreamFetcher) -> None:
         try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from scalable.client.connection import Connection, Urls
@@ -11,9 +13,10 @@ from scalable.client.consumer.base import (
     Start,
     registration,
 )
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
-from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
+from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
 from scalable.domain.names import TopicName
@@ -60,23 +63,25 @@ class AsyncKeySharedConsumer(GroupMember):
 
         See `KeySharedConsumer.acknowledge`.
         """
-        self._poll_timer.reset()
+        self._record_progress()
         message_id = message.message_id
-        accepted = self._receive_queue.acknowledge(
+        return self._receive_queue.acknowledge(
             message_id.segment_id, message_id.offset + 1, generation=message.generation, bucket=message.bucket
         )
-        self._wake_fetchers()
-        return accepted
+
+    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+        """Acknowledge several messages. See `KeySharedConsumer.acknowledge_batch`."""
+        self._record_progress()
+        return self._receive_queue.acknowledge_messages(messages)
 
     def acknowledge_individually(self, message: Message) -> bool:
         """Acknowledge a single message. See `KeySharedConsumer.acknowledge_individually`."""
-        self._poll_timer.reset()
+        self._record_progress()
         message_id = message.message_id
         segment = self._receive_queue.owned.get(BucketKey(message_id.segment_id, message.bucket))
         if not isinstance(segment, OwnedBucket) or segment.generation != message.generation:
             return False
         segment.acknowledge_single(message_id.offset)
-        self._wake_fetchers()
         return True
 
     @property

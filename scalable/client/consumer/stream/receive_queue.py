@@ -4,48 +4,30 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from itertools import islice
-from typing import Any
+from itertools import repeat
+from sys import maxsize
+from typing import Protocol, cast
 
 from scalable.client.consumer.base import locate_batch_errors, message_bytes, permits_due
+from scalable.client.consumer.message import Message
 from scalable.client.producer.batches import MessageId
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Assignment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
-from scalable.wire.records.batch import Record, decode_batch, decode_header
+from scalable.wire.records.batch import BatchHeader, Record, decode_columns, decode_header
 from scalable.wire.records.bucket_batch import decode_slice
 
 Range = tuple[int, int]
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
-    """A message received by a stream, key-shared or checkpoint consumer.
+class Sender(Protocol):
+    """Sends a segment's permits and acknowledgements."""
 
-    Attributes:
-        topic: The topic that the message was read from.
-        key: The routing key, or `None`.
-        value: The payload as bytes, or as decoded by the consumer's serializer. `None` for a null value.
-        message_id: The segment and offset of the message.
-        published_at_ms: The publish time, as Unix time in milliseconds.
-        event_time_ms: The event time set by the producer, as Unix time in milliseconds; 0 if unset.
-        properties: The properties set by the producer.
-        generation: The assignment generation. The message can be acknowledged only while it is current.
-        bucket: The entry bucket, on a key-shared subscription.
-    """
+    def send_now(self, segment: OwnedSegment) -> None: ...
 
-    topic: TopicName
-    key: str | None
-    value: Any
-    message_id: MessageId
-    published_at_ms: int
-    event_time_ms: int
-    properties: Mapping[str, str]
-    generation: int
-    bucket: int = 0
+    def send_with_next_acks(self, segment: OwnedSegment) -> None: ...
 
 
 class OwnedSegment:
@@ -57,10 +39,15 @@ class OwnedSegment:
 
     def __init__(self, assigned: AssignedSegment) -> None:
         self.assigned = assigned
+        self.key = BucketKey(assigned.segment_id, assigned.bucket)
+        self.segment_id, self.generation = assigned.segment_id, assigned.generation
+        self.sender: Sender | None = None
         self.received = self.consumed = self.acknowledged = self.sent = assigned.position
         self.durable = assigned.position
         self.buffer: deque[Message] = deque()
         self.buffered_bytes = 0
+        self._batches: deque[tuple[int, int]] = deque()
+        """The end offset and size in bytes of each batch that has buffered messages."""
         self.attached = self.detaching = self.suspended = False
         self.releasing = False
         self.has_gap = False
@@ -68,20 +55,10 @@ class OwnedSegment:
         reattached.
         """
         self.owed_permits = self._granted = 0
+        self._refill_at = maxsize
+        """The number of owed permits at which to call the sender."""
         self.end_offset: int | None = None
         """The end of a sealed segment, set once all its messages have arrived."""
-
-    @property
-    def key(self) -> BucketKey:
-        return BucketKey(self.assigned.segment_id, self.assigned.bucket)
-
-    @property
-    def segment_id(self) -> int:
-        return self.assigned.segment_id
-
-    @property
-    def generation(self) -> int:
-        return self.assigned.generation
 
     @property
     def may_be_released(self) -> bool:
@@ -105,31 +82,50 @@ class OwnedSegment:
         end = delivery.base_offset + header.count
         kept = 0 if self.has_gap else max(0, end - start)
         # Discarded messages must free their permits too, or delivery would stall.
-        self.owed_permits += max(0, end - max(delivery.first_offset, delivery.base_offset)) - kept
+        self._free_permits(max(0, end - max(delivery.first_offset, delivery.base_offset)) - kept)
         if kept:
-            first = start - delivery.base_offset
-            records = islice(enumerate(decode_batch(delivery.batch)), first, None)
-            self._add_messages(build_messages(delivery, topic, header.published_at_ms, records))
+            messages = _decode_messages(delivery, topic, header)
+            self._add_messages(messages[start - delivery.base_offset :], header.uncompressed_bytes)
             self.received = end
 
-    def _add_messages(self, messages: list[Message]) -> None:
+    def _add_messages(self, messages: list[Message], size_bytes: int) -> None:
         self.buffer.extend(messages)
-        self.buffered_bytes += sum(message_bytes(each.key, each.value, each.properties) for each in messages)
+        self._batches.append((messages[-1].message_id.offset + 1, size_bytes))
+        self.buffered_bytes += size_bytes
 
-    def pop_message(self) -> Message | None:
-        """Remove and return the next buffered message, if any."""
-        if not self.buffer:
-            return None
+    def pop_message(self) -> Message:
+        """Remove and return the next message. The buffer must not be empty."""
         message = self.buffer.popleft()
-        self.buffered_bytes -= message_bytes(message.key, message.value, message.properties)
-        self.consumed = message.message_id.offset + 1
-        self.owed_permits += 1
+        self._on_consumed(message, 1)
         return message
+
+    def pop_messages(self, limit: int) -> list[Message]:
+        """Remove and return up to `limit` messages. The buffer must not be empty."""
+        pop = self.buffer.popleft
+        messages = [pop() for _ in range(min(limit, len(self.buffer)))]
+        self._on_consumed(messages[-1], len(messages))
+        return messages
+
+    def _on_consumed(self, last: Message, count: int) -> None:
+        self.consumed = last.message_id.offset + 1
+        while self._batches and self._batches[0][0] <= self.consumed:
+            self.buffered_bytes -= self._batches.popleft()[1]
+        self._free_permits(count)
+
+    def _free_permits(self, count: int) -> None:
+        self.owed_permits += count
+        if self.owed_permits >= self._refill_at and self.sender is not None:
+            self._refill_at = maxsize
+            self.sender.send_now(self)
+
+    def _plan_refill(self, prefetch: int) -> None:
+        self._refill_at = self._granted - prefetch // 2
 
     def initial_permits(self, prefetch: int) -> int:
         """Reset flow control and return the permits for the `attach` frame."""
         permits = max(1, prefetch - len(self.buffer))
         self._granted, self.owed_permits = permits + len(self.buffer), 0
+        self._plan_refill(prefetch)
         return permits
 
     def take_permits(self, prefetch: int) -> int:
@@ -137,6 +133,7 @@ class OwnedSegment:
         permits = permits_due(prefetch, self._granted - self.owed_permits)
         if permits:
             self._granted, self.owed_permits = prefetch, 0
+        self._plan_refill(prefetch)
         return permits
 
     def skip_to(self, position: int) -> None:
@@ -153,11 +150,27 @@ class OwnedSegment:
         """Acknowledge the trimmed tail once every delivered message is acknowledged."""
         if self.end_offset is not None and not self.buffer and self.acknowledged >= self.consumed:
             self.consumed = self.acknowledged = max(self.acknowledged, self.end_offset)
+            self._request_ack()
+
+    def _request_ack(self) -> None:
+        if self.sender is None:
+            return
+        is_final = self.releasing or (self.end_offset is not None and not self.buffer)
+        if is_final and self.acknowledged >= self.consumed:
+            self.sender.send_now(self)  # The next owner or the child segments wait for it.
+        else:
+            self.sender.send_with_next_acks(self)
 
     def acknowledge(self, position: int) -> None:
         """Acknowledge the consumed messages before `position`."""
-        self.acknowledged = max(self.acknowledged, min(position, self.consumed))
-        self._pass_end()
+        position = position if position < self.consumed else self.consumed  # Faster than `min`.
+        if position > self.acknowledged:
+            is_requested = self.acknowledged > self.sent
+            self.acknowledged = position
+            if not is_requested or self.releasing:
+                self._request_ack()
+        if self.end_offset is not None:
+            self._pass_end()
 
     def next_ack(self) -> Ack | None:
         """Return the next acknowledgement frame, if any, and mark it as sent."""
@@ -174,6 +187,7 @@ class OwnedSegment:
         self.releasing = True
         self.has_gap = self.attached
         self.buffer.clear()
+        self._batches.clear()
         self.buffered_bytes = 0
         # Rewind, so that the dropped messages are accepted again if the handover is cancelled.
         self.received, self.end_offset = self.consumed, None
@@ -198,24 +212,40 @@ class OwnedSegment:
         self.sent = self.durable
 
 
-def build_messages(
-    delivery: Delivery, topic: TopicName, published_at_ms: int, records: Iterable[tuple[int, Record]]
-) -> list[Message]:
-    """Build messages from (index in batch, record) pairs."""
-    return [
-        Message(
-            topic=topic,
-            key=record.key,
-            value=record.value,
-            message_id=MessageId(delivery.segment_id, delivery.base_offset + index, index),
-            published_at_ms=published_at_ms,
-            event_time_ms=record.event_time_ms,
-            properties=record.properties,
-            generation=delivery.generation,
-            bucket=delivery.bucket,
+def _decode_messages(delivery: Delivery, topic: TopicName, header: BatchHeader) -> list[Message]:
+    """Decode a whole batch. `map` builds the messages without running Python code for each."""
+    columns = decode_columns(header, delivery.batch)
+    offsets = range(delivery.base_offset, delivery.base_offset + header.count)
+    return list(
+        map(
+            Message,
+            repeat(topic),
+            columns.keys,
+            columns.values,
+            map(MessageId, repeat(delivery.segment_id), offsets, columns.positions),
+            repeat(header.published_at_ms),
+            columns.event_times_ms,
+            columns.properties,
+            repeat(delivery.generation),
         )
-        for index, record in records
-    ]
+    )
+
+
+def _build_message(
+    delivery: Delivery, topic: TopicName, header: BatchHeader, index: int, record: Record
+) -> Message:
+    message_id = MessageId(delivery.segment_id, delivery.base_offset + index, index)
+    return Message(
+        topic,
+        record.key,
+        record.value,
+        message_id,
+        header.published_at_ms,
+        record.event_time_ms,
+        record.properties,
+        delivery.generation,
+        delivery.bucket,
+    )
 
 
 class StreamReceiveQueue:
@@ -227,11 +257,15 @@ class StreamReceiveQueue:
         self._topic, self._segment_factory = topic, segment_factory
         self._order: tuple[int, int, int] = (-1, -1, -1)
         self.restored = 0
-        self._rotation: OrderedDict[BucketKey, OwnedSegment] = OrderedDict()
+        self._rotation: deque[OwnedSegment] = deque()
         """The segments that have buffered messages, in round-robin order."""
         self._releasable: dict[BucketKey, OwnedSegment] = {}
         self.owned: dict[BucketKey, OwnedSegment] = {}
         self.standby = False
+        self._by_pair = cast("Mapping[tuple[int, int], OwnedSegment]", self.owned)
+        """`owned`, for lookups by a plain tuple, which is much cheaper to build."""
+        self.buffered_bytes = 0
+        self.on_bytes_freed: list[Callable[[], None]] = []
 
     def apply(self, assignment: Assignment) -> bool:
         """Apply an assignment. Return False if it is older than the current one."""
@@ -247,6 +281,7 @@ class StreamReceiveQueue:
         for assigned in assignment.segments:
             self._own(assigned)
         for key in releasing & self.owned.keys():
+            self._drop_buffered(self.owned[key])
             self.owned[key].release()
             self.check_releasable(self.owned[key])
         return True
@@ -271,9 +306,19 @@ class StreamReceiveQueue:
 
     def discard(self, key: BucketKey) -> None:
         """Drop a segment or bucket and its buffered messages."""
-        if self.owned.pop(key, None) is not None:
-            self._rotation.pop(key, None)
+        if (segment := self.owned.pop(key, None)) is not None:
+            self._drop_buffered(segment)
             self._releasable.pop(key, None)
+
+    def _drop_buffered(self, segment: OwnedSegment) -> None:
+        if segment.buffer:
+            self._rotation.remove(segment)
+            self._free_bytes(segment.buffered_bytes)
+
+    def _free_bytes(self, size_bytes: int) -> None:
+        self.buffered_bytes -= size_bytes
+        for callback in self.on_bytes_freed:
+            callback()
 
     def discard_all(self) -> None:
         for key in list(self.owned):
@@ -301,27 +346,45 @@ class StreamReceiveQueue:
 
     def deliver(self, delivery: Delivery) -> None:
         """Buffer a delivery, unless it belongs to an earlier generation."""
-        segment = self.owned.get(BucketKey(delivery.segment_id, delivery.bucket))
+        segment = self._by_pair.get((delivery.segment_id, delivery.bucket))
         if segment is not None and segment.generation == delivery.generation:
+            was_empty, before_bytes = not segment.buffer, segment.buffered_bytes
             with locate_batch_errors(delivery.segment_id, delivery.base_offset):
                 segment.deliver(delivery, self._topic)
-            if segment.buffer:
-                self._rotation.setdefault(segment.key, segment)
+            self.buffered_bytes += segment.buffered_bytes - before_bytes
+            if was_empty and segment.buffer:
+                self._rotation.append(segment)
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the segments."""
-        while self._rotation:
-            key, segment = self._rotation.popitem(last=False)
-            message = segment.pop_message()
-            if segment.buffer:
-                self._rotation[key] = segment
-            if message is not None:
-                return message
-        return None
+        if not self._rotation:
+            return None
+        segment = self._rotation[0]
+        before_bytes = segment.buffered_bytes
+        try:
+            return segment.pop_message()
+        finally:
+            self._end_turn(segment, before_bytes)
 
-    @property
-    def buffered_bytes(self) -> int:
-        return sum(segment.buffered_bytes for segment in self._rotation.values())
+    def next_messages(self, limit: int) -> list[Message]:
+        """Return up to `limit` prefetched messages. Each segment in turn gives as many as it has."""
+        messages: list[Message] = []
+        while self._rotation and len(messages) < limit:
+            segment = self._rotation[0]
+            before_bytes = segment.buffered_bytes
+            try:
+                messages += segment.pop_messages(limit - len(messages))
+            finally:
+                self._end_turn(segment, before_bytes)
+        return messages
+
+    def _end_turn(self, segment: OwnedSegment, before_bytes: int) -> None:
+        if segment.buffer:
+            self._rotation.rotate(-1)
+        else:
+            self._rotation.popleft()
+        if segment.buffered_bytes != before_bytes:
+            self._free_bytes(before_bytes - segment.buffered_bytes)
 
     @property
     def waiting_count(self) -> int:
@@ -337,11 +400,24 @@ class StreamReceiveQueue:
         self, segment_id: int, position: int, *, generation: int | None = None, bucket: int = 0
     ) -> bool:
         """Acknowledge up to `position`. Return False if the segment has been reassigned."""
-        segment = self.owned.get(BucketKey(segment_id, bucket))
+        segment = self._by_pair.get((segment_id, bucket))
         if segment is None or (generation is not None and segment.generation != generation):
             return False
         segment.acknowledge(position)
         return True
+
+    def acknowledge_messages(self, messages: Iterable[Message]) -> bool:
+        """Acknowledge up to the latest message of each segment. Return False if any has been reassigned."""
+        offsets: dict[tuple[int, int, int], int] = {}
+        for message in messages:
+            message_id = message.message_id
+            source = message_id.segment_id, message.bucket, message.generation
+            if message_id.offset > offsets.get(source, -1):
+                offsets[source] = message_id.offset
+        accepted = True
+        for (segment_id, bucket, generation), offset in offsets.items():
+            accepted &= self.acknowledge(segment_id, offset + 1, generation=generation, bucket=bucket)
+        return accepted
 
     @property
     def unconfirmed(self) -> list[OwnedSegment]:
@@ -363,7 +439,7 @@ class OwnedBucket(OwnedSegment):
         self._reached = assigned.position
         self._covers: deque[int] = deque()
         """For each buffered message, the first offset that its acknowledgement covers."""
-        self._outstanding: dict[int, int] = {}
+        self._outstanding: OrderedDict[int, int] = OrderedDict()
         """The first covered offset of each consumed but unacknowledged message, by offset."""
         self._individual_acks: dict[int, int] = {}
         """The same for individually acknowledged messages, until the server confirms them."""
@@ -378,8 +454,8 @@ class OwnedBucket(OwnedSegment):
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer this bucket's records, except those already received or acknowledged."""
         batch = decode_slice(delivery.batch, self._range, base_offset=delivery.base_offset)
-        self.owed_permits += batch.count
         if self.has_gap:
+            self._free_permits(batch.count)
             return
         start = max(delivery.first_offset, self.received)
         kept = [
@@ -388,15 +464,19 @@ class OwnedBucket(OwnedSegment):
             if delivery.base_offset + position >= start
             and not self._is_acked(delivery.base_offset + position)
         ]
-        self.owed_permits -= len(kept)
+        self._free_permits(batch.count - len(kept))
         for position, _ in kept:
             self._covers.append(self._reached)
             self._reached = delivery.base_offset + position + 1
-        self._add_messages(build_messages(delivery, topic, batch.header.published_at_ms, kept))
+        if kept:
+            messages = [_build_message(delivery, topic, batch.header, *pair) for pair in kept]
+            self._add_messages(
+                messages, sum(message_bytes(each.key, each.value, each.properties) for each in messages)
+            )
         self.skip_to(delivery.base_offset + batch.header.count)
 
     def _is_acked(self, offset: int) -> bool:
-        return any(first <= offset < end for first, end in self._acked_ranges)
+        return bool(self._acked_ranges) and _within(offset, self._acked_ranges)
 
     def skip_to(self, position: int) -> None:
         """Record that the bucket has no further messages before `position`."""
@@ -405,13 +485,20 @@ class OwnedBucket(OwnedSegment):
             self._advance_position()
 
     def end_at(self, end_offset: int) -> None:
-        self.skip_to(end_offset)
+        if not self.has_gap:
+            self.end_offset = end_offset
+            self.skip_to(end_offset)
 
-    def pop_message(self) -> Message | None:
+    def pop_message(self) -> Message:
         message = super().pop_message()
-        if message is not None:
-            self._outstanding[message.message_id.offset] = self._covers.popleft()
+        self._outstanding[message.message_id.offset] = self._covers.popleft()
         return message
+
+    def pop_messages(self, limit: int) -> list[Message]:
+        messages = super().pop_messages(limit)
+        for message in messages:
+            self._outstanding[message.message_id.offset] = self._covers.popleft()
+        return messages
 
     def release(self) -> None:
         super().release()
@@ -441,6 +528,8 @@ class OwnedBucket(OwnedSegment):
         else:
             floor = self.consumed = self.received
         self.acknowledged = max(self.acknowledged, floor)
+        if self.acknowledged > self.sent or self._unsent:
+            self._request_ack()
 
     def next_ack(self) -> Ack | None:
         """Return a frame with the cumulative position and the acknowledged ranges beyond it, if any."""

@@ -335,9 +335,9 @@ def test_consumption_continues_without_a_leader() -> None:
     append(topic, 0, "only")
     controller.remove_node(node_id=group.leader.node_id)
     split(topic)
-    start = subscriptions.verify_ownership(
-        subscription=group.subscription, consumer="a", segment_id=0, generation=group.generation(0)
-    )
+    claim = subscriptions.OwnershipClaim(BucketKey(0), group.generation(0))
+    (start,) = subscriptions.verify_ownership(subscription=group.subscription, consumer="a", claims=[claim])
+    assert isinstance(start, subscriptions.ReadPosition)
     assert start.position == 0
     group.drain(0)
     assert sorted(group.owners()) == [1, 2]

@@ -14,7 +14,7 @@ from scalable.domain.errors import (
     SessionSuperseded,
     TermSuperseded,
 )
-from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.subscriptions import checkpoints as checkpoint_rows
@@ -318,7 +318,7 @@ def test_unknown_segment_is_rejected() -> None:
 def test_reader_defaults_to_released_position() -> None:
     group = split_group()
     group.release("a", 0, position=2)
-    start = subscriptions.verify_ownership(
-        subscription=group.subscription, consumer="a", segment_id=0, generation=group.generation(0)
-    )
+    claim = subscriptions.OwnershipClaim(BucketKey(0), group.generation(0))
+    (start,) = subscriptions.verify_ownership(subscription=group.subscription, consumer="a", claims=[claim])
+    assert isinstance(start, subscriptions.ReadPosition)
     assert start.position == 2

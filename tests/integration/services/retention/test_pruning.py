@@ -15,6 +15,7 @@ from scalable.metadata.topics import retention
 from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad
 from scalable.services import retention as pruning
 from scalable.services.load import reports as load_reports
+from scalable.services.load.progress import advance_watermark
 from scalable.services.messaging import streams
 from scalable.services.operations import recovery
 from scalable.services.operations import requests as operation_requests
@@ -53,7 +54,7 @@ def prune(topic: topics.TopicRecord) -> tuple[int, ...]:
 def test_retention_counts_from_sealing() -> None:
     topic = split_topic()
     set_retention(topic, 60)
-    load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
+    advance_watermark(reporter="r", watermark_ms=1)
     SegmentLoad.objects.create(
         topic_id=topic.incarnation,
         segment_id=0,
@@ -352,7 +353,7 @@ def test_late_ack_of_pruned_segment_is_rejected() -> None:
     acknowledge(topic, 3)
     prune(topic)
     with pytest.raises((SegmentNotFound, SegmentStoreMissing)):
-        streams.acknowledge(subscription=group.subscription, segment_id=0, generation=0, position=3)
+        group.acknowledge(0, 3, generation=0)
 
 
 def test_layout_changes_preserve_topic_settings() -> None:

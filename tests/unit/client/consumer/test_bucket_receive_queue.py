@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from scalable.client.consumer.stream.receive_queue import Message, OwnedBucket, StreamReceiveQueue
+from scalable.client.consumer.message import Message
+from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.cursors import bucket_ranges

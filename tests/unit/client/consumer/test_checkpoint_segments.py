@@ -171,3 +171,20 @@ async def test_release_waits_until_last_message_is_processed() -> None:
     await member._release_segments(connection)  # type: ignore[arg-type]
     assert connection.frames == [Released(segment_id=0, generation=1, position=3)]
     assert member.checkpoint().positions == {0: 3, 1: 1}
+
+
+async def test_batch_counts_as_processed_only_at_the_next_call() -> None:
+    member, connection = OfflineConsumer(), RecordingConnection()
+    member.feed(assignment(assigned(0), assigned(1)))
+    for segment_id in (0, 1):
+        member.receive_queue.deliver(delivery(0, 3, segment_id=segment_id))
+    member.receive_queue.owned[BucketKey(0)].end_at(3)
+    assert len(await member.receive_batch(100)) == 6
+    processed = member._processed_checkpoint()
+    assert processed is not None
+    assert (processed.positions, member.checkpoint().positions) == ({0: 0, 1: 0}, {0: 3, 1: 3})
+    await member._release_segments(connection)  # type: ignore[arg-type]
+    assert connection.frames == []
+    assert member.receive_one() is None
+    await member._release_segments(connection)  # type: ignore[arg-type]
+    assert connection.frames == [SegmentEnded(segment_id=0, generation=1, position=3)]

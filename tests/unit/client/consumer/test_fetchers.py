@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 
 import msgspec
 import pytest
@@ -20,6 +21,7 @@ from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import (
     GenerationSuperseded,
     Internal,
@@ -46,6 +48,7 @@ from scalable.wire.frames import (
     QueueClientFrame,
     QueueFlow,
     Welcome,
+    Window,
     decode,
     decoder,
     encode,
@@ -92,7 +95,8 @@ class ScriptedNode:
 
     async def receive(self) -> Frame:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            return decode(self._frames, await (await self._open).recv())
+            frame = decode(self._frames, await (await self._open).recv())
+        return await self.receive() if isinstance(frame, Window) else frame
 
 
 @asynccontextmanager
@@ -125,7 +129,7 @@ class Consumer:
         self.receive_queue = StreamReceiveQueue(TOPIC, segment_factory)
         self.url = url
         self.fetcher = StreamFetcher(
-            ServiceAddress(url, "token"),
+            NodeRoute(url, partial(ServiceAddress, url, "token")),
             Membership("c", TOPIC, "group"),
             receive_queue=self.receive_queue,
             prefetch=Prefetch(prefetch),

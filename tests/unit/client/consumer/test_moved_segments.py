@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
@@ -61,7 +63,7 @@ class TwoNodeConsumer:
 
     def _make_fetcher(self, url: str) -> StreamFetcher:
         return StreamFetcher(
-            ServiceAddress(url, "token"),
+            NodeRoute(url, partial(ServiceAddress, url, "token")),
             Membership("c", TOPIC, "group"),
             receive_queue=self.receive_queue,
             prefetch=Prefetch(100),
@@ -156,26 +158,15 @@ async def test_new_generation_attaches_without_waiting_for_detach(segment_factor
         assert offsets(take(consumer.receive_queue)) == [0, 1]
 
 
-class SlowConnection:
-    """A connection on which the segment moves to the other node during each send."""
-
-    def __init__(self, consumer: TwoNodeConsumer) -> None:
-        self._consumer, self.sent = consumer, list[object]()
-
-    async def send(self, frame: object) -> None:
-        self.sent.append(frame)
-        self._consumer.move_to(1)
-
-
-async def test_segment_moved_during_send_is_not_attached() -> None:
+async def test_segment_moved_during_send_is_detached_again() -> None:
     consumer = TwoNodeConsumer(["http://one", "http://other"], OwnedSegment)
-    consumer.receive_queue.deliver(delivery(0, 2))
-    take(consumer.receive_queue)
-    consumer.receive_queue.acknowledge(0, 2)
-    slow, segment = SlowConnection(consumer), consumer.receive_queue.owned[BucketKey(0)]
-    await consumer.fetchers[0]._sync_segment(slow, segment)  # type: ignore[arg-type]
-    assert slow.sent == [Ack(segment_id=0, generation=1, position=2)]
-    assert not segment.attached
+    one, other = consumer.fetchers
+    (attach,) = one._take_requests(100)
+    consumer.move_to(1)
+    assert list(one._take_requests(100)) == [DETACH]
+    assert list(other._take_requests(100)) == [attach]
+    one._on_delivery(delivery(0, 2))
+    assert take(consumer.receive_queue) == []
 
 
 async def test_old_nodes_error_does_not_suspend_segment() -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
-from scalable.client.consumer.stream.receive_queue import Message, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
@@ -191,7 +192,7 @@ def test_next_message_does_not_scan_idle_segments() -> None:
     polled: list[int] = []
 
     class Watched(OwnedSegment):
-        def pop_message(self) -> Message | None:
+        def pop_message(self) -> Message:
             polled.append(self.segment_id)
             return super().pop_message()
 

@@ -63,7 +63,7 @@ def low(count: int, first_sequence: int = 0) -> bytes:
 async def assert_no_delivery(peer: Peer, seconds: float = 0.5) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(seconds):
-            await peer.connection.recv()
+            await peer.receive()
 
 
 async def test_permits_limit_deliveries(live_node: LiveNode, topic: TopicRecord) -> None:
@@ -86,7 +86,7 @@ async def test_reading_resumes_at_acknowledged_position(live_node: LiveNode, top
         assert (first.generation, first.base_offset, first.first_offset) == (a.owned[0], 0, 0)
         for position in (1, 3, 2):
             await peer.send(Ack(segment_id=0, generation=a.owned[0], position=position))
-        assert (await peer.wait_for(Acked)).position in {1, 2, 3}
+            assert (await peer.expect(Acked)).position == (1 if position == 1 else 3)
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=99))
         rejected = await peer.wait_for(ErrorFrame)
         assert (rejected.code, rejected.segment_id) == ("position_invalid", 0)
@@ -96,7 +96,7 @@ async def test_reading_resumes_at_acknowledged_position(live_node: LiveNode, top
         await assert_no_delivery(peer)
         await attach(peer, a, 0)
         rest = await peer.expect(Delivery)
-        assert (rest.base_offset, rest.first_offset in {2, 3}) == (0, True)
+        assert (rest.base_offset, rest.first_offset) == (0, 3)
         assert (await peer.expect(Delivery)).base_offset == 4
 
 
@@ -180,10 +180,10 @@ async def test_children_are_assigned_after_parent_drains(live_node: LiveNode, to
         assert (await peer.expect(Acked)).position == 2
         assert 2 not in a.owned
         await peer.send(Ack(segment_id=0, generation=parent, position=3))
-        assert (await peer.expect(Acked)).position == 3
+        assert (await peer.wait_for(Acked)).position == 3  # The parent's `detached` can come first.
         await a.until_owned(1, 2, 3)
         await attach(peer, a, 2)
-        assert (await peer.expect(Delivery)).base_offset == 0
+        assert (await peer.wait_for(Delivery)).base_offset == 0
 
 
 async def test_children_are_assigned_promptly_without_polling(
@@ -199,8 +199,7 @@ async def test_children_are_assigned_promptly_without_polling(
         await run_sync(split, topic, 0)
         await peer.expect(EndOfSegment)
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=1))
-        async with asyncio.timeout(8):
-            await a.until_owned(1, 2)
+        await a.until_owned(1, 2)
 
 
 async def test_handover_delivers_no_duplicates(live_node: LiveNode, topic: TopicRecord) -> None:

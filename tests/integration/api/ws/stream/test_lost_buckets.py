@@ -6,8 +6,12 @@ from typing import Any
 import pytest
 
 from scalable.api.ws.stream.consumer import ConsumeSocket
+from scalable.api.ws.stream.dispatcher import Dispatcher
+from scalable.api.ws.stream.ownership import OwnershipVerifier
+from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.node.runtime import node
+from scalable.wire.frames import Attach
 
 MANY = 2_000
 
@@ -19,13 +23,17 @@ async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytes
     monkeypatch.setattr(node.coalesced, "owned", owned)
     session: Any = ConsumeSocket()
     session.subscription = SimpleNamespace(subscription_id=1, incarnation=1)
-    session._context = SimpleNamespace(consumer="a")
+    session._ownership = OwnershipVerifier(session.subscription, "a", "")
+    dispatcher = session._dispatcher = Dispatcher(
+        TopicName.resolve("orders"),
+        session._ownership,
+        send_queue=session.send_queue,
+        on_error=session._detach_with_error,
+    )
     for bucket in range(MANY):
-        key = BucketKey(0, bucket)
-        session._readers[key] = SimpleNamespace(key=key, generation=1, task=None)
-        session._reader_counts[0] += 1
+        dispatcher.attach(Attach(segment_id=0, bucket=bucket, generation=1, permits=0))
     dropping = session.spawn(session._drop_lost_segments())
     frames = [await session.send_queue.take() for _ in range(2 * MANY)]
     await dropping
-    assert (len(frames), session.send_queue.close_request, session._readers) == (2 * MANY, None, {})
+    assert (len(frames), session.send_queue.close_request, dispatcher.readers) == (2 * MANY, None, {})
     assert [text.count('"type":"detached"') for text in frames] == [0, 1] * MANY

@@ -1,0 +1,67 @@
+"""Receiving and acknowledging batches, and calls that run on the application's thread."""
+
+from typing import Any
+
+import pytest
+
+from scalable.client import (
+    JSON,
+    ConnectionLost,
+    DeserializationError,
+    KeySharedConsumer,
+    Producer,
+    QueueConsumer,
+    Serializer,
+    StreamConsumer,
+)
+from tests.support.processes import LiveNode
+
+TIMEOUT_SECONDS = 60
+
+
+def publish(node: LiveNode, topic: str, *values: str) -> None:
+    with Producer(node.url, topic, node.admin_token) as producer:
+        for value in values:
+            producer.submit("key", value)
+
+
+@pytest.mark.parametrize("kind", [StreamConsumer, KeySharedConsumer, QueueConsumer])
+def test_acknowledged_batches_are_not_redelivered(live_node: LiveNode, topic: str, kind: Any) -> None:
+    publish(live_node, topic, *map(str, range(50)))
+    values: list[int] = []
+    with kind(live_node.url, topic, "s", live_node.admin_token, prefetch_messages=20) as consumer:
+        with pytest.raises(ValueError, match="max_messages"):
+            consumer.receive_batch(0)
+        while len(values) < 50:
+            messages = consumer.receive_batch(7, TIMEOUT_SECONDS)
+            assert 1 <= len(messages) <= 7
+            values += [int(message.value) for message in messages]
+            consumer.acknowledge_batch(reversed(messages))
+        with pytest.raises(TimeoutError):
+            consumer.receive_batch(timeout_seconds=0)
+        consumer.flush(TIMEOUT_SECONDS)
+    assert values == list(range(50))
+    publish(live_node, topic, "new")
+    with kind(live_node.url, topic, "s", live_node.admin_token) as consumer:
+        assert [message.value for message in consumer.receive_batch(9, TIMEOUT_SECONDS)] == [b"new"]
+
+
+def test_undecodable_message_loses_no_neighbours(live_node: LiveNode, topic: str) -> None:
+    publish(live_node, topic, "1", "{", "3")
+    with StreamConsumer(live_node.url, topic, "s", live_node.admin_token, serializer=JSON) as consumer:
+        assert [message.value for message in consumer.receive_batch(9, TIMEOUT_SECONDS)] == [1]
+        with pytest.raises(DeserializationError):
+            consumer.receive_batch(9, TIMEOUT_SECONDS)
+        assert [message.value for message in consumer.receive_batch(9, TIMEOUT_SECONDS)] == [3]
+
+
+def test_consumer_can_be_closed_in_the_middle_of_a_call(live_node: LiveNode, topic: str) -> None:
+    """The serializer stands in for a signal handler, which also runs while the thread holds the lock."""
+    publish(live_node, topic, "1", "2")
+    closing = Serializer(bytes, lambda _: consumer.close())
+    consumer: StreamConsumer = StreamConsumer(
+        live_node.url, topic, "s", live_node.admin_token, serializer=closing
+    )
+    assert len(consumer.receive_batch(9, TIMEOUT_SECONDS)) == 1
+    with pytest.raises(ConnectionLost):
+        consumer.receive()
