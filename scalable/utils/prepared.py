@@ -5,10 +5,12 @@ therefore use this module instead of the ORM. See docs/design/storage.md.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, Self
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.utils import CursorDebugWrapper, CursorWrapper
 
 Row = tuple[Any, ...]
 
@@ -39,6 +41,7 @@ def execute(statement: str, values: Sequence[Any] | Mapping[str, Any] = ()) -> l
     with connection.wrap_database_errors:
         cursor = PreparedCursor(connection.connection)
     # The wrappers make the statement visible to Django's query log and instrumentation.
-    wrap = connection.make_debug_cursor if connection.queries_logged else connection.make_cursor
-    wrap(cursor).execute(statement, values)  # type: ignore[arg-type]
+    log = CursorDebugWrapper(cursor, connection).debug_sql
+    with log(statement, values) if connection.queries_logged else nullcontext():
+        CursorWrapper(cursor, connection).execute(statement, values)
     return [] if cursor.rownumber is None else cursor.fetchall()

@@ -10,7 +10,6 @@ from django.db.models import Q
 
 from scalable.domain.load.rates import LoadRecord, SegmentRates, Trend
 from scalable.domain.names import TopicName
-from scalable.domain.topics.segment import SegmentState
 from scalable.metadata.clock import milliseconds
 from scalable.models import LoadRollup, PrunedSegment, Segment, SegmentLoad, Topic
 from scalable.utils import prepared
@@ -80,11 +79,6 @@ def find_topic(name: TopicName) -> TopicPolicies | None:
     if row is None:
         return None
     return TopicPolicies(row.pk, row.auto_scale_policy, row.namespace.auto_scale_policy)
-
-
-def active_segments(incarnations: Collection[int]) -> set[SegmentRef]:
-    rows = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
-    return set(rows.values_list("topic_id", "segment_id"))
 
 
 def load_records(incarnations: Collection[int]) -> dict[SegmentRef, LoadRecord]:
