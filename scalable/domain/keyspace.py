@@ -132,7 +132,7 @@ def key_hash(key: str) -> int:
 
 def encoded_key_hash(key: bytes) -> int:
     """Hash a key that is already UTF-8 encoded."""
-    return mmh3.hash(key, 0, signed=False)
+    return mmh3.hash(key, 0, False)  # Unsigned. A keyword argument would be slower.
 
 
 def segment_hash(hash32: int) -> int:

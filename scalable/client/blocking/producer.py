@@ -2,32 +2,42 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar
 
+from scalable.client.blocking.future import LightFuture
 from scalable.client.blocking.portal import Portal, start_client
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess, current_process
 from scalable.client.producer.batches import BatchLimits, MessageId
+from scalable.client.producer.buffer import BatchResults
 from scalable.client.producer.producer import (
     DEFAULT_MAX_PENDING_BYTES,
     DEFAULT_MAX_PENDING_MESSAGES,
     DEFAULT_SEND_TIMEOUT_SECONDS,
     AsyncProducer,
+    ThreadSubmitter,
 )
 from scalable.client.producer.shutdown import exit_flusher
-from scalable.client.producer.validation import require_no_inherited_sequence
-from scalable.client.serializers import Serializer, serialize, validate_serializer
+from scalable.client.producer.validation import (
+    OutgoingMessages,
+    make_entries,
+    make_entry,
+    require_no_inherited_sequence,
+)
+from scalable.client.serializers import Serializer, validate_serializer
 from scalable.client.watch.topology import Topology
+from scalable.domain.errors import DiskFull, QuotaExceeded
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+
+T = TypeVar("T")
 
 
 class Producer:
@@ -97,15 +107,15 @@ class Producer:
         )
         self._client = PerProcess(self._connect)
 
-    def _connect(self) -> tuple[Portal, AsyncProducer]:
+    def _connect(self) -> tuple[Portal, AsyncProducer, ThreadSubmitter]:
         if self._closed:
             raise ConnectionLost(1000, "the producer was closed")
         if self._process == current_process():
-            client = start_client(self._create, name=self._name)
+            portal, producer = start_client(self._create, name=self._name)
         else:
-            client = start_client(self._create, name=None, deduplication_expiry="close")
+            portal, producer = start_client(self._create, name=None, deduplication_expiry="close")
         exit_flusher.get().handle_sigterm_or_warn()  # The portal's thread cannot set signal handlers.
-        return client
+        return portal, producer, portal.call(ThreadSubmitter, producer, portal.run)
 
     @property
     def _portal(self) -> Portal:
@@ -115,9 +125,16 @@ class Producer:
     def _producer(self) -> AsyncProducer:
         return self._client.get()[1]
 
-    def _check_sequence(self, sequence: int | None) -> None:
-        if self._process != current_process():
-            require_no_inherited_sequence(self._name, sequence)
+    @property
+    def _submitter(self) -> ThreadSubmitter:
+        return self._client.get()[2]
+
+    def _wait(self, future: Future[T]) -> T:
+        try:
+            return future.result()
+        except (QuotaExceeded, DiskFull):
+            self._submitter.buffer.mark_rejection_reported()
+            raise
 
     def _close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
         self._closed = True
@@ -177,17 +194,16 @@ class Producer:
             ConnectionLost: The producer is closed.
             ScalableError: The producer has failed, for example with `TopicDeleted`.
         """
-        self._check_sequence(sequence)
-        return self._portal.run(
-            self._producer.send,
+        future = self.submit(
             key,
-            serialize(value, self._serializer),
+            value,
             properties=properties,
             event_time_ms=event_time_ms,
             sequence=sequence,
             deliver_at=deliver_at,
             deliver_after=deliver_after,
         )
+        return self._wait(future)
 
     def submit(
         self,
@@ -208,24 +224,58 @@ class Producer:
         Returns:
             A future that resolves to the message id, or fails with the server's error or `SendTimeout`.
         """
-        self._check_sequence(sequence)
-        result: Future[MessageId] = Future()
-        payload = serialize(value, self._serializer)
+        submitter = self._submitter
+        entry = make_entry(
+            submitter.buffer.limits,
+            self._serializer,
+            key,
+            value,
+            properties,
+            event_time_ms,
+            sequence,
+            deliver_at,
+            deliver_after,
+        )
+        if sequence is not None and self._process != current_process():
+            require_no_inherited_sequence(self._name, [entry])
+        future: Future[MessageId] = LightFuture()
+        submitter.add((entry,), future)
+        return future
 
-        async def enqueue() -> None:
-            pending = await self._producer.submit(
-                key,
-                payload,
-                properties=properties,
-                event_time_ms=event_time_ms,
-                sequence=sequence,
-                deliver_at=deliver_at,
-                deliver_after=deliver_after,
-            )
-            pending.add_done_callback(lambda done: _copy_result(done, result))
+    def send_batch(self, messages: OutgoingMessages) -> list[MessageId]:
+        """Publish messages and wait until all are stored durably.
 
-        self._portal.run(enqueue)
-        return result
+        If a message is invalid, none is sent. Storing is not atomic: after an error from the server, some
+        of the messages may be stored. The exceptions are those of `send`.
+
+        Args:
+            messages: `(key, value)` pairs or `OutgoingMessage` objects. The call holds all of them in memory.
+
+        Returns:
+            The message ids, in the order of `messages`.
+        """
+        future = self.submit_batch(messages)
+        self._submitter.send_now()
+        return self._wait(future)
+
+    def submit_batch(self, messages: OutgoingMessages) -> Future[list[MessageId]]:
+        """Queue messages without waiting for them to be stored.
+
+        The call waits until the buffer has space for all of them, or is empty. The argument and exceptions
+        are those of `send_batch`.
+
+        Returns:
+            One future that resolves to all message ids, or fails with the first error.
+        """
+        submitter = self._submitter
+        entries = make_entries(submitter.buffer.limits, self._serializer, messages)
+        if self._process != current_process():
+            require_no_inherited_sequence(self._name, entries)
+        future: Future[list[MessageId]] = Future()
+        results = BatchResults(entries, future)
+        if entries:
+            submitter.add(entries, results)
+        return future
 
     def flush(self, timeout_seconds: float | None = None) -> None:
         """Wait until every message submitted so far is stored or rejected.
@@ -285,12 +335,3 @@ class Producer:
     def pending_bytes(self) -> int:
         """The estimated memory used by unconfirmed messages."""
         return self._portal.call(lambda: self._producer.pending_bytes)
-
-
-def _copy_result(source: asyncio.Future[MessageId], target: Future[MessageId]) -> None:
-    if source.cancelled():
-        target.cancel()
-    elif (error := source.exception()) is not None:
-        target.set_exception(error)
-    else:
-        target.set_result(source.result())

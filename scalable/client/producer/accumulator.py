@@ -10,24 +10,29 @@ Four rules preserve the order of each key:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from itertools import count
+from math import inf
 from typing import Any
+
+import msgspec
 
 from scalable.client.producer.batches import (
     TRANSIENT_ERROR_CODES,
     Batch,
     BatchLimits,
     Entry,
-    EntryQueue,
     MessageId,
+    batch_length,
+    fills_batch,
     is_duplicate,
     make_batches,
 )
+from scalable.client.producer.keyless import KeylessRouter
 from scalable.client.watch.topology import Topology
 from scalable.domain.errors import StreamBroken, error_from_json
-from scalable.wire.frames import SegmentFrame
 from scalable.wire.records.deduplication import SequenceRange
 
 MIN_RETRY_SECONDS = 0.05
@@ -40,8 +45,7 @@ _STALE_LAYOUT_CODES = frozenset({"segment_terminated", "segment_not_active", "se
 _RESEND_CODES = frozenset({"stream_broken", "batch_partly_duplicate"})
 
 
-@dataclass(frozen=True, slots=True)
-class SendResult:
+class SendResult(msgspec.Struct, frozen=True, gc=False):
     """The final result of sending an entry: its message id or an error."""
 
     entry: Entry
@@ -53,18 +57,20 @@ class SegmentStream:
 
     def __init__(self, segment_id: int, start: int, end: int) -> None:
         self.segment_id, self.start, self.end = segment_id, start, end
-        self.keyed, self.keyless = EntryQueue(), EntryQueue()
+        self.keyed: list[Entry] = []
+        self.keyless: list[Entry] = []
         self.retries: list[Batch] = []
         self.in_flight: dict[int, Batch] = {}
         self.broken = False
         self.restart = False
         self.terminated = False
         self.paused_until = 0.0
+        self._idle_at = -inf
         self._failures = 0
 
     @property
-    def empty(self) -> bool:
-        return not (self.retries or self.in_flight or self.keyed or self.keyless)
+    def has_unsent(self) -> bool:
+        return bool(self.keyed or self.keyless or self.retries)
 
     @property
     def retry_entries(self) -> Iterator[Entry]:
@@ -74,7 +80,7 @@ class SegmentStream:
         """Return whether the two segments' hash ranges overlap."""
         return self.start <= other.end and other.start <= self.end
 
-    def queue(self, *, keyless: bool) -> EntryQueue:
+    def queue(self, *, keyless: bool) -> list[Entry]:
         return self.keyless if keyless else self.keyed
 
     def requeue(self, batches: list[Batch]) -> None:
@@ -85,7 +91,7 @@ class SegmentStream:
     def abandon(self) -> list[Entry]:
         """Remove and return all entries. In-flight batches stay, empty, until their permits return."""
         entries = _all_entries(self)
-        self.retries = []
+        self.retries, self.keyed, self.keyless = [], [], []
         for batch in self.in_flight.values():
             batch.entries = []
         return entries
@@ -98,17 +104,25 @@ class SegmentStream:
     def reset_backoff(self) -> None:
         self._failures = 0
 
-    def ready_queue(self, now: float, flush_before: float, limits: BatchLimits) -> EntryQueue | None:
-        """Return the oldest queue that is full, being flushed or past its linger time."""
-        queues = [queue for queue in (self.keyed, self.keyless) if queue]
-        due = [
-            queue
-            for queue in queues
-            if queue.is_full(limits)
-            or queue.oldest_at <= flush_before
-            or now >= queue.oldest_at + limits.linger_seconds
-        ]
-        return min(due, key=lambda queue: queue.oldest_at, default=None)
+    def ready_queue(self, now: float, flush_before: float, limits: BatchLimits) -> list[Entry] | None:
+        """Return the oldest queue that is full, being flushed, or was due while nothing was in flight."""
+        if not self.in_flight:
+            self._idle_at = now
+        due_before = max(flush_before, self._idle_at - limits.linger_seconds)
+        queues = self.keyed, self.keyless
+        if self.keyed and self.keyless and self.keyless[0].added_at < self.keyed[0].added_at:
+            queues = self.keyless, self.keyed
+        for queue in queues:
+            if queue and (queue[0].added_at <= due_before or fills_batch(queue, limits)):
+                return queue
+        return None
+
+    def due_at(self, limits: BatchLimits) -> float:
+        """Return when a batch becomes ready without a further message or response, or infinity."""
+        if self.retries:
+            return self.paused_until
+        oldest = [queue[0].added_at for queue in (self.keyed, self.keyless) if queue and not self.in_flight]
+        return max(self.paused_until, min(oldest, default=inf) + limits.linger_seconds)
 
 
 class MessageAccumulator:
@@ -125,7 +139,9 @@ class MessageAccumulator:
         self._topology: Topology | None = None
         self._next_sequence = 0
         self._request_ids = count(1)
-        self._keyless_turn = 0
+        self._starts: list[int] = []
+        self._active_ids: list[int] = []
+        self._keyless = KeylessRouter([])
         self._flush_before = float("-inf")
         self.in_flight_count = 0
 
@@ -154,63 +170,66 @@ class MessageAccumulator:
     def set_topology(self, topology: Topology) -> None:
         """Switch to a newer layout and reroute the entries of sealed segments."""
         self._topology = topology
+        self._active_ids = [segment.segmentId for segment in topology.active]
+        starts = [segment.start for segment in topology.active]
+        if starts != self._starts:
+            self._starts, self._keyless = starts, KeylessRouter(starts)
         self._reroute_sealed()
 
     # Sending
 
-    def add(self, entry: Entry) -> None:
-        """Queue an entry. Keyless entries rotate through the active segments.
+    def add(self, entries: Iterable[Entry]) -> None:
+        """Queue entries for their segments.
 
         Entries with explicit sequence ids all use the keyed queue, because a segment requires increasing
         ids.
         """
-        if entry.keyless and not entry.explicit_sequence:
-            entry.hash16 = self._keyless_hash()
-        self._route(entry.hash16).queue(keyless=entry.keyless and not entry.explicit_sequence).push(entry)
-
-    def _keyless_hash(self) -> int:
-        """Pick a segment for a keyless entry, staying with it for one batch so that batches fill up."""
-        active = self._active
-        segment = active[self._keyless_turn % len(active)]
-        stream = self._streams.get(segment.segmentId)
-        if stream is not None and stream.keyless.is_full(self._limits):
-            self._keyless_turn += 1
-            segment = active[self._keyless_turn % len(active)]
-        return segment.start
+        for entry in entries:
+            if entry.key is None and not entry.explicit_sequence:
+                entry.hash16 = self._keyless.choose_hash(entry.size, self._limits)
+                self._route(entry.hash16).keyless.append(entry)
+            else:
+                self._route(entry.hash16).keyed.append(entry)
 
     def flush(self, now: float) -> None:
         """Make all entries added up to `now` ready to send."""
         self._flush_before = now
 
-    def take(self, now: float, permits: int) -> Batch | None:
-        """Return the next batch and mark it in flight, or None if none is ready or no permit is free."""
-        if self.in_flight_count >= permits:
-            return None
-        for segment_id in list(self._streams):
-            stream = self._streams[segment_id]
-            batch = self._next_batch(stream, now) if self._may_send(stream, now) else None
-            if batch is not None:
-                self._send(stream, batch)
-                return batch
-        return None
+    def take(self, now: float, permits: int) -> Iterator[Batch]:
+        """Yield the ready batches while permits are free, and mark each as in flight.
 
-    def next_due(self, now: float) -> float | None:
-        """Return the time at which the next batch becomes ready, if any is waiting."""
-        times = [
-            max(stream.paused_until, now if stream.retries else self._lingers_until(stream))
-            for stream in self._streams.values()
-            if not stream.empty and self._may_send(stream, max(now, stream.paused_until))
-        ]
-        return min(times, default=None)
+        The segments take turns. Any other call invalidates the iterator.
+        """
+        turns = list(self._streams.values())
+        while turns:
+            streams, turns = turns, []
+            for stream in streams:
+                if self.in_flight_count >= permits:
+                    return
+                if (
+                    stream.has_unsent
+                    and self._may_send(stream, now)
+                    and (batch := self._next_batch(stream, now))
+                ):
+                    self._send(stream, batch)
+                    turns.append(stream)
+                    yield batch
 
-    def _lingers_until(self, stream: SegmentStream) -> float:
-        oldest = [queue.oldest_at for queue in (stream.keyed, stream.keyless) if queue]
-        return min(oldest, default=float("inf")) + self._limits.linger_seconds
+    @property
+    def has_unsent(self) -> bool:
+        return any(stream.has_unsent for stream in self._streams.values())
+
+    def next_due(self) -> float:
+        """Return the time at which a linger time or a backoff ends, or infinity."""
+        waiting = (stream for stream in self._streams.values() if stream.has_unsent)
+        return min(
+            (stream.due_at(self._limits) for stream in waiting if self._may_send(stream, inf)), default=inf
+        )
 
     def _may_send(self, stream: SegmentStream, now: float) -> bool:
         if stream.broken or stream.terminated or now < stream.paused_until:
             return False
-        return not any(sealed.overlaps(stream) for sealed in self._sealed)
+        return not (self._sealed and any(map(stream.overlaps, self._sealed)))
 
     def _next_batch(self, stream: SegmentStream, now: float) -> Batch | None:
         if stream.retries:
@@ -218,14 +237,16 @@ class MessageAccumulator:
         queue = stream.ready_queue(now, self._flush_before, self._limits)
         if queue is None:
             return None
-        entries = queue.take(self._limits)
-        for entry in [entry for entry in entries if not entry.explicit_sequence]:
-            entry.sequence = self._next_sequence
-            self._next_sequence += 1
-            if entry.keyless:
-                entry.hash16 = stream.start
+        entries = queue[: batch_length(queue, self._limits)]
+        del queue[: len(entries)]
+        if not entries[0].explicit_sequence:
+            for sequence, entry in enumerate(entries, start=self._next_sequence):
+                entry.sequence = sequence
+            self._next_sequence += len(entries)
         if queue is stream.keyless:
-            self._keyless_turn += 1
+            self._keyless.end_run()
+            for entry in entries:
+                entry.hash16 = stream.start
         return Batch(stream.segment_id, entries)
 
     def _send(self, stream: SegmentStream, batch: Batch) -> None:
@@ -341,16 +362,10 @@ class MessageAccumulator:
             stream.broken, stream.restart = False, True
         if self._is_sealed(stream):
             self._reroute_sealed()
-        elif stream.empty:
+        elif not stream.has_unsent:
             self._discard_if_idle(stream)
 
     # Layout
-
-    @property
-    def _active(self) -> tuple[SegmentFrame, ...]:
-        if self._topology is None:
-            raise RuntimeError("The topic layout has not been received yet.")
-        return self._topology.active
 
     def _is_sealed(self, stream: SegmentStream) -> bool:
         return self._topology is not None and not self._topology.is_active(stream.segment_id)
@@ -358,9 +373,9 @@ class MessageAccumulator:
     def _route(self, hash16: int) -> SegmentStream:
         if self._topology is None:
             raise RuntimeError("The topic layout has not been received yet.")
-        segment = self._topology.find_active(hash16)
-        stream = self._streams.get(segment.segmentId)
+        stream = self._streams.get(self._active_ids[bisect_right(self._starts, hash16) - 1])
         if stream is None:
+            segment = self._topology.find_active(hash16)
             stream = SegmentStream(segment.segmentId, segment.start, segment.end)
             self._streams[segment.segmentId] = stream
         return stream
@@ -373,13 +388,14 @@ class MessageAccumulator:
             self._requeue_explicit(stream)
             self._move_sent(stream)
             for keyless in (False, True):
-                self._move_unsent(stream.queue(keyless=keyless).take_all(), keyless=keyless)
+                self._move_unsent(stream.queue(keyless=keyless), keyless=keyless)
         self._sealed = [stream for stream in sealed if stream.in_flight]
 
     def _requeue_explicit(self, stream: SegmentStream) -> None:
         """Treat entries with explicit sequence ids as retries, so that they are sorted after a merge."""
-        if stream.keyed and stream.keyed.has_explicit_sequences:
-            stream.requeue(list(make_batches(stream.keyed.take_all(), stream.segment_id, self._limits)))
+        if stream.keyed and stream.keyed[0].explicit_sequence:
+            stream.requeue(list(make_batches(stream.keyed, stream.segment_id, self._limits)))
+            stream.keyed = []
 
     def _move_sent(self, stream: SegmentStream) -> None:
         """Rebatch retries by their new segments, in sequence order."""
@@ -396,26 +412,24 @@ class MessageAccumulator:
         """Insert unsent entries ahead of the newer ones that were routed directly to the successors."""
         parts = _group_by(entries, lambda entry: self._route(entry.hash16).segment_id)
         for segment_id, part in parts.items():
-            self._streams[segment_id].queue(keyless=keyless).push_before(part)
+            self._streams[segment_id].queue(keyless=keyless)[:0] = part
 
     def _discard_if_idle(self, stream: SegmentStream) -> None:
         # Keep a terminated stream until the new layout arrives, or the next entry would be rejected too.
         if not stream.terminated and not stream.restart:
             del self._streams[stream.segment_id]
 
-    def drain(self) -> list[Entry]:
-        """Remove and return all pending entries."""
-        entries = [entry for stream in self._streams.values() for entry in _all_entries(stream)]
+    def clear(self) -> None:
+        """Drop all pending entries."""
         self._streams.clear()
         self._sealed.clear()
         self.in_flight_count = 0
-        return entries
 
 
 def _all_entries(stream: SegmentStream) -> list[Entry]:
     batches = [*stream.in_flight.values(), *stream.retries]
     sent = [entry for batch in batches for entry in batch.entries]
-    return [*sent, *stream.keyed.take_all(), *stream.keyless.take_all()]
+    return [*sent, *stream.keyed, *stream.keyless]
 
 
 def _group_by(entries: Any, key: Callable[[Entry], int]) -> dict[int, list[Entry]]:

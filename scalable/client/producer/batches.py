@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from itertools import islice
 from math import inf
+from types import MappingProxyType
 from typing import Any
+
+import msgspec
 
 from scalable.domain.errors import StreamBroken
 from scalable.domain.keyspace import HashRange
-from scalable.wire.records.batch import NO_SEQUENCE, Record
+from scalable.wire.records.batch import NO_SEQUENCE
 from scalable.wire.records.deduplication import SequenceRange, bounds
 
 LENGTH_BYTES = 2
@@ -27,8 +30,7 @@ TRANSIENT_ERROR_CODES = frozenset(
 """Transient errors after which a batch is retried with backoff."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class MessageId:
+class MessageId(msgspec.Struct, frozen=True, order=True, gc=False, repr_omit_defaults=True):
     """The location of a stored message.
 
     Attributes:
@@ -41,26 +43,32 @@ class MessageId:
     segment_id: int
     offset: int
     index: int
-    duplicate: bool = field(default=False, compare=False, repr=False)
+    duplicate: bool = False
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, MessageId):
+            return NotImplemented
+        return (
+            self.offset == other.offset and self.segment_id == other.segment_id and self.index == other.index
+        )
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash((self.segment_id, self.offset, self.index))
 
 
-def utf8_size(text: str) -> int:
-    return len(text) if text.isascii() else len(text.encode())
+NO_PROPERTIES: Mapping[str, str] = MappingProxyType({})
 
 
-def properties_size(properties: Mapping[str, str]) -> int:
-    """Return the encoded size in bytes, including length prefixes."""
-    texts = (text for pair in properties.items() for text in pair)
-    return sum(utf8_size(text) + LENGTH_BYTES for text in texts)
-
-
-@dataclass(slots=True, eq=False)
-class Entry:
+class Entry(msgspec.Struct, eq=False, gc=False):
     """A message that the server has not confirmed yet.
 
     Attributes:
         hash16: The hash that selects the segment.
-        handle: The future that receives the result.
+        size: The estimated size in memory, in bytes. Also an upper bound on the encoded size.
+        handle: The future or the `BatchResults` that receives the result.
         sequence: Assigned when the entry is first batched, unless `explicit_sequence` is set.
         maybe_stored: Whether the entry was sent with an unknown result.
         deliver_at_ms: The earliest delivery time on QUEUE subscriptions; 0 for no delay.
@@ -69,22 +77,15 @@ class Entry:
     key: str | None
     value: bytes | None
     hash16: int
+    size: int = ENTRY_OVERHEAD_BYTES
     handle: Any = None
-    properties: Mapping[str, str] = field(default_factory=dict)
+    properties: Mapping[str, str] = NO_PROPERTIES
     event_time_ms: int = 0
     added_at: float = 0.0
     sequence: int = NO_SEQUENCE
     explicit_sequence: bool = False
     maybe_stored: bool = False
     deliver_at_ms: int = 0
-    size: int = field(init=False)
-    """The estimated size in memory, in bytes. Also an upper bound on the encoded size."""
-
-    def __post_init__(self) -> None:
-        extra = 0
-        if self.properties:
-            extra = properties_size(self.properties)
-        self.size = ENTRY_OVERHEAD_BYTES + len(self.value or b"") + utf8_size(self.key or "") + extra
 
     @property
     def is_new(self) -> bool:
@@ -94,9 +95,6 @@ class Entry:
     @property
     def keyless(self) -> bool:
         return self.key is None
-
-    def record(self) -> Record:
-        return Record(self.key, self.value, self.sequence, self.event_time_ms, self.properties)
 
 
 @dataclass(slots=True, eq=False)
@@ -147,12 +145,12 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """A producer sends a batch as soon as it reaches one of these limits.
+    """Limits for the batches of a producer, which grow while it waits for the previous receipt.
 
     Attributes:
         max_records: The number of messages, at least 1.
         max_bytes: The uncompressed size, at least 1. A larger message is sent on its own.
-        linger_seconds: How long the oldest message may wait for the batch to fill.
+        linger_seconds: How long the oldest message waits for the batch to fill, even if the producer is idle.
 
     Raises:
         ValueError: A limit is out of range.
@@ -160,7 +158,7 @@ class BatchLimits:
 
     max_records: int = 1_000
     max_bytes: int = 256 * 1024
-    linger_seconds: float = 0.005
+    linger_seconds: float = 0.0
 
     def __post_init__(self) -> None:
         if min(self.max_records, self.max_bytes) < 1:
@@ -169,55 +167,23 @@ class BatchLimits:
             raise ValueError(f"linger_seconds must be finite and at least 0, got {self.linger_seconds}.")
 
 
-class EntryQueue:
-    """A FIFO queue of unsent entries from which batches are taken."""
+def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
+    """Return how many of the leading unsent entries belong in the next batch."""
+    first, length, size = entries[0], 0, 0
+    for entry in islice(entries, limits.max_records):
+        size += entry.size
+        if length and (
+            size > limits.max_bytes
+            or entry.deliver_at_ms != first.deliver_at_ms
+            or (entry.explicit_sequence and not _can_share_batch(first, entry))
+        ):
+            break
+        length += 1
+    return length
 
-    def __init__(self) -> None:
-        self._entries: deque[Entry] = deque()
-        self._bytes = 0
 
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    @property
-    def oldest_at(self) -> float:
-        """The time at which the first entry was added."""
-        return self._entries[0].added_at
-
-    @property
-    def has_explicit_sequences(self) -> bool:
-        return self._entries[0].explicit_sequence
-
-    def push(self, entry: Entry) -> None:
-        self._entries.append(entry)
-        self._bytes += entry.size
-
-    def push_before(self, entries: Sequence[Entry]) -> None:
-        """Insert entries at the front, preserving their order."""
-        self._entries.extendleft(reversed(entries))
-        self._bytes += sum(entry.size for entry in entries)
-
-    def is_full(self, limits: BatchLimits) -> bool:
-        return len(self._entries) >= limits.max_records or self._bytes >= limits.max_bytes
-
-    def take(self, limits: BatchLimits) -> list[Entry]:
-        """Remove and return the entries of the next batch."""
-        taken: list[Entry] = []
-        remaining_bytes = limits.max_bytes
-        while self._entries and len(taken) < limits.max_records:
-            size = self._entries[0].size
-            if taken and (size > remaining_bytes or not _can_share_batch(taken[0], self._entries[0])):
-                break
-            taken.append(self._entries.popleft())
-            self._bytes -= size
-            remaining_bytes -= size
-        return taken
-
-    def take_all(self) -> list[Entry]:
-        taken = list(self._entries)
-        self._entries.clear()
-        self._bytes = 0
-        return taken
+def fills_batch(entries: Sequence[Entry], limits: BatchLimits) -> bool:
+    return len(entries) >= limits.max_records or sum([entry.size for entry in entries]) >= limits.max_bytes
 
 
 def sub_block_starts(entry_bucket_splits: Sequence[int], records: int) -> Sequence[int]:
@@ -274,10 +240,7 @@ def _can_share_batch(first: Entry, entry: Entry) -> bool:
     if first.deliver_at_ms != entry.deliver_at_ms or entry.sequence - first.sequence > MAX_SPAN:
         return False
     if first.keyless or entry.keyless:
-        same_route = first.hash16 == entry.hash16 or (
-            not entry.explicit_sequence and entry.sequence == NO_SEQUENCE
-        )
-        return first.keyless and entry.keyless and same_route
+        return first.keyless and entry.keyless and first.hash16 == entry.hash16
     return True
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import threading
 import uuid
-from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from itertools import islice
 from math import inf
+from time import monotonic
 from types import TracebackType
 from typing import Any, Literal, get_args
 
@@ -34,17 +33,20 @@ from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
 from scalable.client.history import ObservedHistory
 from scalable.client.producer.accumulator import NO_SPACE_CODES, MessageAccumulator, SendResult
-from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, sub_block_starts
-from scalable.client.producer.memory_limit import MemoryLimiter
+from scalable.client.producer.batches import BatchLimits, Entry, MessageId
+from scalable.client.producer.buffer import BatchResults, SendBuffer
+from scalable.client.producer.encoding import encode_frames
+from scalable.client.producer.pacing import Pacer
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
 from scalable.client.producer.validation import (
     MessageLimits,
-    SequenceValidator,
+    OutgoingMessages,
+    make_entries,
     make_entry,
     parse_codec,
     require_no_inherited_sequence,
 )
-from scalable.client.serializers import Serializer, serialize, validate_serializer
+from scalable.client.serializers import Serializer, validate_serializer
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
     DiskFull,
@@ -54,24 +56,19 @@ from scalable.domain.errors import (
     TopicNotFound,
     error_from_json,
 )
-from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire.frames import (
-    PARTS,
     PROTOCOL_VERSION,
     ErrorFrame,
     Hello,
-    Publish,
     Receipt,
     Receipts,
     SegmentFrame,
     SendError,
-    count_parts,
-    encode_publish,
 )
-from scalable.wire.records.batch import NO_SEQUENCE, encode_batch
+from scalable.wire.records.batch import NO_SEQUENCE
 
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000
@@ -128,26 +125,21 @@ class AsyncProducer:
         self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
         self._process = current_process()
         self._starting = asyncio.Lock()
-        self._sequences = SequenceValidator()
+        self._exit_flusher = exit_flusher.get()
+        self._pacer = Pacer()
         self._accumulator = MessageAccumulator(self._batch_limits, producer=self.name)
-        self._memory = MemoryLimiter(
-            max_bytes=self._max_pending_bytes, max_messages=self._max_pending_messages
+        self._buffer = SendBuffer(
+            self._accumulate, max_bytes=self._max_pending_bytes, max_messages=self._max_pending_messages
         )
         self._watch = AsyncTopologyWatch(self._address, self.topic, client=self.name, on_change=self._reroute)
         self._routes: Topology | None = None
         self._wake = asyncio.Event()
         self._backoff = Backoff()
-        self._pending: dict[Entry, None] = {}
-        self._delivered = asyncio.Event()
-        self._limits = MessageLimits(0, 0)
         self._last_sequence = NO_SEQUENCE
         self._yielder = Yielder()
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
         self._closing = self._stopping = self._abandoned = False
-        self._failure: Exception | None = None
-        self._rejection: Exception | None = None
-        self._rejection_reported = True
         self._closed_error = ConnectionLost(1000, "the producer was closed")
 
     @property
@@ -159,13 +151,13 @@ class AsyncProducer:
     def pending_messages(self) -> int:
         """The number of messages that the server has not confirmed yet."""
         self._detach_from_parent()
-        return self._memory.used_messages
+        return self._buffer.used_messages
 
     @property
     def pending_bytes(self) -> int:
         """The estimated memory used by unconfirmed messages."""
         self._detach_from_parent()
-        return self._memory.used_bytes
+        return self._buffer.used_bytes
 
     @property
     def last_sequence(self) -> int:
@@ -198,7 +190,8 @@ class AsyncProducer:
         self._detach_from_parent()
         require_new("producer", started=self._task is not None, ended=self._closing)
         await self._watch.start(timeout_seconds)
-        self._welcomed = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self._welcomed = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
@@ -207,8 +200,9 @@ class AsyncProducer:
             await self._stop()
             raise
         self._needs_start = False
-        loop = asyncio.get_running_loop()
-        exit_flusher.get().add(self, OpenProducer(self._label, loop, self._send_now, self._count_pending))
+        self._exit_flusher.add(
+            self, OpenProducer(self._label, self._loop, self._send_now, self._buffer.count_pending)
+        )
 
     def _detach_from_parent(self) -> None:
         """In a forked child, become a new, unnamed producer without the parent's pending messages."""
@@ -219,10 +213,20 @@ class AsyncProducer:
             self._expiry = "close"
             self._needs_start, self._closing = started and not closing, closing
 
-    async def _start_in_child(self) -> None:
+    async def _ensure_open(self) -> None:
+        """Connect in a forked child, or raise if the producer cannot send."""
+        self._detach_from_parent()
         async with self._starting:
             if self._needs_start and not self._closing:
                 await self.start()
+        if self._buffer.failure is not None:
+            raise self._buffer.failure
+        if not self._is_open():
+            raise RuntimeError("The producer is not open. Send only between start() and close().")
+
+    def _is_open(self) -> bool:
+        is_started = self._task is not None and not self._needs_start
+        return is_started and not self._closing and self._process == current_process()
 
     async def __aenter__(self) -> AsyncProducer:
         await self.start()
@@ -273,19 +277,25 @@ class AsyncProducer:
         deliver_after: timedelta | None = None,
     ) -> MessageId:
         """Publish a message and wait until it is stored durably. See `Producer.send`."""
-        delivered = await self.submit(
+        if not self._is_open():
+            await self._ensure_open()
+        entry = make_entry(
+            self._buffer.limits,
+            self._serializer,
             key,
             value,
-            properties=properties,
-            event_time_ms=event_time_ms,
-            sequence=sequence,
-            deliver_at=deliver_at,
-            deliver_after=deliver_after,
+            properties,
+            event_time_ms,
+            sequence,
+            deliver_at,
+            deliver_after,
         )
+        delivered: asyncio.Future[MessageId] = self._loop.create_future()
+        await self._add((entry,), delivered)
         try:
             return await delivered
         except (QuotaExceeded, DiskFull):
-            self._rejection_reported = True
+            self._buffer.mark_rejection_reported()
             raise
 
     async def submit(
@@ -300,100 +310,101 @@ class AsyncProducer:
         deliver_after: timedelta | None = None,
     ) -> asyncio.Future[MessageId]:
         """Queue a message without waiting for it to be stored. See `Producer.submit`."""
-        self._detach_from_parent()
-        if self._inherited:
-            require_no_inherited_sequence(self._configured_name, sequence)
-            await self._start_in_child()
-        self._require_open()
-        self._report_rejection()
-        earlier_rejection = self._rejection
-        self._sequences.check(sequence)
-        handle: asyncio.Future[MessageId] = asyncio.get_running_loop().create_future()
+        if not self._is_open():
+            await self._ensure_open()
         entry = make_entry(
+            self._buffer.limits,
+            self._serializer,
             key,
-            serialize(value, self._serializer),
-            handle=handle,
-            limits=self._limits,
-            properties=properties,
-            event_time_ms=event_time_ms,
-            sequence=sequence,
-            deliver_at=deliver_at,
-            deliver_after=deliver_after,
+            value,
+            properties,
+            event_time_ms,
+            sequence,
+            deliver_at,
+            deliver_after,
         )
-        with self._sequences.using(sequence):
-            try:
-                await self._memory.acquire(entry.size, self._send_timeout_seconds)
-            except TimeoutError:
-                raise self._timeout("The buffer stayed full, so this message was not sent") from None
-            if self._rejection is not earlier_rejection:  # The rejected messages freed this buffer space.
-                self._memory.release(entry.size)
-                self._report_rejection(again=True)
-        entry.added_at = _now()
-        self._pending[entry] = None
-        self._accumulator.add(entry)
-        self._wake.set()
+        future: asyncio.Future[MessageId] = asyncio.Future(loop=self._loop)
+        await self._add((entry,), future)
         await self._yielder.yield_if_due()
-        if exit_flusher.get().exiting:
+        return future
+
+    async def send_batch(self, messages: OutgoingMessages) -> list[MessageId]:
+        """Publish messages and wait until all are stored durably. See `Producer.send_batch`."""
+        delivered = await self.submit_batch(messages)
+        self._send_now()
+        try:
+            return await delivered
+        except (QuotaExceeded, DiskFull):
+            self._buffer.mark_rejection_reported()
+            raise
+
+    async def submit_batch(self, messages: OutgoingMessages) -> asyncio.Future[list[MessageId]]:
+        """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
+        await self._ensure_open()
+        entries = make_entries(self._buffer.limits, self._serializer, messages)
+        future: asyncio.Future[list[MessageId]] = self._loop.create_future()
+        results = BatchResults(entries, future)
+        if entries:
+            await self._add(entries, results)
+        await self._yielder.yield_if_due()
+        return future
+
+    async def _add(self, entries: Sequence[Entry], handle: object) -> None:
+        if self._inherited:
+            require_no_inherited_sequence(self._configured_name, entries)
+        if not self._buffer.try_add(entries, handle, self._loop.call_soon):
+            await self._add_when_ready(entries, handle, monotonic())
+        if self._exit_flusher.exiting:
             await self.flush(FLUSH_SECONDS)
-        return handle
 
-    def _report_rejection(self, *, again: bool = False) -> None:
-        """Raise the latest QuotaExceeded or DiskFull once, so that the caller cannot overlook a gap."""
-        if self._rejection is not None and (again or not self._rejection_reported):
-            self._rejection_reported = True
-            raise self._rejection
+    async def _add_when_ready(self, entries: Sequence[Entry], handle: object, started_at: float) -> None:
+        timeout_seconds = self._send_timeout_seconds
+        try:
+            async with time_limit(timeout_seconds and started_at + timeout_seconds - monotonic()):
+                await self._buffer.add(entries, handle)
+        except TimeoutError:
+            raise self._timeout("The buffer stayed full, so this message was not sent") from None
 
-    def _require_open(self) -> None:
-        if self._failure is not None:
-            raise self._failure
-        if self._closing or self._task is None:
-            raise RuntimeError("The producer is not open. Send only between start() and close().")
+    def _accumulate(self, entries: list[Entry]) -> None:
+        self._accumulator.add(entries)
+        self._wake.set()
 
     async def flush(self, timeout_seconds: float | None = None) -> None:
         """Wait until every message submitted so far is stored or rejected. See `Producer.flush`."""
         self._detach_from_parent()
-        last = next(reversed(self._pending), None)
         self._send_now()
         try:
             async with time_limit(self._send_timeout_seconds if timeout_seconds is None else timeout_seconds):
-                while last is not None and self._has_pending_up_to(last) and self._failure is None:
-                    await self._delivered.wait()
+                await self._buffer.wait_for_results()
         except TimeoutError:
             raise self._timeout("The flush timed out") from None
-        if self._failure is not None:
-            raise self._failure
-        self._report_rejection()
+        if self._buffer.failure is not None:
+            raise self._buffer.failure
+        self._buffer.report_rejection()
 
     def _send_now(self) -> None:
-        self._accumulator.flush(_now())
+        self._buffer.collect()
+        self._accumulator.flush(monotonic())
+        self._pacer.on_flush()
         self._wake.set()
-
-    def _count_pending(self, until: float) -> int:
-        return bisect_right(list(self._pending), until, key=lambda entry: entry.added_at)
 
     @property
     def _label(self) -> str:
         return f"Producer {self.name} on {self.topic}"
 
     def _timeout(self, problem: str) -> SendTimeout:
-        count = len(self._pending)
+        count = self._buffer.used_messages
         cause = self._backoff.last_error or "Check that the server is reachable and not overloaded."
         return SendTimeout(f"{problem}. {describe_unconfirmed(self._label, count)}. {cause}", count)
 
     async def _expire_futures(self) -> None:
-        """Fail overdue futures. Their messages stay queued, so that no key has a gap."""
         timeout_seconds = self._send_timeout_seconds or inf
         while True:
             await asyncio.sleep(min(EXPIRY_INTERVAL_SECONDS, timeout_seconds / 4))
-            for entry in islice(self._pending, self._count_pending(_now() - timeout_seconds)):
-                if not entry.handle.done():
-                    entry.handle.set_exception(self._timeout(f"No receipt arrived in {timeout_seconds} s"))
-                    entry.handle.exception()  # `close` reports it, so asyncio need not log it per message.
-
-    def _has_pending_up_to(self, last: Entry) -> bool:
-        """Return whether `last` or any earlier entry is still pending."""
-        oldest = next(iter(self._pending), None)
-        return oldest is not None and oldest.added_at <= last.added_at
+            self._buffer.expire(
+                monotonic() - timeout_seconds,
+                lambda: self._timeout(f"No receipt arrived in {timeout_seconds} s"),
+            )
 
     # Connection
 
@@ -408,7 +419,7 @@ class AsyncProducer:
     async def _flush_after_cancellation(self) -> None:
         """Reconnect and flush. When it ends, `asyncio.run` cancels all tasks and then waits for them."""
         try:
-            if self._pending:
+            if self._buffer.used_messages:
                 with suppress(Exception):  # `_fail` reports the unconfirmed messages.
                     async with time_limit(FLUSH_SECONDS):
                         await self._watch.close()
@@ -452,12 +463,12 @@ class AsyncProducer:
             self._left_batches_in_flight |= self._accumulator.in_flight_count > 0
             self._accumulator.on_connection_lost()
             await connection.close(
-                final=self._closing and not self._pending and not self._left_batches_in_flight
+                final=self._closing and not self._buffer.used_messages and not self._left_batches_in_flight
             )
 
     def _on_welcome(self, connection: Connection) -> None:
         welcome = connection.welcome
-        self._limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
+        self._buffer.limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
         self._accumulator.limit_batch_size(welcome.max_message_bytes)
         if self._welcomed is not None and not self._welcomed.done():
             self._last_sequence = welcome.last_sequence
@@ -471,61 +482,47 @@ class AsyncProducer:
         await self._watch.wait_for(lambda _: False, None)
 
     async def _send_batches(self, connection: Connection) -> None:
-        permits = connection.welcome.permits
         while True:
             self._wake.clear()
-            batch = self._accumulator.take(_now(), permits)
-            if batch is None:
-                await self._wait_for_work(permits)
-            else:
-                await connection.send_data(self._encode(batch))
-
-    async def _wait_for_work(self, permits: int) -> None:
-        now = _now()
-        due = self._accumulator.next_due(now) if self._accumulator.in_flight_count < permits else None
-        wait_seconds = None if due is None else max(0.0, due - now)
-        with suppress(TimeoutError):
-            async with time_limit(wait_seconds):
+            due_at = await self._send_ready_batches(connection)
+            timer = None if due_at == inf else self._loop.call_later(due_at - monotonic(), self._wake.set)
+            try:
                 await self._wake.wait()
+            finally:
+                if timer is not None:
+                    timer.cancel()
 
-    def _encode(self, batch: Batch) -> bytes:
-        data = encode_batch(
-            [entry.record() for entry in batch.entries],
-            published_at_ms=time.time_ns() // 1_000_000,
-            codec=self._codec,
-            bucket_starts=self._bucket_starts(batch),
-            keyless_hash=batch.keyless_hash,
-            deliver_at_ms=batch.deliver_at_ms,
+    async def _send_ready_batches(self, connection: Connection) -> float:
+        """Send what is ready, and return the time at which more will be, or infinity."""
+        if self._routes is None or not self._accumulator.has_unsent:
+            return inf
+        now, welcome = monotonic(), connection.welcome
+        held_until = self._pacer.hold_until(
+            now, submitted_messages=self._buffer.added_messages, segments=len(self._routes.active)
         )
-        parts = self._count_by_part(batch)
-        return encode_publish(Publish(batch.request_id, batch.segment_id, batch.restart, data, parts))
-
-    def _find_segment(self, batch: Batch) -> SegmentFrame | None:
-        return None if self._routes is None else self._routes.segments.get(batch.segment_id)
-
-    def _bucket_starts(self, batch: Batch) -> Sequence[int]:
-        segment = self._find_segment(batch)
-        return () if segment is None else sub_block_starts(segment.entryBucketSplits, len(batch.entries))
-
-    def _count_by_part(self, batch: Batch) -> tuple[int, ...] | None:
-        """Count a batch's messages per 1/32 of the segment's range, spreading keyless ones evenly."""
-        segment = self._find_segment(batch)
-        if segment is None:
-            return None
-        hash_range = HashRange(segment.start, segment.end)
-        if batch.keyless_hash is None:
-            return count_parts(hash_range, [entry.hash16 for entry in batch.entries])
-        per_part, remainder = divmod(len(batch.entries), PARTS)
-        return tuple(per_part + (part < remainder) for part in range(PARTS))
+        if held_until is not None:
+            return held_until
+        while frames := encode_frames(
+            self._accumulator.take(now, welcome.permits),
+            self._routes.segments,
+            codec=self._codec,
+            max_frame_bytes=welcome.max_frame_bytes,
+        ):
+            self._pacer.on_sent(monotonic())
+            for frame in frames:
+                await connection.send_data(frame)
+        return self._accumulator.next_due() if self._accumulator.in_flight_count < welcome.permits else inf
 
     async def _receive_responses(self, connection: Connection) -> None:
         while True:
             frame = await connection.receive()
+            self._pacer.on_response()
+            self._wake.set()
             if isinstance(frame, Receipts):
                 for receipt in frame.receipts:
-                    self._complete(self._on_receipt(receipt))
+                    self._buffer.complete(self._on_receipt(receipt))
             elif isinstance(frame, SendError):
-                self._complete(self._on_send_error(frame))
+                self._buffer.complete(self._on_send_error(frame))
             elif isinstance(frame, ErrorFrame):
                 # If the error is fatal, the server closes the socket next.
                 logger.warning("producer %s: %s", self.name, error_from_frame(frame))
@@ -539,14 +536,14 @@ class AsyncProducer:
         body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
         if frame.code == PermitsExceeded.code:
             raise error_from_json(body)
+        self._buffer.collect()
         completed = self._accumulator.on_send_error(
-            frame.segment_id, frame.request_id, frame.code, body, _now()
+            frame.segment_id, frame.request_id, frame.code, body, monotonic()
         )
         if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
             logger.warning("%s could not store %d messages: %s", self._label, rejected, frame.reason)
         if completed and frame.code in NO_SPACE_CODES:
-            self._rejection, self._rejection_reported = error_from_json(body), False
-            self._sequences.rewind(min(outcome.entry.sequence for outcome in completed))
+            self._buffer.reject(error_from_json(body), completed)
         if frame.fields.get("successors"):
             self._route_to_successors(frame.fields)
         return completed
@@ -565,44 +562,46 @@ class AsyncProducer:
             self._accumulator.set_topology(topology)
             self._wake.set()
 
-    # Results
-
-    def _complete(self, outcomes: list[SendResult]) -> None:
-        for completed in outcomes:
-            self._finish(completed.entry, completed.result)
-        self._wake.set()
-        self._delivered.set()
-        self._delivered = asyncio.Event()
-
-    def _finish(self, entry: Entry, result: MessageId | Exception) -> None:
-        del self._pending[entry]
-        self._memory.release(entry.size)
-        future: asyncio.Future[MessageId] = entry.handle
-        if future.done():
-            return
-        if isinstance(result, MessageId):
-            future.set_result(result)
-        else:
-            future.set_exception(result)
-            future.exception()  # The producer logs the failure, so asyncio need not log it per message.
-
     def _fail(self, error: Exception) -> None:
         """Stop permanently and fail all pending messages with `error`."""
-        if self._failure is None:
-            self._failure = error
-            if not isinstance(error, ConnectionLost):
-                logger.error("Producer %s failed: %s", self.name, error)
+        if self._buffer.failure is None and not isinstance(error, ConnectionLost):
+            logger.error("Producer %s failed: %s", self.name, error)
         if self._welcomed is not None and not self._welcomed.done():
             self._welcomed.set_exception(error)
             self._welcomed.exception()
-        self._memory.fail(error)
-        pending = self._accumulator.drain()
-        if pending:
-            logger.error("%s. %s", describe_unconfirmed(self._label, len(pending)), error)
+        if unconfirmed := self._buffer.used_messages:
+            logger.error("%s. %s", describe_unconfirmed(self._label, unconfirmed), error)
+            self._abandoned = True
         exit_flusher.get().remove(self)
-        self._abandoned = self._abandoned or bool(pending)
-        self._complete([SendResult(entry, error) for entry in pending])
+        self._accumulator.clear()
+        self._buffer.fail(error)
 
 
-def _now() -> float:
-    return time.monotonic()
+class ThreadSubmitter:
+    """Lets other threads add messages to a started producer without waiting for its event loop.
+
+    Create it in that loop. `run` awaits a coroutine function there, which only a full buffer requires.
+    """
+
+    def __init__(self, producer: AsyncProducer, run: Callable[..., object]) -> None:
+        self.buffer = producer._buffer
+        self._producer, self._run = producer, run
+        self._call_soon = producer._loop.call_soon_threadsafe
+        self._loop_thread = threading.get_ident()
+        self._lock = threading.RLock()
+
+    def add(self, entries: Sequence[Entry], handle: object) -> None:
+        producer, started_at = self._producer, monotonic()
+        if threading.get_ident() == self._loop_thread:
+            raise RuntimeError("A blocking client cannot be called from one of its own callbacks.")
+        if producer._closing:
+            raise ConnectionLost(1000, "the producer was closed")
+        with self._lock:
+            if not self.buffer.try_add(entries, handle, self._call_soon):
+                self._run(producer._add_when_ready, entries, handle, started_at)
+        if producer._exit_flusher.exiting:
+            self._run(producer.flush, FLUSH_SECONDS)
+
+    def send_now(self) -> None:
+        with suppress(RuntimeError):  # The loop is closed, so the futures have failed.
+            self._call_soon(self._producer._send_now)

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from operator import index
-from typing import Any, NamedTuple, SupportsIndex
+from typing import Any
+
+import msgspec
 
 from scalable.client.errors import UsedAfterFork
-from scalable.client.producer.batches import LENGTH_BYTES, Entry, utf8_size
+from scalable.client.producer.batches import ENTRY_OVERHEAD_BYTES, LENGTH_BYTES, Entry
+from scalable.client.serializers import Serializer, serialize
 from scalable.domain.errors import BatchInvalid, MessageTooLarge
-from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.wire.records.batch import NO_SEQUENCE, Codec, Record, describe_if_oversized, encode_batch
+from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
+from scalable.wire.records.batch import (
+    MAX_TEXT_BYTES,
+    NO_SEQUENCE,
+    Codec,
+    describe_if_oversized,
+    find_oversized_text,
+)
 
 COMPRESSIONS = tuple(codec.name.lower() for codec in Codec)
 MAX_SEQUENCE = MAX_TIME_MS = 2**63 - 1
@@ -23,19 +31,27 @@ SEQUENCES_PER_HASH = 1_000
 """Keyless messages with explicit sequence ids share a hash in runs of this length, so they can be batched."""
 
 
-class MessageLimits(NamedTuple):
-    """The server's size limits for a message (value and properties) and for a frame."""
+class OutgoingMessage(msgspec.Struct, frozen=True):
+    """A message for `send_batch` or `submit_batch`. The fields are the arguments of `Producer.send`."""
 
-    message_bytes: int
-    frame_bytes: int
+    key: str | None
+    value: Any
+    properties: Mapping[str, str] | None = None
+    event_time_ms: int = 0
+    sequence: int | None = None
+    deliver_at: datetime | None = None
+    deliver_after: timedelta | None = None
 
-    def check(self, size: int, extra: int) -> None:
-        """Raise MessageTooLarge unless the message fits. `extra` counts the key and length prefixes."""
-        if size > self.message_bytes:
-            raise MessageTooLarge(size_bytes=size, limit_bytes=self.message_bytes)
-        available = self.frame_bytes - self.frame_bytes // HEADER_RESERVE_DIVISOR
-        if size + extra > available:
-            raise MessageTooLarge(size_bytes=size + extra, limit_bytes=available)
+
+OutgoingMessages = Iterable[OutgoingMessage | tuple[str | None, Any]]
+
+
+class MessageLimits:
+    """The server's size limits for a message's value and properties, and for its whole encoded record."""
+
+    def __init__(self, message_bytes: int, frame_bytes: int) -> None:
+        self.message_bytes = message_bytes
+        self.record_bytes = frame_bytes - frame_bytes // HEADER_RESERVE_DIVISOR
 
 
 class SequenceValidator:
@@ -45,102 +61,121 @@ class SequenceValidator:
         self._explicit: bool | None = None
         self._last = NO_SEQUENCE
 
-    @property
-    def explicit(self) -> bool:
-        return bool(self._explicit)
-
-    def check(self, sequence: int | None) -> None:
-        """Raise BatchInvalid if `sequence` cannot follow the previous message."""
-        explicit = sequence is not None
-        if self._explicit not in {None, explicit}:
-            raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
-        if explicit and not isinstance(sequence, SupportsIndex):
-            raise BatchInvalid(problem=f"sequence must be an integer, got {sequence!r}")
-        if sequence is not None and not self._last < sequence <= MAX_SEQUENCE:
-            raise BatchInvalid(
-                problem=f"sequence must be greater than {self._last} and below 2**63, got {sequence}"
-            )
+    def accept(self, entries: Sequence[Entry]) -> None:
+        """Record the ids of all entries, or raise BatchInvalid and record none."""
+        explicit = entries[0].explicit_sequence if self._explicit is None else self._explicit
+        last = self._last
+        for entry in entries:
+            if entry.explicit_sequence is not explicit:
+                raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
+            if explicit and not last < entry.sequence <= MAX_SEQUENCE:
+                raise BatchInvalid(
+                    problem=f"sequence must be greater than {last} and below 2**63, got {entry.sequence}"
+                )
+            last = entry.sequence
+        self._explicit, self._last = explicit, last
 
     def rewind(self, sequence: int) -> None:
         """Allow a rejected message to be sent again with its sequence id."""
-        if self.explicit:
+        if self._explicit:
             self._last = min(self._last, sequence - 1)
 
-    @contextmanager
-    def using(self, sequence: int | None) -> Iterator[None]:
-        """Reserve a sequence id. If the block fails, free it unless a later one has been reserved."""
-        before = self._explicit, self._last
-        self._explicit = sequence is not None
-        taken = self._last = self._last if sequence is None else sequence
-        try:
-            yield
-        except BaseException:
-            if sequence is not None and self._last == taken:
-                self._explicit, self._last = before
-            raise
 
-
-def require_no_inherited_sequence(name: str | None, sequence: int | None) -> None:
+def require_no_inherited_sequence(name: str | None, entries: Sequence[Entry]) -> None:
     """Reject a sequence id in a forked child, which does not send under the parent's producer name."""
-    if name and sequence is not None:
+    if name and any(entry.explicit_sequence for entry in entries):
         raise UsedAfterFork(
             f"The sequence ids of producer {name} belong to the process that called fork(). "
             "Create a producer with its own name in the child."
         )
 
 
+def make_entries(
+    limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages
+) -> list[Entry]:
+    """Build an entry for each message. See `make_entry`."""
+    entries = []
+    for message in messages:
+        if isinstance(message, (tuple, list)) and len(message) == 2:
+            entries.append(make_entry(limits, serializer, message[0], message[1]))
+        elif isinstance(message, OutgoingMessage):
+            entries.append(make_entry(limits, serializer, *msgspec.structs.astuple(message)))
+        else:
+            raise BatchInvalid(
+                problem=f"item {len(entries)} must be a (key, value) pair or an OutgoingMessage"
+            )
+    return entries
+
+
 def make_entry(
-    key: str | None,
-    value: bytes | str | None,
-    *,
-    handle: Any,
     limits: MessageLimits,
+    serializer: Serializer | None,
+    key: str | None,
+    value: Any,
     properties: Mapping[str, str] | None = None,
     event_time_ms: int = 0,
     sequence: int | None = None,
     deliver_at: datetime | None = None,
     deliver_after: timedelta | None = None,
 ) -> Entry:
-    """Validate a message and build its entry, or raise MessageTooLarge or BatchInvalid.
+    """Validate a message and build its entry, or raise MessageTooLarge, BatchInvalid or SerializationError.
 
-    Validating early prevents one invalid message from failing a whole batch.
+    Validating early prevents one invalid message from failing a whole batch. This runs for every message,
+    so an unused option costs only a comparison.
     """
-    value, pairs = _to_bytes(value), _copy_properties(properties)
-    texts = [text for pair in pairs.items() for text in pair]
-    size = len(value or b"") + sum(len(_encode_utf8(text, "property")) for text in texts)
-    if key is not None and (problem := _encode_utf8(key, "key") and describe_if_oversized("the key", key)):
-        raise BatchInvalid(problem=problem)
-    limits.check(size, utf8_size(key or "") + 2 * LENGTH_BYTES * len(pairs))
-    _check_time(event_time_ms)
-    if pairs:
-        encode_batch([Record(key, b"", properties=pairs)], published_at_ms=0)
-    return Entry(
-        key=key,
-        value=value,
-        hash16=_hash(key, sequence),
-        handle=handle,
-        properties=pairs,
-        event_time_ms=event_time_ms,
-        sequence=NO_SEQUENCE if sequence is None else sequence,
-        explicit_sequence=sequence is not None,
-        deliver_at_ms=_deliver_at_ms(deliver_at, deliver_after),
-    )
+    if serializer is not None or type(value) is not bytes:
+        value = _to_bytes(serialize(value, serializer))
+    key_bytes = b"" if key is None else _encode_utf8(key, "key")
+    if key and len(key_bytes) > MAX_TEXT_BYTES:
+        raise BatchInvalid(problem=str(describe_if_oversized("the key", key)))
+    entry = Entry(key, value, segment_hash(encoded_key_hash(key_bytes)))
+    size, extra = len(value) if value else 0, len(key_bytes)
+    if properties is not None:
+        entry.properties = _copy_properties(properties)
+        size += _measure_properties(entry.properties)
+        extra += 2 * LENGTH_BYTES * len(properties)
+    if size > limits.message_bytes:
+        raise MessageTooLarge(size_bytes=size, limit_bytes=limits.message_bytes)
+    if size + extra > limits.record_bytes:
+        raise MessageTooLarge(size_bytes=size + extra, limit_bytes=limits.record_bytes)
+    entry.size = ENTRY_OVERHEAD_BYTES + size + extra
+    if type(event_time_ms) is not int or event_time_ms:
+        entry.event_time_ms = _to_time(event_time_ms)
+    if sequence is not None:
+        _set_sequence(entry, _to_integer(sequence, "sequence"))
+    if deliver_at is not None or deliver_after is not None:
+        entry.deliver_at_ms = _deliver_at_ms(deliver_at, deliver_after)
+    return entry
 
 
 def _copy_properties(properties: object) -> dict[str, str]:
     """Copy the properties, because the caller may modify them while the message is pending."""
-    if properties is None:
-        return {}
-    if not isinstance(properties, Mapping):
+    if not isinstance(properties, dict) and not isinstance(properties, Mapping):  # The first is much faster.
         raise BatchInvalid(problem=f"properties must be a mapping, got {type(properties).__name__}")
     return dict(properties)
 
 
-def _check_time(event_time_ms: object) -> None:
-    if not isinstance(event_time_ms, SupportsIndex):
-        raise BatchInvalid(problem=f"event_time_ms must be an integer, got {event_time_ms!r}")
-    if not -MAX_TIME_MS - 1 <= index(event_time_ms) <= MAX_TIME_MS:
+def _measure_properties(properties: Mapping[str, str]) -> int:
+    size = 0
+    for name, value in properties.items():
+        size += len(_encode_utf8(name, "property")) + len(_encode_utf8(value, "property"))
+    if size > MAX_TEXT_BYTES and (problem := find_oversized_text([(None, properties)])):
+        raise BatchInvalid(problem=problem)
+    return size
+
+
+def _to_integer(number: Any, field: str) -> int:
+    try:
+        return index(number)
+    except TypeError:
+        raise BatchInvalid(problem=f"{field} must be an integer, got {number!r}") from None
+
+
+def _to_time(event_time_ms: object) -> int:
+    time_ms = _to_integer(event_time_ms, "event_time_ms")
+    if not -MAX_TIME_MS - 1 <= time_ms <= MAX_TIME_MS:
         raise BatchInvalid(problem=f"event_time_ms must fit in 64 bits, got {event_time_ms}")
+    return time_ms
 
 
 def _to_bytes(value: object) -> bytes | None:
@@ -164,14 +199,10 @@ def _encode_utf8(text: object, field: str) -> bytes:
         raise BatchInvalid(problem=f"{field} cannot be encoded as UTF-8: {error}") from error
 
 
-def _hash(key: str | None, sequence: int | None) -> int:
-    """Hash the key, or else the sequence id, so that a resent message reaches the same hash range.
-
-    The accumulator assigns the hash of a message that has neither.
-    """
-    if key is not None:
-        return segment_hash(key_hash(key))
-    return 0 if sequence is None else segment_hash(key_hash(str(sequence // SEQUENCES_PER_HASH)))
+def _set_sequence(entry: Entry, sequence: int) -> None:
+    entry.sequence, entry.explicit_sequence = sequence, True
+    if entry.key is None:  # A resent message must reach the same hash range.
+        entry.hash16 = segment_hash(key_hash(str(sequence // SEQUENCES_PER_HASH)))
 
 
 def parse_codec(compression: str) -> Codec:
@@ -181,8 +212,6 @@ def parse_codec(compression: str) -> Codec:
 
 
 def _deliver_at_ms(at: object, after: object) -> int:
-    if at is None and after is None:
-        return 0
     if at is not None and after is not None:
         raise BatchInvalid(problem="deliver_at and deliver_after cannot be combined")
     if not isinstance(at, datetime | None):

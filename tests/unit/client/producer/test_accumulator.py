@@ -52,10 +52,10 @@ class Simulation:
         self.number += 1
         self.sent.setdefault(key, []).append(value)
         hash16 = 0 if key is None else segment_hash(key_hash(key))
-        self.accumulator.add(Entry(key=key, value=value, hash16=hash16, added_at=self.now))
+        self.accumulator.add([Entry(key=key, value=value, hash16=hash16, added_at=self.now)])
 
     def take(self) -> None:
-        batch = self.accumulator.take(self.now, self.permits)
+        batch = next(self.accumulator.take(self.now, self.permits), None)
         if batch is not None:
             self.to_server.append(batch)
         assert self.accumulator.in_flight_count <= self.permits
@@ -180,9 +180,9 @@ class ExplicitSequenceSimulation(Simulation):
 
     def _put(self, message: tuple[str | None, bytes, int, int]) -> None:
         key, value, sequence, due_ms = message
-        entry = make_entry(key, value, handle=None, limits=MessageLimits(100, 1_000), sequence=sequence)
+        entry = make_entry(MessageLimits(100, 1_000), None, key, value, sequence=sequence)
         entry.added_at, entry.deliver_at_ms = self.now, due_ms
-        self.accumulator.add(entry)
+        self.accumulator.add([entry])
 
     def take(self) -> None:
         super().take()
@@ -227,7 +227,9 @@ def test_seal_rejects_each_in_flight_batch_once() -> None:
         rejected += isinstance(sim.to_client[-1][1], ScalableError)
         sim.reply()
     assert rejected == 64
-    assert sim.accumulator.take(sim.now, 64) is None, "nothing is sent before the new layout is known"
+    assert next(sim.accumulator.take(sim.now, 64), None) is None, (
+        "nothing is sent before the new layout is known"
+    )
     sim.finish()
     sim.check()
 
@@ -241,7 +243,7 @@ def test_duplicate_receipt_after_seal_is_name_conflict() -> None:
     sim.serve()
     sim.reply()
     sim.update_layout()
-    batch = sim.accumulator.take(sim.now, 8)
+    batch = next(sim.accumulator.take(sim.now, 8), None)
     assert batch is not None
     with pytest.raises(StreamBroken):
         sim.accumulator.on_receipt(batch.segment_id, batch.request_id, -1, duplicate=True)
@@ -264,13 +266,13 @@ def test_uncertain_group_commit_accepts_duplicate_receipts(code: str) -> None:
     sim = Simulation(seed=3)
     for _ in range(11):
         sim.add()
-    first, second = sim.accumulator.take(0.0, 8), sim.accumulator.take(0.0, 8)
+    first, second = next(sim.accumulator.take(0.0, 8), None), next(sim.accumulator.take(0.0, 8), None)
     assert first is not None
     assert second is not None
     sim.accumulator.on_send_error(0, first.request_id, code, {"fields": {}}, 0.0)
     sim.accumulator.on_send_error(0, second.request_id, "stream_broken", {"fields": {"problem": code}}, 0.0)
     for batch in (first, second):
-        assert sim.accumulator.take(60.0, 8) is batch
+        assert next(sim.accumulator.take(60.0, 8), None) is batch
         completed = sim.accumulator.on_receipt(0, batch.request_id, 0, duplicate=True)
         assert [one.entry for one in completed] == batch.entries
 
@@ -282,11 +284,11 @@ def test_keyless_messages_are_spread_evenly_in_full_batches(count: int) -> None:
         sim.server.change_layout(OperationKind.SPLIT, [sim.server.layout.active[0].segment_id])
     sim.update_layout()
     for number in range(200):
-        sim.accumulator.add(Entry(key=None, value=str(number).encode(), hash16=0))
+        sim.accumulator.add([Entry(key=None, value=str(number).encode(), hash16=0)])
     sim.sent[None] = [str(number).encode() for number in range(200)]
     sim.number = 200
     batches = []
-    while (batch := sim.accumulator.take(0.0, 1_000)) is not None:
+    while (batch := next(sim.accumulator.take(0.0, 1_000), None)) is not None:
         batches.append(batch)
     per_segment = Counter(batch.segment_id for batch in batches)
     assert len(per_segment) == count
@@ -300,7 +302,7 @@ def test_oversized_batch_is_split_before_failing() -> None:
         sim.add()
     body = BatchTooLarge(size_bytes=2, limit_bytes=1).to_json()
     sizes = []
-    while (batch := sim.accumulator.take(0.0, 8)) is not None:
+    while (batch := next(sim.accumulator.take(0.0, 8), None)) is not None:
         sizes.append(len(batch.entries))
         failed = sim.accumulator.on_send_error(0, batch.request_id, "batch_too_large", body, 0.0)
         assert [one.entry for one in failed] == (batch.entries if len(batch.entries) == 1 else [])
@@ -313,15 +315,15 @@ def test_invalid_batch_does_not_fail_later_batches() -> None:
     sim = Simulation(seed=3)
     for _ in range(11):
         sim.add()
-    first, second = sim.accumulator.take(0.0, 8), sim.accumulator.take(0.0, 8)
+    first, second = next(sim.accumulator.take(0.0, 8), None), next(sim.accumulator.take(0.0, 8), None)
     assert first is not None
     assert second is not None
     body = {"code": "batch_invalid", "fields": {"problem": "malformed"}}
     failed = sim.accumulator.on_send_error(0, first.request_id, "batch_invalid", body, 0.0)
     assert [completed.entry for completed in failed] == first.entries
     assert all(isinstance(completed.result, ScalableError) for completed in failed)
-    assert sim.accumulator.take(0.0, 8) is None, "sending resumes only when nothing is in flight"
+    assert next(sim.accumulator.take(0.0, 8), None) is None, "sending resumes only when nothing is in flight"
     sim.accumulator.on_send_error(0, second.request_id, "stream_broken", {}, 0.0)
-    again = sim.accumulator.take(0.0, 8)
+    again = next(sim.accumulator.take(0.0, 8), None)
     assert again is second
     assert again.restart
