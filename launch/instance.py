@@ -18,6 +18,7 @@ from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec
 from launch.services import SETTINGS, beat_spec, reporter_spec, traffic_spec, web_spec, worker_spec
 from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
+from spark.master import DEFAULT_MASTER, UnusableMaster, check_master, is_local
 
 DEFAULT_PORT = 8080
 SECRETS = {"SCALABLE_SECRET_KEY": "secret-key", "SCALABLE_TOKEN_SECRET": "token-secret"}
@@ -138,6 +139,9 @@ class Instance:
     def _start(self) -> None:
         check_database(self._database)
         check_redis(self._redis_url)
+        master = os.environ.get("SPARK_MASTER") or DEFAULT_MASTER
+        if self._with_spark:
+            _check_spark(master)
         saved_ports = self._directory.ports()
         ports = self._web_ports(saved_ports)
         environment = {
@@ -155,7 +159,7 @@ class Instance:
         self._prepare(node_environment)
         self._start_application(dict(zip(ports, public_urls, strict=True)), ports, node_environment)
         if self._with_spark:
-            self._start_reporter(urls if _is_local(os.environ.get("SPARK_MASTER", "")) else public_urls)
+            self._start_reporter(urls if is_local(master) else public_urls)
         self._supervisor.watch()
         client_environment = self._tls.environment() if self._tls else {}
         self._services = self._directory.publish(urls, client_environment, public_urls=public_urls)
@@ -273,9 +277,11 @@ def _numbered(name: str, count: int) -> list[str]:
     return [name, *(f"{name}-{number}" for number in range(2, count + 1))]
 
 
-def _is_local(master: str) -> bool:
-    """Return whether Spark runs its executors on this machine."""
-    return not master or master.startswith("local")
+def _check_spark(master: str) -> None:
+    try:
+        check_master(master)
+    except UnusableMaster as error:
+        raise LaunchError(str(error)) from None
 
 
 def _resolve_file_settings() -> dict[str, str]:

@@ -119,6 +119,10 @@ def reporter_spec(
             *(sys.executable, "-m", "spark.streaming.load_report", "--url", ",".join(urls)),
             *("--token-file", str(directory / "system-token")),
             *("--directory", str(directory / "spark" / "load-report")),
+            *(
+                "--rollup-trigger-ms",
+                "10000",
+            ),  # A local instance is small, and its charts should fill quickly.
         ),
         environment={
             "PYTHONUNBUFFERED": "1",

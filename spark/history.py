@@ -6,20 +6,18 @@ can leave several rows for the same minute, so readers apply `deduplicate`.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from functools import reduce
-from itertools import compress, groupby
+from itertools import compress
 from operator import and_
-from typing import Any, TypeVar
+from typing import TypeVar
 
-import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 from py4j.protocol import Py4JJavaError
@@ -28,10 +26,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
-from scalable.client import Admin, ConnectionLost
-from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.names import TopicName
 
 logger = logging.getLogger("spark.history")
 
@@ -39,13 +34,8 @@ KEPT_DAYS = 30
 DAY_MS = 86_400_000
 MAX_MEASUREMENT = 1e15
 """Larger rates and counts are treated as corrupt."""
-LAYOUT_AGE_MS = 600_000
-"""Age at which a cached layout is refetched. Rows older than this get no active segment count."""
-LAYOUT_IDLE_MS = 3_600_000
-"""Time after which an unused layout is evicted from the cache."""
-LAYOUTS_PER_STEP = 50
 _DAY = re.compile(r"day=(\d{4}-\d{2}-\d{2})")
-_RATES = ("msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
+RATE_COLUMNS = ("msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out")
 _PARTS = pa.list_(pa.float32())
 SCHEMA = pa.schema(
     [
@@ -54,7 +44,7 @@ SCHEMA = pa.schema(
         ("segment_id", pa.int64()),
         ("minute_ms", pa.int64()),
         ("observed_ms", pa.int32()),
-        *((re.sub("([A-Z])", r"_\1", name).lower(), pa.float64()) for name in _RATES),
+        *((name, pa.float64()) for name in RATE_COLUMNS),
         ("mean", _PARTS),
         ("max", _PARTS),
         ("hash_start", pa.int32()),
@@ -72,11 +62,10 @@ READ_SCHEMA = (
     " hot_keys array<struct<key string, count bigint>>, keys_seen bigint, keys_error bigint, day date"
 )
 REQUIRED_COLUMNS = frozenset(
-    {"topic", "incarnation", "segment_id", "minute_ms", "observed_ms", *SCHEMA.names[5:9]}
+    {"topic", "incarnation", "segment_id", "minute_ms", "observed_ms", *RATE_COLUMNS}
 )
 """A file that lacks one of these columns is skipped."""
 CHECK_THREADS = 8
-Row = Mapping[str, Any]
 T = TypeVar("T")
 
 
@@ -88,111 +77,30 @@ class RecordedFiles:
     unreadable: tuple[str, ...]
 
 
-@dataclass
-class _Layout:
-    """A snapshot of a topic's segment ranges and active segment count."""
-
-    at_ms: int
-    incarnation: int
-    ranges: dict[int, tuple[int, int]]
-    active: int
-    used_ms: int = 0
-
-    def covers(self, row: Row, now_ms: int) -> bool:
-        """Return whether the snapshot is fresh and contains the row's segment."""
-        same = self.incarnation == row["incarnation"] and row["segmentId"] in self.ranges
-        return same and now_ms - self.at_ms < LAYOUT_AGE_MS
-
-
-@dataclass
-class LayoutCache:
-    """Caches topic layouts and limits the number of requests per micro-batch."""
-
-    admin: Admin
-    known: dict[str, _Layout] = field(default_factory=dict)
-    requests: int = 0
-
-    def columns(self, row: Row, now_ms: int) -> dict[str, int | None]:
-        """Return the hash range and active segment count for a row, with None for unknown values.
-
-        A segment's range never changes. The count does, so it is only set for recent rows.
-        """
-        layout = self._layout(row, now_ms)
-        if layout is None or layout.incarnation != row["incarnation"]:
-            return {"hash_start": None, "hash_end": None, "active_segments": None}
-        layout.used_ms = now_ms
-        start, end = layout.ranges.get(row["segmentId"], (None, None))
-        active = layout.active if now_ms - row["minuteMs"] <= LAYOUT_AGE_MS else None
-        return {"hash_start": start, "hash_end": end, "active_segments": active}
-
-    def begin_step(self, now_ms: int) -> None:
-        """Reset the request budget and evict unused layouts."""
-        self.requests = 0
-        oldest_ms = now_ms - LAYOUT_IDLE_MS
-        self.known = {topic: layout for topic, layout in self.known.items() if layout.used_ms >= oldest_ms}
-
-    def _layout(self, row: Row, now_ms: int) -> _Layout | None:
-        topic = row["topic"]
-        layout = self.known.get(topic)
-        if layout is not None and (layout.at_ms == now_ms or layout.covers(row, now_ms)):
-            return layout
-        if self.requests >= LAYOUTS_PER_STEP:
-            return layout
-        self.requests += 1
-        fetched = self._fetch(topic, now_ms)
-        if fetched is None:
-            self.known.pop(topic, None)
-        else:
-            self.known[topic] = fetched
-        return fetched
-
-    def _fetch(self, topic: str, now_ms: int) -> _Layout | None:
-        try:
-            body = self.admin.get_topic(TopicName.parse(topic))
-        except (ConnectionLost, ScalableError) as error:
-            logger.info("Could not fetch the layout of %s: %s", log_safe(topic), log_safe(error))
-            return None
-        segments = {int(segment_id): segment for segment_id, segment in body["segments"].items()}
-        ranges = {
-            segment_id: (segment["hashRange"]["start"], segment["hashRange"]["end"])
-            for segment_id, segment in segments.items()
-        }
-        active = sum(segment["state"] == "ACTIVE" for segment in segments.values())
-        return _Layout(now_ms, body["incarnation"], ranges, active, used_ms=now_ms)
-
-
 class History:
-    """Writes the history to a path or URI and deletes days older than `kept_days`."""
+    """Appends to the history at a path or URI, and deletes days older than `kept_days`."""
 
-    def __init__(self, location: str, *, layouts: LayoutCache, kept_days: int = KEPT_DAYS) -> None:
-        self._files, self._directory = file_system(location)
-        self._layouts = layouts
+    def __init__(self, location: str, *, kept_days: int = KEPT_DAYS) -> None:
+        self._location = location
         self._kept_days = kept_days
         self._trimmed_on: date | None = None
 
-    def write(self, minutes: Sequence[Row], *, now_ms: int) -> None:
-        """Write a micro-batch's rows, one file per day. Writing the same rows again replaces the file."""
-        self._layouts.begin_step(now_ms)
-        for day, rows in groupby(sorted(minutes, key=_sort_key), key=lambda row: _day(row["minuteMs"])):
-            measured = list(rows)
-            complete = [_to_columns(row, self._layouts.columns(row, now_ms)) for row in measured]
-            table = pa.Table.from_pylist(complete, schema=SCHEMA)
-            write_file(self._files, f"{self._directory}/day={day}", _file_name(measured), table)
-        today = _day(now_ms)
-        if minutes and self._trimmed_on != today:
-            self._trim(today)
-            self._trimmed_on = today
+    def append(self, rows: DataFrame) -> None:
+        """Write rows of SCHEMA from the executors. Raises PySparkException, Py4JJavaError or OSError."""
+        self._trim(datetime.now(UTC).date())  # Trim first, because the disk may be full.
+        day = sf.date_from_unix_date(sf.floor(sf.col("minute_ms") / DAY_MS).cast("int"))
+        writer = rows.withColumn("day", day).write.partitionBy("day")
+        writer.option("mapreduce.fileoutputcommitter.marksuccessfuljobs", "false")
+        writer.parquet(self._location, mode="append", compression="zstd")
 
     def _trim(self, today: date) -> None:
-        oldest = today - timedelta(days=self._kept_days)
-        for day, path in list_days(self._files, self._directory):
-            if day < oldest:
-                self._files.delete_dir(path)
-
-
-def log_safe(value: object) -> str:
-    """Escape lone surrogates, which a log handler cannot encode."""
-    return str(value).encode(errors="backslashreplace").decode()
+        if self._trimmed_on == today:
+            return
+        self._trimmed_on = today
+        files, directory = file_system(self._location)
+        for day, path in list_days(files, directory):
+            if day < today - timedelta(days=self._kept_days):
+                files.delete_dir(path)
 
 
 def file_system(location: str) -> tuple[fs.FileSystem, str]:
@@ -210,20 +118,6 @@ def list_days(files: fs.FileSystem, directory: str) -> Iterator[tuple[date, str]
         if match and info.type == fs.FileType.Directory:
             with suppress(ValueError):  # Not a calendar date.
                 yield date.fromisoformat(match[1]), info.path
-
-
-def write_file(files: fs.FileSystem, directory: str, name: str, table: pa.Table) -> None:
-    """Write a Parquet file atomically. Spark ignores the temporary file because it starts with `_`."""
-    files.create_dir(directory, recursive=True)
-    partial = f"{directory}/_{name}.partial"
-    try:
-        with files.open_output_stream(partial) as stream:
-            pq.write_table(table, stream, compression="zstd")
-        files.move(partial, f"{directory}/{name}")
-    except OSError:  # The disk may be full, so free the space.
-        with suppress(OSError):
-            files.delete_file(partial)
-        raise
 
 
 def recorded_files(location: str, *, first: date, last: date) -> RecordedFiles:
@@ -323,7 +217,7 @@ def _is_valid_row() -> Column:
     known = [sf.col(name).isNotNull() for name in ("topic", "incarnation", "segment_id")]
     in_day = (minute >= first_ms) & (minute < first_ms + DAY_MS)
     ranged = start.isNull() | end.isNull() | ((start >= 0) & (start <= end) & (end < KEYSPACE_SIZE))
-    measured = [_in_range(sf.col(name)) for name in ("observed_ms", *SCHEMA.names[5:9])]
+    measured = [_in_range(sf.col(name)) for name in ("observed_ms", *RATE_COLUMNS)]
     counted = [_null_or(sf.col(name), _in_range) for name in ("active_segments", "keys_seen", "keys_error")]
     parts = [_null_or(sf.col(name), _all_in_range) for name in ("mean", "max", "hot_keys.count")]
     return reduce(and_, [*known, in_day, ranged, *measured, *counted, *parts])
@@ -357,27 +251,3 @@ def deduplicate(rows: DataFrame) -> DataFrame:
     rank = sf.struct("observed_ms", "msg_rate_in", "msg_rate_out")
     best = rows.groupBy(*keys).agg(sf.max_by(sf.struct(*rows.columns), rank).alias("row"))
     return best.select("row.*")
-
-
-def _sort_key(row: Row) -> tuple[int, int, int]:
-    return row["minuteMs"], row["incarnation"], row["segmentId"]
-
-
-def _day(time_ms: int) -> date:
-    return datetime.fromtimestamp(time_ms / 1000, UTC).date()
-
-
-def _to_columns(row: Row, layout: Mapping[str, int | None]) -> dict[str, Any]:
-    return {**{name: row.get(_camel(name)) for name in SCHEMA.names}, **layout}
-
-
-def _camel(name: str) -> str:
-    head, *rest = name.split("_")
-    return head + "".join(word.title() for word in rest)
-
-
-def _file_name(measured: Iterable[Row]) -> str:
-    """Derive the file name from the content, so that a replayed micro-batch overwrites its own file."""
-    rows = list(measured)
-    digest = hashlib.sha256(msgspec.msgpack.encode(rows)).hexdigest()[:16]
-    return f"{rows[0]['minuteMs']}-{digest}.parquet"

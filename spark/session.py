@@ -11,9 +11,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pyspark
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from spark.connector.source import ScalableTopicSource
+from spark.errors import summarize_error
+from spark.master import UnusableMaster, check_master, is_local
 
 ROOT = Path(__file__).resolve().parent.parent
 LOOPBACK = "127.0.0.1"
@@ -43,7 +47,10 @@ def make_session(
 
     Executors must have this interpreter and source tree at the same paths as the driver. See
     docs/how-to/spark-jobs.md for clusters where they do not.
+
+    Raises UnusableMaster.
     """
+    check_master(master)
     directory.mkdir(parents=True, exist_ok=True)
     _prepare_environment(master)
     settings = {
@@ -55,11 +62,17 @@ def make_session(
     builder = SparkSession.builder.appName(name).master(master)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
-    with _preserve_sigint_handler(), _unzipped_spark_home(directory / "temporary" / name / "home"):
-        session = builder.getOrCreate()
-    session.sparkContext.setLogLevel("FATAL")  # Jobs log their own, shorter error messages.
+    try:
+        with _preserve_sigint_handler(), _unzipped_spark_home(directory / "temporary" / name / "home"):
+            session = builder.getOrCreate()
+        session.sparkContext.setLogLevel("FATAL")  # Jobs log their own, shorter error messages.
+        session.dataSource.register(ScalableTopicSource)
+    except (PySparkException, Py4JJavaError) as error:
+        if is_local(master):
+            raise
+        reason = summarize_error(error).splitlines()[-1].strip(": .")
+        raise UnusableMaster(master, f"the application could not start ({reason})") from error
     logging.getLogger("py4j").setLevel(logging.WARNING)
-    session.dataSource.register(ScalableTopicSource)
     return session
 
 
@@ -102,7 +115,7 @@ def _prepare_environment(master: str) -> None:
     python_path = os.environ.get("PYTHONPATH", "")
     if str(ROOT) not in python_path.split(os.pathsep):
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), python_path]))
-    if master.startswith("local"):
+    if is_local(master):
         os.environ.setdefault("SPARK_LOCAL_IP", LOOPBACK)
 
 
@@ -133,6 +146,6 @@ def _reset_directory(directory: Path) -> Path:
 
 
 def _local_settings(master: str) -> dict[str, str]:
-    if not master.startswith("local"):
+    if not is_local(master):
         return {}
     return {"spark.driver.host": LOOPBACK, "spark.driver.bindAddress": LOOPBACK}

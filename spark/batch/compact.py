@@ -19,7 +19,8 @@ from pyarrow import fs
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from spark.batch.runner import Result, day_argument, job_parser, run_job, summarize_error
+from spark.batch.runner import Result, day_argument, job_parser, run_job
+from spark.errors import summarize_error
 from spark.history import (
     RecordedFiles,
     check_files,

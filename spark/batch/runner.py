@@ -11,7 +11,6 @@ import fcntl
 import json
 import logging
 import os
-import re
 import signal
 import sys
 import threading
@@ -31,6 +30,8 @@ from pyspark.sql import DataFrame, SparkSession
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
 from scalable.domain.names import TopicName
+from spark.errors import summarize_error
+from spark.master import DEFAULT_MASTER
 from spark.session import make_session
 
 logger = logging.getLogger("spark.batch.runner")
@@ -45,7 +46,6 @@ EXIT_TIMEOUT_SECONDS = 3 * STOP_TIMEOUT_SECONDS
 """Deadline for exiting after a signal, in case a library callback swallows `Cancelled`."""
 _SETTINGS = {"spark.sql.adaptive.enabled": "true"}
 TASKS_PER_CORE = 4
-_CAUSE = re.compile(r"^Caused by: (?:[\w.$]+: )*(.+)$", re.MULTILINE)
 Result = dict[str, Any]
 
 
@@ -74,7 +74,7 @@ def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -
         default=data / "spark" / "jobs",
         help="directory for status and scratch files",
     )
-    add("--master", default=environment.get("SPARK_MASTER") or "local[2]", help="(SPARK_MASTER)")
+    add("--master", default=environment.get("SPARK_MASTER") or DEFAULT_MASTER, help="(SPARK_MASTER)")
     add("--conf", action="append", default=[], metavar="NAME=VALUE", help="Spark setting (repeatable)")
     add("--with-parent", action="store_true", help="cancel the job when standard input closes")
     return parser
@@ -179,14 +179,6 @@ def _run(
         return 1
     sys.stdout.write(f"{json.dumps(result)}\n")
     return 0
-
-
-def summarize_error(error: Exception) -> str:
-    """Return the error message and its root cause without the Java stack trace."""
-    message = str(error)
-    reason = message.partition("\n\tat ")[0]
-    causes = _CAUSE.findall(message)
-    return reason if not causes or causes[-1] in reason else f"{reason}: {causes[-1]}"
 
 
 def _start_session(make: Callable[[], SparkSession]) -> SparkSession:

@@ -1,1 +1,1 @@
-"""The Structured Streaming job that turns load samples into load reports."""
+"""The load reporter: two Structured Streaming queries over the nodes' load samples."""

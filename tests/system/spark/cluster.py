@@ -1,7 +1,7 @@
 """A local Spark standalone cluster with one master and two single-core workers."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from json import JSONDecodeError
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ import httpx
 import pyspark
 
 from launch.ports import HOST, free_port
-from launch.processes.process import ProcessSpec
+from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.sandbox import ProcessFactory
 from tests.system.spark.waiting import wait_for
 
@@ -21,6 +21,8 @@ SPARK_CLASS = Path(pyspark.__file__).parent / "bin" / "spark-class"
 class Cluster:
     master: str
     status_url: str
+    workers: dict[Path, ManagedProcess] = field(default_factory=dict)
+    """The workers by the directory of their local files."""
 
     def status(self) -> dict[str, Any]:
         """Return the master's status, or an empty dict while it is starting."""
@@ -37,9 +39,12 @@ def start_cluster(processes: ProcessFactory, java: Mapping[str, str], directory:
     cluster = Cluster(f"spark://{HOST}:{master_port}", f"http://{HOST}:{status_port}/json/")
     ports = ("--port", str(master_port), "--webui-port", str(status_port))
     processes.run(spark_daemon("master.Master", *ports, java=java, directory=directory))
-    for _ in range(2):
+    for home in (directory / "worker-1", directory / "worker-2"):
+        home.mkdir()
         resources = ("--cores", "1", "--memory", "1g", "--webui-port", str(free_port()), cluster.master)
-        processes.run(spark_daemon("worker.Worker", *resources, java=java, directory=directory))
+        cluster.workers[home] = processes.run(
+            spark_daemon("worker.Worker", *resources, java=java, directory=home)
+        )
     wait_for(lambda: cluster.status().get("aliveworkers") == 2, "two workers")
     return cluster
 
@@ -53,6 +58,7 @@ def spark_daemon(name: str, *arguments: str, java: Mapping[str, str], directory:
             "SPARK_HOME": str(SPARK_CLASS.parent.parent),
             "SPARK_LOCAL_IP": HOST,
             "SPARK_DAEMON_MEMORY": "256m",
+            "SPARK_DAEMON_JAVA_OPTS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
             "SPARK_WORKER_DIR": str(directory / "work"),
             "SPARK_LOCAL_DIRS": str(directory / "local"),
         },

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-from pyarrow import fs
+import pyarrow.parquet as pq
 
-from spark.history import SCHEMA, write_file
+from spark.history import SCHEMA
 
 DAY = datetime.now(UTC).date() - timedelta(days=7)
 """Far enough in the past that tests can run across midnight."""
@@ -40,9 +40,10 @@ def minute(topic: str, segment_id: int, number: int, rate: float, **fields: Any)
 
 def record(directory: Path, *files: Sequence[Row]) -> Path:
     """Write each sequence of rows as one history file."""
+    (directory / f"day={DAY}").mkdir(parents=True, exist_ok=True)
     for number, rows in enumerate(files):
         table = pa.Table.from_pylist(list(rows), schema=SCHEMA)
-        write_file(fs.LocalFileSystem(), f"{directory}/day={DAY}", f"{number}.parquet", table)
+        pq.write_table(table, directory / f"day={DAY}" / f"{number}.parquet", compression="zstd")
     return directory
 
 

@@ -17,7 +17,7 @@ from spark.connector.options import sink_options, source_options
 from spark.connector.receipts import RECEIPTS_FILE
 from spark.connector.sink import EpochPartition, TopicStreamWriter, _send
 from spark.connector.source import TopicStreamReader
-from spark.streaming.load_report import run_query
+from spark.streaming.load_report import run_queries
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
 from tests.system.spark.streaming.reporter import Reporter
@@ -81,17 +81,13 @@ def test_load_reporter_starts_again(
 ) -> None:
     reporter, stop = Reporter(live_node, processes, {}, tmp_path), threading.Event()
     reporter.publish_raw([b"lost 1", b"lost 2"])
-    with ThreadPoolExecutor(1) as pool:
-        job = pool.submit(run_query, session, reporter.options(), stop)
+    with reporter.configured(session) as options, ThreadPoolExecutor(1) as pool:
+        job = pool.submit(run_queries, session, options, stop)
         try:
-            wait_for(lambda: reporter.status().get("unreadable") == 2, "the first two messages")
+            wait_for(lambda: reporter.status().get("malformed") == 2, "the first two messages")
             restart_database(kept_messages=0)
             reporter.publish_raw([b"new 1", b"new 2", b"new 3"])
-            wait_for(lambda: job.done() or reporter.status().get("unreadable") == 3, "all new messages")
+            wait_for(lambda: job.done() or reporter.status().get("malformed") == 3, "all new messages")
         finally:
-            # Stop the query here, because the job exits the process if stopping takes too long.
-            running = not job.done()
-            for query in session.streams.active:
-                query.stop()
             stop.set()
-    assert running
+    assert job.result() == 0

@@ -13,7 +13,7 @@ from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
 from spark.batch import compact, daily_report, policy_replay
-from spark.batch.runner import summarize_error
+from spark.errors import summarize_error
 from spark.history import DAY_MS, RecordedFiles, read_recorded, recorded_files
 from tests.system.spark.recorded import DAY, Row, minute, record
 

@@ -4,13 +4,11 @@ import math
 from datetime import timedelta
 from pathlib import Path
 
-import pyarrow as pa
 import pytest
-from pyarrow import fs
 from pyspark.sql import SparkSession
 
 from spark.batch import compact, daily_report, policy_replay
-from spark.history import DAY_MS, SCHEMA, escape_glob, read_history, write_file
+from spark.history import DAY_MS, escape_glob, read_history
 from tests.system.spark.recorded import DAY, START_MS, Row, minute, record
 
 pytestmark = pytest.mark.spark
@@ -98,14 +96,6 @@ def test_glob_characters_in_paths_are_literal(session: SparkSession, tmp_path: P
 def test_plain_paths_are_not_escaped() -> None:
     for path in ("/data/history", "s3a://bucket/a b/ü", "hdfs://node:8020/day=2026-01-01/1-ab.parquet"):
         assert escape_glob(path) == path
-
-
-def test_failed_write_leaves_no_partial_file(tmp_path: Path) -> None:
-    (tmp_path / "1.parquet" / "in the way").mkdir(parents=True)
-    table = pa.Table.from_pylist(valid_rows(), schema=SCHEMA)
-    with pytest.raises(OSError, match=r"1\.parquet"):
-        write_file(fs.LocalFileSystem(), str(tmp_path), "1.parquet", table)
-    assert [path.name for path in tmp_path.iterdir()] == ["1.parquet"]
 
 
 def test_last_day_before_first_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,20 +4,36 @@ All times are multiples of 100 ms, so the reference can spread each sample over 
 """
 
 import json
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Any
 
 import numpy as np
+import pandas as pd
+import pyarrow as pa
 from numpy.typing import NDArray
 
 from scalable.domain.load.rates import SegmentRates
+from spark.streaming.rates import SAMPLE_NUMBERS
+from spark.streaming.rollups import summarize, to_reports
+from spark.streaming.shard import RowKind
 
 SLOT_MS = 100
 EVERY_MS = 1_000
 MINUTE_MS = 60_000
 PARTS = 32
+IDLE: dict[str, Any] = {"msgIn": 0, "bytesIn": 0, "parts": [0] * PARTS}
 AXES = ("msgIn", "bytesIn", "msgOut", "bytesOut")
+
+_KEYS = pa.struct({"seen": pa.int64(), "error": pa.int64(), "counts": pa.map_(pa.string(), pa.int64())})
+_SAMPLE = pa.struct(
+    {
+        **dict.fromkeys(("atMs", "intervalMs", *AXES), pa.int64()),
+        "parts": pa.list_(pa.int64()),
+        "hotKeys": _KEYS,
+    }
+)
 
 Message = dict[str, Any]
 Ref = tuple[int, int]
@@ -47,6 +63,7 @@ def make_messages(
             active = {number for number in range(len(refs)) if random.random() < 0.8}
             samples = [
                 _sample(random, refs[number], interval_ms, window_ms, busy=number in active)
+                | {"createdAtMs": start_ms}
                 for number in sorted(active | busy)
             ]
             busy = active
@@ -71,22 +88,58 @@ def with_repeats(random: Random, messages: Sequence[Message]) -> list[Message]:
     return repeated
 
 
-def to_rows(messages: Iterable[Message], first_offset: int = 0) -> list[dict[str, Any]]:
-    """Convert messages to the rows that `sample_rows` would return."""
-    return [
+def make_message(at_ms: int, sequence: int, *samples: dict[str, Any], **fields: Any) -> Message:
+    """Build a message. Each of `samples` overrides fields of a default sample, and `fields` the header's."""
+    names = {"topic": "topic://public/default/flights", "incarnation": 7, "segmentId": 0}
+    counts = {"msgIn": 10, "bytesIn": 100, "msgOut": 0, "bytesOut": 0, "parts": [10] + [0] * 31}
+    default = {**names, "intervalMs": EVERY_MS, "everyMs": EVERY_MS, "windowMs": 5_000, **counts}
+    header = {"node": "n", "sequence": sequence, "atMs": at_ms, "everyMs": EVERY_MS, "complete": True}
+    return {**header, **fields, "samples": [default | sample for sample in samples]}
+
+
+def shard_rows(messages: Iterable[Message]) -> pd.DataFrame:
+    """Build the input of a single shard without Spark."""
+    return pd.DataFrame(
         {
-            "segment_id": 0,
-            "offset": offset,
-            "node": message["node"],
-            "sequence": message["sequence"],
-            "at_ms": message["atMs"],
-            "every_ms": message["everyMs"],
-            "complete": message["complete"],
-            **(sample or dict.fromkeys(["topic", "incarnation", "segmentId"])),
+            "kind": (RowKind.SAMPLE if sample else RowKind.HEADER).value,
+            "message": offset,
+            "heartbeatMs": message["everyMs"],
+            "topic": sample.get("topic"),
+            **{name: message[name] for name in ("node", "sequence", "atMs", "complete")},
+            **{name: sample.get(name, 0) for name in SAMPLE_NUMBERS},
         }
-        for offset, message in enumerate(messages, start=first_offset)
-        for sample in message["samples"] or [None]
+        for offset, message in enumerate(messages)
+        for sample in [{}, *message["samples"]]
+    )
+
+
+def minute_windows(messages: Iterable[Message]) -> pa.RecordBatch:
+    """Build the windows of the minutes query without Spark."""
+    windows = defaultdict(list)
+    for message in _distinct(messages):
+        for sample in message["samples"]:
+            start_ms = message["atMs"] - sample["intervalMs"]
+            born_ms = min(start_ms, sample.get("createdAtMs", start_ms))
+            for minute_ms in range(start_ms - start_ms % MINUTE_MS, message["atMs"], MINUTE_MS):
+                key = sample["topic"], sample["incarnation"], sample["segmentId"], minute_ms
+                windows[key].append({**sample, "atMs": message["atMs"], "bornMs": born_ms})
+    rows = [
+        {
+            **dict(zip(("topic", "incarnation", "segment_id", "minute_ms"), key, strict=True)),
+            **dict.fromkeys(("hash_start", "hash_end", "active_segments")),
+            "born_ms": min(sample["bornMs"] for sample in samples),
+            "every_ms": min(sample["everyMs"] for sample in samples),
+        }
+        for key, samples in windows.items()
     ]
+    return pa.RecordBatch.from_pylist(rows).append_column(
+        "samples", pa.array(windows.values(), pa.list_(_SAMPLE))
+    )
+
+
+def rollups(messages: Iterable[Message]) -> list[dict[str, Any]]:
+    """Return the rollups that the job posts for the messages."""
+    return to_reports(summarize(minute_windows(messages)))
 
 
 def encoded(messages: Iterable[Message]) -> list[bytes]:
@@ -115,6 +168,7 @@ class Oracle:
             min(at_ms - sample["intervalMs"] for at_ms, sample in samples) // MINUTE_MS * MINUTE_MS
         )
         self.born_ms: int = min(at_ms - sample["intervalMs"] for at_ms, sample in samples)
+        self.created_ms: int = samples[0][1]["createdAtMs"]
         self.window_ms = samples[-1][1]["windowMs"]
         slots = (max(at_ms for at_ms, _ in samples) - self.start_ms) // SLOT_MS + MINUTE_MS // SLOT_MS
         self.counts = np.zeros((slots, len(AXES)))
@@ -129,11 +183,11 @@ class Oracle:
         span = self.counts[self._slot(start_ms) : self._slot(watermark_ms)]
         return SegmentRates(*(span.sum(axis=0) * 1000 / (watermark_ms - start_ms)).tolist())
 
-    def tile(
-        self, minute_ms: int, watermark_ms: int
-    ) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
-        """Return a minute's mean and peak rate per part up to the watermark, or None without samples."""
-        start_ms, end_ms = max(minute_ms, self.born_ms), min(minute_ms + MINUTE_MS, watermark_ms)
+    def rollup(self, minute_ms: int) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
+        """Return a finished minute's mean and peak rate per part, or None without samples."""
+        start_ms, end_ms = max(minute_ms, self.created_ms), minute_ms + MINUTE_MS
+        if minute_ms < self.start_ms:
+            return None
         inside = slice(self._slot(start_ms), self._slot(end_ms))
         if not self.touched[inside].any():
             return None
@@ -175,4 +229,8 @@ def _sample(
         "msgOut": random.randint(0, 500) if busy else 0,
         "bytesOut": random.randint(0, 50_000) if busy else 0,
         "parts": parts,
+        "hashStart": ref[2] * 100,
+        "hashEnd": ref[2] * 100 + 99,
+        "activeSegments": 4,
+        "hotKeys": {"seen": sum(parts), "error": 0, "counts": {"hot": sum(parts)}} if busy else None,
     }

@@ -1,32 +1,33 @@
 """Test harness for the streaming load report."""
 
 import json
-import os
-import signal
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import httpx
-import numpy as np
 import pyarrow.dataset as ds
 from pyspark.sql import SparkSession
-from pyspark.sql.streaming.query import StreamingQuery
 
 from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.load.rates import METRICS, SegmentRates
 from scalable.domain.names import TopicName
+from scalable.models import LoadProgress
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
-from spark.streaming.load_report import ReportOptions, start_query
+from spark.streaming.load_report import Pipeline
+from spark.streaming.options import ReportOptions, parse_options
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.system.spark.streaming.oracle import MINUTE_MS, Message, Oracle, encoded
+from tests.system.spark.streaming.oracle import Message, encoded
 from tests.system.spark.waiting import WAIT_SECONDS, wait_for
+
+SAMPLES_SEGMENTS = 2
 
 
 def append_values(topic: TopicRecord, segment_id: int, values: Sequence[bytes]) -> None:
@@ -45,20 +46,24 @@ class Reporter:
         self.directory = directory / "load-report"
         self._processes = processes
         self._java = java
+        self._published = 0
         # The system role can only read topics of the system tenant.
         name = TopicName(SYSTEM_TENANT, "load", "samples-of-a-test")
-        self._samples: TopicRecord = topics.create_topic(name=name, actor="test")
+        self._samples: TopicRecord = topics.create_topic(
+            name=name, initial_segments=SAMPLES_SEGMENTS, actor="test"
+        )
         self._token_file = directory / "system-token"
         self._token_file.write_text(node.system_token)
 
-    def publish(self, messages: Sequence[Message], *, batch: int = 7) -> None:
-        """Publish sample messages, `batch` per record batch."""
-        for start in range(0, len(messages), batch):
-            append_values(self._samples, 0, encoded(messages[start : start + batch]))
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Publish sample messages in order. Each node uses one segment."""
+        for message in messages:
+            self.publish_raw(encoded([message]), sum(message["node"].encode()) % SAMPLES_SEGMENTS)
 
-    def publish_raw(self, values: Sequence[bytes]) -> None:
+    def publish_raw(self, values: Sequence[bytes], segment_id: int = 0) -> None:
         """Publish arbitrary bytes to the samples topic."""
-        append_values(self._samples, 0, values)
+        append_values(self._samples, segment_id, values)
+        self._published += len(values)
 
     def start(self, *, master: str = "local[2]", **options: object) -> ManagedProcess:
         """Start the job in a subprocess. Keyword arguments become command-line options."""
@@ -66,34 +71,64 @@ class Reporter:
         return self._processes.run(
             ProcessSpec(
                 name="spark",
-                argv=(
-                    *(sys.executable, "-m", "spark.streaming.load_report", "--url", self.node.url),
-                    *("--token-file", str(self._token_file), "--directory", str(self.directory)),
-                    *("--topic", str(self._samples.name), "--trigger-ms", "100", *arguments),
-                ),
+                argv=(sys.executable, "-m", "spark.streaming.load_report", *self._arguments(), *arguments),
                 environment={**self._java, "SPARK_MASTER": master},
                 excluded_env=("DATABASE_URL", "REDIS_URL", "SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET"),
                 stop_timeout_seconds=30,
             )
         )
 
-    def start_in(self, session: SparkSession) -> StreamingQuery:
-        """Start the streaming query in an existing session."""
-        return start_query(session, self.options())
+    def _arguments(self) -> list[str]:
+        return [
+            *("--url", self.node.url, "--token-file", str(self._token_file)),
+            *("--directory", str(self.directory), "--topic", str(self._samples.name)),
+            *("--trigger-ms", "200", "--rollup-trigger-ms", "200", "--change-threshold", "0"),
+        ]
 
-    def options(self) -> ReportOptions:
+    @contextmanager
+    def configured(self, session: SparkSession, *arguments: str) -> Iterator[ReportOptions]:
+        """Give a shared session the job's settings. Afterwards, stop its queries and restore it."""
         self.directory.mkdir(exist_ok=True)
-        return ReportOptions(
-            url=self.node.url,
-            token_file=self._token_file,
-            directory=self.directory,
-            checkpoint=str(self.directory / "checkpoint"),
-            master="",
-            topic=str(self._samples.name),
-            trigger_ms=100,
-            history=str(self.directory / "history"),
-            configuration={},
-        )
+        options = parse_options([*self._arguments(), *arguments], {})
+        before = {name: session.conf.get(name, None) for name in options.query_settings}
+        for name, value in options.query_settings.items():
+            session.conf.set(name, value)
+        try:
+            yield options
+        finally:
+            for query in session.streams.active:
+                query.stop()
+            for name, previous in before.items():
+                session.conf.unset(name)
+                if previous is not None:
+                    session.conf.set(name, previous)
+
+    def faults(self) -> dict[str, Any]:
+        """Return the totals that the server has recorded."""
+        rows = LoadProgress.objects.filter(query="rates").values("malformed", "late", "future", "missing")
+        return dict(rows.first() or {})
+
+    def read_messages(self, log: str) -> list[int]:
+        """Return each query's message count up to the last batch in its `offsets` or `commits` log."""
+        counts = []
+        for query in self.directory.glob("checkpoint/generation-*/*"):
+            if batches := [int(path.name) for path in query.glob(f"{log}/*") if path.name.isdecimal()]:
+                offset = json.loads((query / "offsets" / str(max(batches))).read_text().splitlines()[-1])
+                counts.append(sum(offset["positions"].values()))
+        return counts
+
+    def wait_until_committed(self, job: ManagedProcess | Pipeline) -> None:
+        """Wait until both queries have committed all published messages."""
+
+        def is_committed() -> bool:
+            if isinstance(job, ManagedProcess):
+                assert job.returncode is None, job.log.tail()
+            else:
+                for query in job.queries.values():
+                    assert query.isActive, query.exception()
+            return self.read_messages("commits") == [self._published] * 2
+
+        wait_for(is_committed, f"both queries to commit {self._published} messages")
 
     def status(self) -> dict[str, Any]:
         """Read the job's status file."""
@@ -111,29 +146,21 @@ class Reporter:
             for segment_id, load in segments.items()
         }
 
-    def check_rollups(self, topic: TopicRecord, messages: Sequence[Message], watermark_ms: int) -> None:
-        """Compare every rollup with the oracle to detect lost or double-counted messages."""
-        start_ms = min(message["atMs"] for message in messages) // MINUTE_MS * MINUTE_MS - MINUTE_MS
-        found = {
-            (tile["segmentId"], tile["minuteMs"]): tile
-            for tile in self._get(topic, f"loadHistory?fromMs={start_ms}&toMs={watermark_ms}")["rollups"]
+    def rollups(self, topic: TopicRecord) -> dict[tuple[int, int], dict[str, Any]]:
+        """Fetch the rollups from the node, by segment and minute."""
+        return {
+            (row["segmentId"], row["minuteMs"]): row for row in self._get(topic, "loadHistory")["rollups"]
         }
-        ended = 0
-        for segment_id in range(len(topic.layout.segments)):
-            oracle = Oracle(messages, (topic.incarnation, segment_id))
-            for minute_ms in range(start_ms, watermark_ms - MINUTE_MS + 1, MINUTE_MS):
-                expected = oracle.tile(minute_ms, watermark_ms)
-                tile = found.get((segment_id, minute_ms))
-                assert (tile is None) == (expected is None)
-                if tile is not None and expected is not None:
-                    ended += 1
-                    np.testing.assert_allclose(tile["mean"], expected[0])
-                    np.testing.assert_allclose(tile["max"], expected[1])
-        assert ended
 
-    def history(self) -> list[dict[str, Any]]:
-        rows: list[dict[str, Any]] = ds.dataset(self.directory / "history").to_table().to_pylist()
-        return rows
+    def history(self, topic: TopicRecord) -> dict[tuple[int, int], dict[str, Any]]:
+        """Return the most complete history row of each segment and minute."""
+        rows = (
+            ds.dataset(self.directory / "history")
+            .to_table(filter=ds.field("incarnation") == topic.incarnation)
+            .to_pylist()
+        )
+        rows.sort(key=lambda row: (row["observed_ms"], row["msg_rate_in"]))
+        return {(row["segment_id"], row["minute_ms"]): row for row in rows}
 
     def watermark_ms(self, topic: TopicRecord) -> int | None:
         """Fetch the pipeline's watermark from the node."""
@@ -149,6 +176,6 @@ class Reporter:
 
 
 def kill(process: ManagedProcess) -> None:
-    """Kill the driver to simulate a crash. The JVM then exits on its own."""
-    os.kill(process.pid, signal.SIGKILL)
+    """Kill the driver and its JVM."""
+    process.kill_group()
     assert process.wait(WAIT_SECONDS) is not None

@@ -6,29 +6,36 @@ import signal
 import subprocess
 import sys
 import time
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from pathlib import Path
 from random import Random
 from urllib.parse import urlsplit
 
+import numpy as np
 import psutil
 import pytest
+from django.db import connection, transaction
 from pyspark.sql import SparkSession
 
 from launch.services import web_spec
 from scalable.client import Admin
+from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD
 from scalable.domain.autoscale.decision import GuardCode
-from scalable.domain.load.rates import SegmentRates, is_material
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
+from spark.history import read_history
+from spark.streaming.load_report import Pipeline
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
+from tests.support.values import non_null
 from tests.system.spark.cluster import Cluster
 from tests.system.spark.recorded import DAY, minute, record, slow_replay_rows
 from tests.system.spark.streaming.oracle import (
+    MINUTE_MS,
     Message,
     Oracle,
     expected_watermark,
+    make_message,
     make_messages,
     with_repeats,
 )
@@ -38,74 +45,72 @@ from tests.system.spark.waiting import WAIT_SECONDS, wait_for
 pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
 
 SEGMENTS = 4
+STORE_EVERY_CHANGE = {CHANGE_THRESHOLD: "0"}
 
 
 @pytest.fixture
-def reporter(
-    live_node: LiveNode, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
-) -> Reporter:
-    return Reporter(live_node, processes, java, tmp_path)
+def reporter(processes: ProcessFactory, java: dict[str, str], tmp_path: Path) -> Reporter:
+    return Reporter(processes.node(**STORE_EVERY_CHANGE), processes, java, tmp_path)
 
 
 @pytest.fixture
-def topic(live_node: LiveNode) -> TopicRecord:
+def topic(reporter: Reporter) -> TopicRecord:
     return make_topic("flights", segments=SEGMENTS)
 
 
-def recent_messages(topic: TopicRecord, *, seed: int, seconds: int = 100) -> list[Message]:
-    """Generate sample messages that end about now and cross a minute boundary."""
-    start_ms = (time.time_ns() // 1_000_000 - seconds * 1000) // 1000 * 1000
-    refs = [(str(topic.name), topic.incarnation, segment_id) for segment_id in range(SEGMENTS)]
-    return make_messages(Random(seed), refs=refs, start_ms=start_ms, seconds=seconds)
+def recent_messages(*topics: TopicRecord, seed: int) -> list[Message]:
+    """Generate 90 seconds of sample messages that cross two minute boundaries."""
+    start_ms = (int(time.time()) // 60 - 3) * MINUTE_MS + 40_000
+    refs = [(str(topic.name), topic.incarnation, number) for topic in topics for number in range(SEGMENTS)]
+    return make_messages(Random(seed), refs=refs, start_ms=start_ms, seconds=90)
 
 
-def oracle_rates(topic: TopicRecord, messages: list[Message]) -> dict[int, SegmentRates]:
-    complete_ms = expected_watermark(messages) // 1000 * 1000
-    return {
-        segment_id: Oracle(messages, (topic.incarnation, segment_id)).rates(complete_ms)
-        for segment_id in range(SEGMENTS)
-    }
-
-
-def check(reporter: Reporter, topic: TopicRecord, messages: list[Message]) -> None:
-    """Assert that rollups are exact and that rates are within the change threshold."""
-    reporter.check_rollups(topic, messages, expected_watermark(messages))
-    found, expected = reporter.rates(topic), oracle_rates(topic, messages)
-    assert found.keys() == expected.keys()
-    for segment_id, rates in expected.items():
-        assert not is_material(found[segment_id], rates)
-
-
-def check_history(reporter: Reporter, topic: TopicRecord) -> None:
-    """Assert that each finished minute is recorded once, with the topic's layout."""
-    rows = reporter.history()
-    assert {row["segment_id"] for row in rows} == set(range(SEGMENTS))
-    assert len({(row["segment_id"], row["minute_ms"]) for row in rows}) == len(rows)
-    for row in rows:
-        hash_range = topic.layout.segments[row["segment_id"]].hash_range
-        assert (row["hash_start"], row["hash_end"]) == (hash_range.start, hash_range.end)
-        assert (row["incarnation"], row["active_segments"]) == (topic.incarnation, SEGMENTS)
+def check(reporter: Reporter, topic: TopicRecord, messages: list[Message], *, history: bool = True) -> None:
+    """Compare the rates and the two finished minutes with the oracle."""
+    watermark_ms = expected_watermark(message for message in messages if message["node"].startswith("node"))
+    assert reporter.watermark_ms(topic) == watermark_ms
+    rates = reporter.rates(topic)
+    outputs = [reporter.rollups(topic), *([reporter.history(topic)] if history else [])]
+    for segment_id in range(SEGMENTS):
+        oracle = Oracle(messages, (topic.incarnation, segment_id))
+        assert rates[segment_id].values == pytest.approx(oracle.rates(watermark_ms // 1000 * 1000).values)
+        for minute_ms in (oracle.start_ms, oracle.start_ms + MINUTE_MS):
+            for row in (output[segment_id, minute_ms] for output in outputs):
+                np.testing.assert_allclose(
+                    [row["mean"], row["max"]], non_null(oracle.rollup(minute_ms)), 1e-5
+                )
 
 
 @pytest.mark.essential
-def test_loads_and_rollups_match_oracle(
+def test_results_are_exact_despite_faulty_samples(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
     messages = recent_messages(topic, seed=1)
-    published = with_repeats(Random(2), messages)
-    query = reporter.start_in(session)
-    try:
-        middle = len(published) // 2
-        reporter.publish(published[:middle])
-        reporter.publish_raw([b"", b"no json", b'{"node": "n", "sequence": "x"}', b"[]", b"\xff\xfe"])
-        query.processAllAvailable()
-        reporter.publish(published[middle:])
-        query.processAllAvailable()
-        assert reporter.status()["watermarkMs"] == expected_watermark(messages)
-        check(reporter, topic, messages)
-        check_history(reporter, topic)
-    finally:
-        query.stop()
+    start_ms, own = messages[0]["atMs"], {"topic": str(topic.name), "incarnation": topic.incarnation}
+    # The node's next message has a correct time, which lets the watermark move again.
+    future = make_message(start_ms + 10**9, 0, own, node="faulty")
+    invalid = make_message(start_ms, 1, own | {"msgIn": -1}, node="faulty")
+    late = make_message(start_ms + 5_000, 5, own, node="faulty")
+    expired = make_message(start_ms - 20 * MINUTE_MS, 6, own, node="faulty")
+    reporter.publish([future, invalid, *with_repeats(Random(2), messages)])
+    reporter.publish_raw([b"", b"no json", b'{"node": "n", "sequence": "x"}', b"[]", b"\xff\xfe"])
+    with reporter.configured(session) as options:
+        pipeline = Pipeline(session, options)
+        pipeline.start_rates()
+        pipeline.start_minutes()
+        # Spark drops late rows by the watermark of the batch before the previous one.
+        for batch in ([], [messages[0]], [late, expired]):
+            with transaction.atomic():
+                reporter.publish(batch)
+            reporter.wait_until_committed(pipeline)
+    check(reporter, topic, [*messages, late])
+    assert reporter.faults() == {"malformed": 6, "late": 2, "future": 1, "missing": 3}
+    assert len(reporter.rollups(topic)) == 3 * SEGMENTS
+    rows = read_history(session, options.history, first=date.min, last=date.max).collect()
+    assert len(rows) >= 2 * SEGMENTS
+    for row in rows:
+        assert (row.hash_start, row.hash_end - 99, row.active_segments) == (*[row.segment_id * 100] * 2, 4)
+        assert [tuple(entry) for entry in row.hot_keys] == [("hot", row.keys_seen)]
 
 
 def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
@@ -114,100 +119,113 @@ def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
     return next((guard.detail for guard in decision.held_by if guard.code is GuardCode.LOAD_UNKNOWN), None)
 
 
-def test_load_is_unknown_during_outage_and_recovers(
+def test_backlog_is_reported_although_status_and_history_are_unwritable(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
-    messages = recent_messages(topic, seed=3)
-    before, meanwhile = messages[:150], messages[150:]
-    assert unknown_load(topic, window_seconds=10) == "no load pipeline has reported yet"
-    run_until_done(session, reporter, before)
-    stopped_at_ms = expected_watermark(before)
-    reporter.publish(meanwhile)
-    since = datetime.fromtimestamp(stopped_at_ms / 1000 + 3 * 10, UTC)
-    assert unknown_load(topic, window_seconds=10) == f"since {since.isoformat(timespec='seconds')}"
-    assert reporter.watermark_ms(topic) == stopped_at_ms
-    run_until_done(session, reporter, [])
-    assert reporter.watermark_ms(topic) == expected_watermark(messages)
-    assert unknown_load(topic, window_seconds=3_600) is None
-    check(reporter, topic, messages)
-
-
-def test_unwritable_status_and_history_do_not_block_reports(
-    session: SparkSession, reporter: Reporter, topic: TopicRecord
-) -> None:
+    """One segment of the samples topic has twice the messages of the other, and must not fall behind."""
     (reporter.directory / "status.partial").mkdir(parents=True)
     (reporter.directory / "history").touch()
-    messages = recent_messages(topic, seed=4)
-    run_until_done(session, reporter, messages)
-    assert reporter.status()["watermarkMs"] is None
-    check(reporter, topic, messages)
-
-
-def run_until_done(session: SparkSession, reporter: Reporter, messages: list[Message]) -> None:
-    """Publish the messages and run the query until it has processed them."""
+    messages = recent_messages(topic, seed=3)
     reporter.publish(messages)
-    query = reporter.start_in(session)
-    try:
-        query.processAllAvailable()
-    finally:
-        query.stop()
+    assert unknown_load(topic, window_seconds=10) == "no load pipeline has reported yet"
+    with reporter.configured(session, "--max-messages=100") as options:
+        pipeline = Pipeline(session, options)
+        pipeline.start_rates()
+        pipeline.start_minutes()
+        reporter.wait_until_committed(pipeline)
+    check(reporter, topic, messages, history=False)
+    assert not any(reporter.faults().values())
+    since = datetime.fromtimestamp(expected_watermark(messages) / 1000 + 3 * 10, UTC)
+    assert unknown_load(topic, window_seconds=10) == f"since {since.isoformat(timespec='seconds')}"
+    assert unknown_load(topic, window_seconds=3_600) is None
 
 
-def test_killed_job_resumes_without_double_counting(
+def is_progress_blocked() -> bool:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT FROM pg_locks WHERE relation = 'scalable_loadprogress'::regclass AND NOT granted"
+        )
+        return bool(cursor.rowcount)
+
+
+@pytest.mark.timeout(600)
+def test_job_killed_in_mid_batch_resumes_exactly(
     reporter: Reporter, topic: TopicRecord, processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
+    for name in ("query/offsets/0", "state/000000000000.state"):
+        (reporter.directory / "checkpoint" / name).parent.mkdir(parents=True)
+        (reporter.directory / "checkpoint" / name).write_text("from state version 2")
     messages = recent_messages(topic, seed=4)
-    published = with_repeats(Random(5), messages)
-    middle = len(published) // 2
-    reporter.publish(published[:middle])
-    job = reporter.start(max_messages=5)
-    wait_for(lambda: reporter.status()["batchId"] >= 5, "some micro-batches")
-    kill(job)
-    killed_at = reporter.status()["batchId"]
-    job = reporter.start(max_messages=20)
-    wait_for(lambda: reporter.status()["batchId"] > killed_at + 1, "the job to resume")
-    node = reporter.node.process
-    node.stop()
-    reporter.publish(published[middle:])
-    time.sleep(1)  # Let the job's requests fail for a while.
-    port = urlsplit(reporter.node.url).port
-    assert port is not None
-    node = processes.run(web_spec(port=port, environment=service_environment))
-    reporter.wait_for_watermark(expected_watermark(messages))
+    published = [*messages[:-9], *messages[100:110], *messages[-9:]]
+    reporter.publish(published[:150])
+    job = reporter.start()
+    reporter.wait_until_committed(job)
+    # A query posts its progress after its results and state, but before Spark commits the batch.
+    with connection.copy().cursor() as blocker:
+        blocker.execute("BEGIN")
+        try:
+            blocker.execute("LOCK scalable_loadprogress IN EXCLUSIVE MODE")
+            with transaction.atomic():
+                reporter.publish(published[150:-4])
+            wait_for(lambda: min(reporter.read_messages("offsets")) > 150, "both queries to start a batch")
+            wait_for(is_progress_blocked, "a query to post its results")
+            kill(job)
+        finally:
+            blocker.execute("ROLLBACK")
+            blocker.db.close()
+    assert reporter.read_messages("commits") == [150, 150]
+    job = reporter.start()
+    reporter.wait_until_committed(job)
+    reporter.node.process.stop()
+    reporter.publish(published[-4:])
+    port = non_null(urlsplit(reporter.node.url).port)
+    node = processes.run(web_spec(port=port, environment=service_environment | STORE_EVERY_CHANGE))
+    reporter.wait_until_committed(job)
     check(reporter, topic, messages)
     second = reporter.start()
     assert second.wait(WAIT_SECONDS) == 1
     node.stop()
     job.send_signal(signal.SIGTERM)
-    assert job.wait(30) == 0  # Shutdown does not wait for the node.
+    assert job.wait(WAIT_SECONDS) == 0
 
 
-def test_job_with_invalid_token_exits_with_error(reporter: Reporter, tmp_path: Path) -> None:
+def test_job_with_invalid_token_or_master_exits_with_one_error(reporter: Reporter, tmp_path: Path) -> None:
     forged = tmp_path / "forged"
     forged.write_text("forged")
     assert reporter.start(token_file=forged).wait(WAIT_SECONDS) == 1
+    job = reporter.start(master="spark://127.0.0.1:1")
+    assert job.wait(WAIT_SECONDS) == 1
+    wait_for(lambda: "Set SPARK_MASTER" in job.log.tail(), "the error")
+    assert "Traceback" not in job.log.tail()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_streaming_and_batch_jobs_share_a_cluster(
-    reporter: Reporter,
-    topic: TopicRecord,
-    cluster: Cluster,
-    processes: ProcessFactory,
-    java: dict[str, str],
-    tmp_path: Path,
+def test_cluster_shares_state_and_survives_loss_of_a_worker(
+    reporter: Reporter, cluster: Cluster, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
 ) -> None:
-    """The load report and the policy replay are the two jobs that run Python code on executors.
-
-    Cancellation and executor loss are checked here too, because starting a cluster is slow.
-    """
-    messages = recent_messages(topic, seed=6)
-    reporter.publish(messages)
-    job = reporter.start(master=cluster.master)
-    reporter.wait_for_watermark(expected_watermark(messages))
-    check(reporter, topic, messages)
-    assert cores_used(cluster) == 1
+    """Batch jobs are checked here too, because starting a cluster is slow."""
+    check_executor_loss(cluster, java, tmp_path / "executor-loss")
+    topics = [make_topic(f"flights-{number}", segments=SEGMENTS) for number in range(6)]
+    messages = recent_messages(*topics, seed=6)
+    # The final rates and the second minute both need state from before the kill.
+    withheld = [message for message in messages[200:] if message["node"] == messages[-1]["node"]]
+    reporter.publish([message for message in messages if message not in withheld])
+    wait = f"spark.scheduler.maxRegisteredResourcesWaitingTime={WAIT_SECONDS}s"
+    job = reporter.start(master=cluster.master, conf=wait)
+    reporter.wait_until_committed(job)
+    assert [worker["coresused"] for worker in cluster.status()["workers"]] == [1, 1]
+    for directory in cluster.workers:
+        assert any("StateStoreId" in path for path, _, _ in os.walk(directory))
+    next(iter(cluster.workers.values())).kill_group()
+    with transaction.atomic():
+        reporter.publish(withheld)
+    reporter.wait_until_committed(job)
+    for topic in topics:
+        check(reporter, topic, messages)
+    job.send_signal(signal.SIGTERM)
+    assert job.wait(WAIT_SECONDS) == 0
+    wait_for(lambda: cluster.status().get("activeapps") == [], "the job to release the cluster")
 
     history = record(tmp_path / "history", [minute("public/default/a", 0, n, 60.0) for n in range(5)])
     options = [f"--day={DAY}", f"--history={history}", "--profile=pip-483"]
@@ -217,14 +235,8 @@ def test_streaming_and_batch_jobs_share_a_cluster(
         timeout=WAIT_SECONDS,
     )
     assert [policy["topics"] for policy in json.loads(output)["policies"]] == [1]
-
-    assert job.returncode is None
-    job.send_signal(signal.SIGTERM)
-    assert job.wait(WAIT_SECONDS) == 0
-    wait_for(lambda: len(cluster.status()["completedapps"]) == 2, "both jobs to release the cluster")
-
+    wait_for(lambda: cluster.status().get("activeapps") == [], "the replay to release the cluster")
     check_cancellation(cluster, reporter.node, processes, java, tmp_path / "cancellation")
-    check_executor_loss(cluster, java, tmp_path / "executor-loss")
 
 
 def check_cancellation(
@@ -263,7 +275,3 @@ def check_executor_loss(cluster: Cluster, java: dict[str, str], directory: Path)
     assert any(done > total for done, total in report["spark"]), report
     for counts in report["counts"].values():
         assert counts["done"] == counts["total"] > 0, report
-
-
-def cores_used(cluster: Cluster) -> int:
-    return sum(worker["coresused"] for worker in cluster.status()["workers"])

@@ -6,7 +6,9 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from spark.streaming.samples import sample_rows
+from spark.streaming.rates import shard_rows
+from spark.streaming.samples import parse_messages
+from spark.streaming.shard import RowKind
 
 pytestmark = pytest.mark.spark
 
@@ -45,6 +47,11 @@ BROKEN_SAMPLES: list[dict[str, Any]] = [
     {"parts": [0] * 31},
     {"parts": [-1] * 32},
     {"parts": None},
+    {"parts": [None] + [0] * 31},
+    {"topic": "topic://public/default/\0"},
+    {"topic": "topic://public/default/" + "x" * 256},
+    {"hashStart": 9, "hashEnd": 8},
+    {"hashStart": 0, "hashEnd": 65_536},
     {"parts": 7},
     {"hotKeys": {"seen": -1, "error": 0, "counts": {}}},
     {"hotKeys": {"seen": 1, "error": 0, "counts": {"k": -1}}},
@@ -72,41 +79,24 @@ def message(*samples: dict[str, Any]) -> bytes:
     return json.dumps({**head, "samples": samples}).encode()
 
 
-def parse(session: SparkSession, values: list[bytes]) -> list[dict[str, Any]]:
-    """Parse the values as messages at consecutive offsets."""
-    messages = session.createDataFrame(
-        [(0, offset, value) for offset, value in enumerate(values)],
+def test_invalid_input_affects_nothing_else(session: SparkSession) -> None:
+    """Both shards get each header. A sample, or a count for a malformed input, goes to one of them."""
+    headers = [RowKind.HEADER] * 2
+    keys = {"seen": 9, "error": 1, "counts": {"a": 5, "ß": 2}}
+    cases = [
+        (message(), headers),
+        (message({**GOOD, "hotKeys": keys, "hashStart": 0, "hashEnd": 65_535}), [*headers, RowKind.SAMPLE]),
+        *(
+            (message(GOOD | broken, GOOD), [*headers, RowKind.SAMPLE, RowKind.MALFORMED])
+            for broken in BROKEN_SAMPLES
+        ),
+        *((value, [RowKind.MALFORMED]) for value in [*MALFORMED, None]),
+    ]
+    records = session.createDataFrame(
+        [(0, offset, value) for offset, (value, _) in enumerate(cases)],
         "segment_id bigint, offset bigint, value binary",
     )
-    return sorted((row.asDict() for row in sample_rows(messages).collect()), key=lambda row: row["offset"])
-
-
-def test_each_sample_becomes_a_row(session: SparkSession) -> None:
-    header = {"segment_id": 0, "node": "n", "sequence": 3, "at_ms": 9000, "every_ms": 500, "complete": True}
-    head = {**header, "broken": False, "hotKeys": None}
-    found = parse(session, [message(GOOD, {**GOOD, "segmentId": 1}), message()])
-    assert found == [
-        {**head, "offset": 0, **GOOD},
-        {**head, "offset": 0, **GOOD, "segmentId": 1},
-        {**head, "offset": 1, **dict.fromkeys(GOOD)},
-    ]
-
-
-def test_hot_keys_are_read(session: SparkSession) -> None:
-    keys = {"seen": 9, "error": 1, "counts": {"a": 5, "ß": 2}}
-    (row,) = parse(session, [message({**GOOD, "hotKeys": keys})])
-    assert row["hotKeys"].asDict() == keys
-
-
-def test_invalid_sample_does_not_invalidate_message(session: SparkSession) -> None:
-    found = parse(session, [message(GOOD, {**GOOD, **broken}) for broken in BROKEN_SAMPLES])
-    assert len(found) == 2 * len(BROKEN_SAMPLES)
-    for number, broken in enumerate(BROKEN_SAMPLES):
-        topics = [row["topic"] for row in found if row["offset"] == number]
-        assert sorted(topics, key=str) == [None, GOOD["topic"]], broken
-        assert [row["broken"] for row in found if row["offset"] == number] == [False, True], broken
-    assert {(row["node"], row["sequence"], row["at_ms"]) for row in found} == {("n", 3, 9000)}
-
-
-def test_malformed_message_has_null_node(session: SparkSession) -> None:
-    assert [row["node"] for row in parse(session, MALFORMED)] == [None] * len(MALFORMED)
+    rows = shard_rows(parse_messages(records), 2).collect()
+    for offset, (value, kinds) in enumerate(cases):
+        assert sorted(row["kind"] for row in rows if row["message"] == offset) == kinds, value
+    assert {row["shard"] for row in rows if row["message"] == 0} == {0, 1}

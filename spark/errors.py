@@ -1,0 +1,13 @@
+"""Shorten Spark's error messages."""
+
+import re
+
+_CAUSE = re.compile(r"^Caused by: (?:[\w.$]+: )*(.+)$", re.MULTILINE)
+
+
+def summarize_error(error: Exception) -> str:
+    """Return the error message and its root cause without the Java stack trace."""
+    message = str(error)
+    reason = message.partition("\n\tat ")[0]
+    causes = _CAUSE.findall(message)
+    return reason if not causes or causes[-1] in reason else f"{reason}: {causes[-1]}"

@@ -1,0 +1,45 @@
+"""Check a Spark master URL without starting a JVM."""
+
+import re
+import socket
+
+DEFAULT_MASTER = "local[2]"
+CONNECT_TIMEOUT_SECONDS = 5.0
+
+_ADDRESS = r"([\w.-]+|\[[0-9a-fA-F:]+\]):(\d{1,5})"
+_STANDALONE = re.compile(rf"spark://{_ADDRESS}(,{_ADDRESS})*")
+_OTHER = re.compile(r"local(\[(\*|[1-9]\d*)(\s*,\s*\d+)?\])?|local-cluster\[[\d\s,]+\]|yarn|k8s://.+")
+
+
+class UnusableMaster(ValueError):
+    """The master URL is malformed, or no Spark master accepts applications there."""
+
+    def __init__(self, master: str, problem: str) -> None:
+        super().__init__(
+            f"Cannot use the Spark master {master!r}: {problem}. Set SPARK_MASTER to the spark://HOST:PORT"
+            " of a running master, or unset it to run Spark locally."
+        )
+
+
+def is_local(master: str) -> bool:
+    """Return whether the executors run on the driver's machine."""
+    return master.startswith("local")
+
+
+def check_master(master: str) -> None:
+    """Raise UnusableMaster if the URL is malformed or none of its standalone masters is reachable.
+
+    Spark itself retries for a minute and then prints several unrelated stack traces.
+    """
+    if _OTHER.fullmatch(master):
+        return
+    if not _STANDALONE.fullmatch(master):
+        raise UnusableMaster(master, "it is not a master URL")
+    problems = []
+    for host, port in re.findall(_ADDRESS, master):
+        try:
+            with socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_SECONDS):
+                return
+        except (OSError, UnicodeError) as error:
+            problems.append(f"{host}:{port} is unreachable ({error})")
+    raise UnusableMaster(master, "; ".join(problems))

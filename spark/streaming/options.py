@@ -1,0 +1,145 @@
+"""The load reporter's command line and Spark settings."""
+
+import argparse
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from scalable.domain.autoscale.broker_settings import CHANGE_THRESHOLD, change_threshold
+from scalable.domain.names import SAMPLES_TOPIC
+from spark.history import KEPT_DAYS
+from spark.master import DEFAULT_MASTER, is_local
+
+LOCAL_PARTITIONS = 1
+"""Each query takes one of the two local threads, so rates do not wait for rollups."""
+CLUSTER_PARTITIONS = 4
+
+_STREAMING = "org.apache.spark.sql.execution.streaming"
+_APPLICATION_SETTINGS = {
+    # By default an application takes every core of a standalone cluster, and this one never ends.
+    "spark.cores.max": "2",
+    # State stays on the executor that first loads it, so wait for all of them.
+    "spark.scheduler.minRegisteredResourcesRatio": "1.0",
+    "spark.scheduler.mode": "FAIR",
+    "spark.driver.memory": "1g",
+    "spark.executor.memory": "1g",
+    # Hadoop's default adds a checksum file to each file. Parquet and RocksDB have their own checksums.
+    "spark.hadoop.fs.file.impl": "org.apache.hadoop.fs.RawLocalFileSystem",
+    "spark.sql.ui.retainedExecutions": "20",
+    "spark.ui.retainedJobs": "100",
+    "spark.ui.retainedStages": "100",
+}
+_QUERY_SETTINGS = {
+    "spark.sql.streaming.stateStore.providerClass": f"{_STREAMING}.state.RocksDBStateStoreProvider",
+    "spark.sql.streaming.stateStore.rocksdb.changelogCheckpointing.enabled": "true",
+    "spark.sql.streaming.stateStore.rocksdb.trackTotalNumberOfRows": "false",
+    "spark.sql.streaming.noDataMicroBatches.enabled": "false",
+    "spark.sql.streaming.minBatchesToRetain": "5",
+    "spark.sql.execution.arrow.maxRecordsPerBatch": "5000",
+}
+_LOCAL_DISK_SETTINGS = {
+    # These save file operations in every micro-batch, but are only safe with a single writer.
+    "spark.sql.streaming.checkpoint.fileChecksum.enabled": "false",
+    "spark.sql.streaming.checkpointFileManagerClass": (
+        f"{_STREAMING}.checkpointing.FileSystemBasedCheckpointFileManager"
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReportOptions:
+    """The command-line options, which docs/reference/spark.md describes."""
+
+    url: str
+    token_file: Path
+    master: str
+    directory: Path
+    checkpoint: str
+    partitions: int
+    topic: str
+    reporter: str
+    trigger_ms: int
+    rollup_trigger_ms: int
+    max_messages: int
+    history: str
+    history_days: int
+    change_threshold: float
+    conf: Mapping[str, str]
+
+    @property
+    def query_settings(self) -> dict[str, str]:
+        """The SQL settings that the queries need."""
+        on_local_disk = is_local(self.master) and ":/" not in self.checkpoint
+        return {
+            **_QUERY_SETTINGS,
+            **(_LOCAL_DISK_SETTINGS if on_local_disk else {}),
+            "spark.sql.shuffle.partitions": str(self.partitions),
+        }
+
+    @property
+    def session_settings(self) -> dict[str, str]:
+        """All Spark settings, including the operator's."""
+        return {**_APPLICATION_SETTINGS, **self.query_settings, **self.conf}
+
+
+def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> ReportOptions:
+    """Parse the command line, with defaults from the server's environment variables."""
+    data = Path(environment.get("SCALABLE_DATA_DIR") or ".data")
+    token = environment.get("SCALABLE_SYSTEM_TOKEN_FILE") or str(data / "system-token")
+    node = environment.get("SCALABLE_NODE_URL") or "http://127.0.0.1:8080"
+    parser = argparse.ArgumentParser(
+        prog="python -m spark.streaming.load_report",
+        description="Turn load samples into load reports, rollups and history files until stopped.",
+    )
+    add = parser.add_argument
+    add("--url", default=node, help="comma-separated node URLs (SCALABLE_NODE_URL)")
+    add("--token-file", type=Path, default=Path(token), help="file with a token of the system role")
+    add(
+        "--master",
+        default=environment.get("SPARK_MASTER") or DEFAULT_MASTER,
+        help="Spark master (SPARK_MASTER)",
+    )
+    add(
+        "--directory",
+        type=Path,
+        default=data / "spark" / "load-report",
+        help="lock, status and scratch files",
+    )
+    add("--checkpoint", help="path or URI for offsets and state (default: DIRECTORY/checkpoint)")
+    add("--partitions", type=_positive, help="state partitions per query; a change starts a new checkpoint")
+    add("--topic", default=str(SAMPLES_TOPIC), help="samples topic")
+    add("--reporter", default="spark", help="name under which the server stores the watermark")
+    add("--trigger-ms", type=_positive, default=500, help="minimum interval between rate updates")
+    add("--rollup-trigger-ms", type=_positive, default=30_000, help="minimum interval between rollup updates")
+    add("--max-messages", type=_positive, default=1_000, help="messages per micro-batch and segment")
+    add("--history", help="path or URI of the history (default: DIRECTORY/history)")
+    add("--history-days", type=int, default=KEPT_DAYS, help="days to keep; 0 disables the history")
+    add(
+        "--change-threshold",
+        type=float,
+        default=change_threshold(environment),
+        help=f"relative change that triggers a report ({CHANGE_THRESHOLD})",
+    )
+    add("--conf", type=_setting, action="append", default=[], metavar="NAME=VALUE", help="Spark setting")
+    chosen = parser.parse_args(arguments)
+    chosen.directory = chosen.directory.resolve()
+    chosen.checkpoint = chosen.checkpoint or str(chosen.directory / "checkpoint")
+    chosen.history = chosen.history or str(chosen.directory / "history")
+    chosen.partitions = chosen.partitions or (
+        LOCAL_PARTITIONS if is_local(chosen.master) else CLUSTER_PARTITIONS
+    )
+    chosen.conf = dict(chosen.conf)
+    return ReportOptions(**vars(chosen))
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
+    return int(text)
+
+
+def _setting(text: str) -> tuple[str, str]:
+    name, separator, value = text.partition("=")
+    if not separator:
+        raise argparse.ArgumentTypeError(f"{text!r} is not of the form NAME=VALUE")
+    return name, value

@@ -1,0 +1,203 @@
+"""The rates of one shard of topics. This module runs on the executors and does no I/O.
+
+`Shard.advance` depends only on the state and its arguments, so a repeated micro-batch gives the same result.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Any
+
+import msgspec
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from scalable import estimation
+from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, METRICS
+from spark.streaming.completeness import RETENTION_MS, Completeness, Header
+from spark.streaming.samples import COUNTS
+
+STATE_VERSION = 3
+"""Increase this when the state of either query changes. The job then starts a new checkpoint."""
+REFRESH_MS = 30_000
+"""How often unchanged loads are sent again, in case the server ignored or lost them."""
+REFRESH_IDLE_MS = 300_000
+"""Segments without a sample for this long, such as sealed ones, are no longer refreshed."""
+
+_TIMES = ("born_ms", "seen_ms", "complete_ms", "every_ms", "window_ms")
+_SEGMENT = np.dtype(
+    [
+        *((name, "<i8") for name in ("incarnation", "segment_id", *_TIMES)),
+        ("reported", "<f8", estimation.ESTIMATE_WIDTH),
+    ]
+)
+_SAMPLE = np.dtype(
+    [("segment", "<i8"), ("start_ms", "<i8"), ("end_ms", "<i8"), ("counts", "<f8", len(COUNTS))]
+)
+_LOAD_FIELDS = ("topic", "incarnation", "segmentId", *METRICS, "trendRates", "trendSlopes")
+
+
+class RowKind(IntEnum):
+    HEADER = 0
+    SAMPLE = 1
+    MALFORMED = 2
+
+
+@dataclass(frozen=True, slots=True)
+class ShardUpdate:
+    """The result of one micro-batch.
+
+    Attributes:
+        loads: The entries to report, in the form of `scalable.wire.loads.ReportedLoad`.
+        message_faults: The `duplicates`, `future` and `missing` messages. All shards count the same ones.
+        sample_faults: The `malformed` and `late` rows of this shard.
+    """
+
+    watermark_ms: int
+    loads: list[dict[str, Any]]
+    message_faults: Counter[str]
+    sample_faults: Counter[str]
+
+
+class _Stored(msgspec.Struct):
+    version: int
+    completeness: Completeness
+    topics: dict[int, str]
+    segments: bytes
+    samples: bytes
+
+
+@dataclass(slots=True)
+class Shard:
+    """The state of a shard.
+
+    Attributes:
+        topics: Topic names by incarnation.
+        segments: One record per segment. Its samples span `born_ms` to `seen_ms`, and its window ends at
+            `complete_ms`.
+        samples: The samples that a window still needs. `segment` is an index into `segments`.
+    """
+
+    completeness: Completeness = field(default_factory=Completeness)
+    topics: dict[int, str] = field(default_factory=dict)
+    segments: NDArray[Any] = field(default_factory=lambda: np.zeros(0, _SEGMENT))
+    samples: NDArray[Any] = field(default_factory=lambda: np.zeros(0, _SAMPLE))
+
+    def encode(self) -> bytes:
+        """Serialize the state as MessagePack, with the arrays as little-endian records."""
+        arrays = self.segments.tobytes(), self.samples.tobytes()
+        return msgspec.msgpack.encode(_Stored(STATE_VERSION, self.completeness, self.topics, *arrays))
+
+    @classmethod
+    def decode(cls, data: bytes) -> Shard | None:
+        """Return the encoded state, or None if it is corrupt or has another version."""
+        try:
+            stored = msgspec.msgpack.decode(data, type=_Stored)
+            arrays = np.frombuffer(stored.segments, _SEGMENT).copy(), np.frombuffer(stored.samples, _SAMPLE)
+        except (msgspec.DecodeError, ValueError):
+            return None
+        return cls(stored.completeness, stored.topics, *arrays) if stored.version == STATE_VERSION else None
+
+    def advance(
+        self, rows: pd.DataFrame, *, now_ms: int, change_threshold: float = DEFAULT_CHANGE_THRESHOLD
+    ) -> ShardUpdate:
+        """Apply the shard's rows of a micro-batch, in any order. See `spark.streaming.rates.shard_rows`."""
+        before_ms = self.completeness.watermark_ms
+        kinds = rows["kind"].to_numpy()
+        message_faults = Counter[str]()
+        accepted = self._accept(rows[kinds == RowKind.HEADER], message_faults, now_ms)
+        new = rows[(kinds == RowKind.SAMPLE) & np.isin(rows["message"], accepted)]
+        if len(new):
+            # A fixed order makes the floating-point sums repeatable.
+            self._add(new.take(np.lexsort((new["message"], new["atMs"]))))
+        self.completeness.advance(now_ms=now_ms)
+        watermark_ms = self.completeness.watermark_ms
+        loads = []
+        if len(self.segments):
+            loads = self._report(
+                change_threshold, refresh=watermark_ms // REFRESH_MS > before_ms // REFRESH_MS
+            )
+            self._evict()
+        sample_faults = Counter(
+            malformed=int(np.sum(kinds == RowKind.MALFORMED)), late=int(np.sum(new["atMs"] < before_ms))
+        )
+        return ShardUpdate(watermark_ms, loads, message_faults, sample_faults)
+
+    def _accept(self, headers: pd.DataFrame, faults: Counter[str], now_ms: int) -> list[int]:
+        """Return the messages that are neither duplicates nor dated in the future."""
+        names = ("node", "sequence", "message", "atMs", "heartbeatMs", "complete")
+        ordered = sorted(zip(*(headers[name].tolist() for name in names), strict=True))
+        return [
+            message
+            for node, sequence, message, *rest in ordered
+            if self.completeness.accept(Header(node, sequence, *rest), faults, now_ms=now_ms)
+        ]
+
+    def _add(self, rows: pd.DataFrame) -> None:
+        new = np.zeros(len(rows), _SAMPLE)
+        new["segment"] = index = self._find_or_add_segments(rows)
+        new["end_ms"] = rows["atMs"]
+        new["start_ms"] = new["end_ms"] - rows["intervalMs"].to_numpy()
+        new["counts"] = np.column_stack([rows[name] for name in COUNTS])
+        self.samples = np.concatenate([self.samples, new])
+        np.minimum.at(self.segments["born_ms"], index, new["start_ms"])
+        np.maximum.at(self.segments["seen_ms"], index, new["end_ms"])
+        # The newest sample has the topic's current policy.
+        newest = new["end_ms"] == self.segments["seen_ms"][index]
+        self.segments["every_ms"][index[newest]] = rows["everyMs"].to_numpy()[newest]
+        self.segments["window_ms"][index[newest]] = rows["windowMs"].to_numpy()[newest]
+        topics = rows.drop_duplicates("incarnation", keep="last")
+        self.topics.update(zip(topics["incarnation"].tolist(), topics["topic"].tolist(), strict=True))
+
+    def _find_or_add_segments(self, rows: pd.DataFrame) -> estimation.Integers:
+        """Return the index of each row's segment."""
+        known = len(self.segments)
+        incarnations = np.concatenate([self.segments["incarnation"], rows["incarnation"]])
+        ids = np.concatenate([self.segments["segment_id"], rows["segmentId"]])
+        # `factorize` numbers values by first appearance, so known segments keep their index.
+        index, distinct = pd.factorize(pd.factorize(incarnations)[0] * len(ids) + pd.factorize(ids)[0])
+        added = np.zeros(len(distinct) - known, _SEGMENT)
+        added["born_ms"], added["reported"] = np.iinfo(np.int64).max, np.nan
+        self.segments = np.concatenate([self.segments, added])
+        self.segments["incarnation"][index], self.segments["segment_id"][index] = incarnations, ids
+        return np.asarray(index[known:], np.int64)
+
+    def _report(self, change_threshold: float, *, refresh: bool) -> list[dict[str, Any]]:
+        segments, watermark_ms = self.segments, self.completeness.watermark_ms
+        # Nodes sample a topic at multiples of its interval, so later traffic is not yet published.
+        sampled_ms = watermark_ms - watermark_ms % segments["every_ms"]
+        segments["complete_ms"] = np.maximum(segments["complete_ms"], sampled_ms)
+        current = estimation.estimate_loads(
+            estimation.Samples(*(self.samples[name] for name in estimation.Samples._fields)),
+            born_ms=segments["born_ms"],
+            end_ms=segments["complete_ms"],
+            window_ms=segments["window_ms"],
+        )
+        due, outgoing, segments["reported"] = estimation.select_changes(
+            segments["reported"], current, change_threshold
+        )
+        if refresh:
+            recent = watermark_ms - segments["seen_ms"] <= REFRESH_IDLE_MS + segments["every_ms"]
+            due |= estimation.is_known(current) & recent
+        incarnations = segments["incarnation"][due].tolist()
+        columns = (
+            map(self.topics.get, incarnations),
+            incarnations,
+            segments["segment_id"][due].tolist(),
+            *outgoing[due, estimation.RATES].T.tolist(),
+            outgoing[due, estimation.TREND_RATES].tolist(),
+            outgoing[due, estimation.TREND_SLOPES].tolist(),
+        )
+        return [dict(zip(_LOAD_FIELDS, load, strict=True)) for load in zip(*columns, strict=True)]
+
+    def _evict(self) -> None:
+        window_start_ms = self.segments["complete_ms"] - self.segments["window_ms"]
+        self.samples = self.samples[self.samples["end_ms"] > window_start_ms[self.samples["segment"]]]
+        kept = self.segments["seen_ms"] >= window_start_ms - RETENTION_MS
+        if not kept.all():
+            self.samples["segment"] = (np.cumsum(kept) - 1)[self.samples["segment"]]
+            self.segments = self.segments[kept]
+            self.topics = {key: self.topics[key] for key in np.unique(self.segments["incarnation"]).tolist()}
