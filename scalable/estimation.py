@@ -95,10 +95,17 @@ def _mean_rates(samples: Samples, start_ms: Integers, span_ms: Integers, *, part
 
 
 def _fit_trend(points: Floats, means: Floats, span_seconds: Floats) -> tuple[Floats, Floats]:
-    """Fit a line to the points. Return its rates at the end of the span, and its slopes."""
+    """Fit a line to the points. Return its rates at the end of the span, and its slopes.
+
+    A slope is extrapolated over minutes, so it is damped by how well the line fits. A steady ramp keeps
+    its whole slope. Noise, a single outlier or a step keeps little of it.
+    """
     times = (np.arange(TREND_POINTS) + 0.5) / TREND_POINTS - 0.5
-    rise = (times[:, None, None] * (points - means)).sum(axis=0) / np.sum(times**2)
-    return np.maximum(means + rise / 2, 0), rise / span_seconds[:, None]
+    deviations = points - means
+    rise = (times[:, None, None] * deviations).sum(axis=0) / np.sum(times**2)
+    explained, total = rise**2 * np.sum(times**2), np.sum(deviations**2, axis=0)
+    r_squared = np.divide(explained, total, out=np.zeros_like(total), where=total > 0)
+    return np.maximum(means + rise / 2, 0), rise * r_squared**2 / span_seconds[:, None]
 
 
 def select_changes(reported: Floats, current: Floats, threshold: float = DEFAULT_CHANGE_THRESHOLD) -> Changes:

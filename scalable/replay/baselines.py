@@ -2,41 +2,51 @@
 
 Pravega compares 2, 5, 10 and 20-minute mean rates with a target rate. YDB splits a partition that stays
 above 90% of its capacity and merges partitions that stay below 30%.
+
+Both get the same samples as the profiles, with the same delay. They average them as their rules specify,
+so PIP-483's material-change filter does not apply.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
+from itertools import accumulate
 
 import numpy as np
 import numpy.typing as npt
+from numpy.lib.stride_tricks import sliding_window_view
 
 from scalable.domain.autoscale.decision import Action, Merge, Split
 from scalable.domain.autoscale.split_points import even_cuts
 from scalable.replay.history import History
 from scalable.replay.topic import SimulatedTopic
+from scalable.replay.traces import Series
 
 PRAVEGA_TARGET = 10_000.0
 PRAVEGA_SPLIT_AGE_SECONDS = 600
 PRAVEGA_MERGE_AGE_SECONDS = 1_200
 YDB_SPLIT_SHARE, YDB_MERGE_SHARE, YDB_SECONDS = 0.9, 0.3, 300
+YDB_WINDOW_SECONDS = 60
 Mask = npt.NDArray[np.bool_]
 
 
 class PravegaRules:
     """Split hot segments into enough children to meet the target rate, and merge cold pairs."""
 
-    interval_seconds = 0.0
-
     def __init__(self, history: History) -> None:
-        self.means = {minutes: history.mean(minutes * 60.0) for minutes in (2, 5, 10, 20)}
+        step_seconds = history.config.step_seconds
+        samples = history.window_rates(step_seconds)
+        self.means = {
+            minutes: _exponential_mean(samples, minutes * 60 / step_seconds) for minutes in (2, 5, 10, 20)
+        }
 
     def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> list[Action]:
         """Return the actions for a step. A cheap pre-check skips the per-segment work on most steps."""
         if not (self._may_split(topic, step) or self._may_merge(topic, step)):
             return []
         two, five, ten, twenty = (topic.shares * self.means[minutes][step] for minutes in (2, 5, 10, 20))
-        age = now_ms / 1000 - topic.created_seconds
+        age = (now_ms - topic.created_ms) / 1000
         target = PRAVEGA_TARGET
         hot = (age > PRAVEGA_SPLIT_AGE_SECONDS) & ((two > 5 * target) | (five > 2 * target) | (ten > target))
         largest = np.maximum(np.maximum(two, five), ten)
@@ -55,10 +65,11 @@ class PravegaRules:
 class YdbRules:
     """Halve segments that stay hot, and merge pairs that stay cold."""
 
-    interval_seconds = 0.0
-
     def __init__(self, history: History) -> None:
-        self.lowest, self.highest = history.lowest(YDB_SECONDS), history.peak(YDB_SECONDS)
+        steps = min(len(history.load), max(1, round(YDB_SECONDS / history.config.step_seconds)))
+        rates = np.concatenate([np.full(steps, np.nan), history.window_rates(YDB_WINDOW_SECONDS)])
+        windows = sliding_window_view(rates, steps + 1)
+        self.lowest, self.highest = windows.min(axis=1), windows.max(axis=1)
         self.capacity = history.config.capacity
 
     def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> list[Action]:
@@ -66,10 +77,20 @@ class YdbRules:
         hottest, coldest = topic.largest_share * self.lowest[step], topic.smallest_share * self.highest[step]
         if hottest <= YDB_SPLIT_SHARE * self.capacity and coldest >= YDB_MERGE_SHARE * self.capacity:
             return []
-        old = now_ms / 1000 - topic.created_seconds >= YDB_SECONDS
+        old = (now_ms - topic.created_ms) / 1000 >= YDB_SECONDS
         hot = old & (topic.shares * self.lowest[step] > YDB_SPLIT_SHARE * self.capacity)
         cold = old & (topic.shares * self.highest[step] < YDB_MERGE_SHARE * self.capacity)
         return list(_scaling_actions(topic, hot, cold, lambda index: 2))
+
+
+def _exponential_mean(rates: Series, steps: float) -> Series:
+    """Return the moving average with a time constant of `steps`, starting at the first known rate."""
+    weight = 1 - math.exp(-1 / steps)
+
+    def update(mean: float, rate: float) -> float:
+        return rate if math.isnan(mean) else mean + weight * (rate - mean)
+
+    return np.fromiter(accumulate(rates.tolist(), update), float)
 
 
 def _scaling_actions(
@@ -83,9 +104,8 @@ def _scaling_actions(
         if count >= 2:
             headroom -= count - 1
             yield Split(segment.segment_id, even_cuts(segment.hash_range, count))
-    index = 0
-    while index < len(active) - 1:
-        if cold[index] and cold[index + 1]:
-            yield Merge((active[index].segment_id, active[index + 1].segment_id))
-            index += 1
-        index += 1
+    taken = -1
+    for index in np.flatnonzero(cold[:-1] & cold[1:]).tolist():
+        if index > taken:
+            taken = index + 1
+            yield Merge((active[index].segment_id, active[taken].segment_id))

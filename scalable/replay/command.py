@@ -67,6 +67,9 @@ def parser() -> argparse.ArgumentParser:
     for field in fields(ReplayConfig):
         kind = int if field.type == "int" else float
         name, text = f"--{field.name.replace('_', '-')}", field.metadata["help"]
+        if field.type == "bool":
+            group.add_argument(name, action="store_true", help=text)
+            continue
         group.add_argument(
             name, type=kind, default=field.default, metavar="N", help=f"{text}; default: {field.default:g}"
         )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
+from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD
+
 MAX_VALUE = 1e12
 MAX_PARTS = 65_536
 
@@ -24,6 +26,11 @@ def _count(default: int, help_text: str, *, maximum: float = MAX_VALUE) -> int:
     return value
 
 
+def _flag(help_text: str) -> bool:
+    value: bool = field(default=False, metadata={"help": help_text, "minimum": 0, "maximum": 1})
+    return value
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayConfig:
     """Simulation parameters, each also a command-line option. Raises ValueError if one is out of range."""
@@ -33,7 +40,10 @@ class ReplayConfig:
     )
     scale_rate: float = _positive(400_000, "messages per second at --scale-percentile")
     cap_rate: float = _positive(620_000, "maximum messages per second after scaling")
-    step_seconds: float = _positive(10, "duration of a simulation step")
+    step_seconds: float = _number(10, "duration of a simulation step", minimum=0.01, maximum=1e6)
+    stepped: bool = _flag("hold each trace value until the next one instead of interpolating")
+    noise: float = _number(0, "standard deviation of each step's load, as a fraction of it", maximum=1)
+    start_seconds: float = _number(0, "Unix time of the first step, which schedules depend on", maximum=1e11)
     points: int = _count(2_016, "maximum number of trace points to replay")
     coarse_points: int = _count(672, "replaces --points for traces sampled every 30 minutes or less often")
     warm_up_seconds: float = _number(
@@ -42,11 +52,10 @@ class ReplayConfig:
     capacity: float = _positive(12_500, "capacity of one segment in messages per second")
     initial_segments: int = _count(8, "initial number of segments", maximum=MAX_PARTS)
     max_segments: int = _count(64, "maximum number of segments")
-    rate_window_seconds: float = _positive(60, "time constant of the moving average that the rules use")
-    trend_seconds: float = _positive(30, "window over which the load trend is measured")
-    report_delay_seconds: float = _number(0, "delay before the rules see the load")
-    material_change: float = _number(0, "relative change required to report a new load; 0 reports every step")
-    heat_parts: int = _count(32, "number of bins in each segment's load histogram", maximum=MAX_PARTS)
+    report_delay_seconds: float = _number(10, "time from the end of a sample until a split can take effect")
+    rollup_interval_seconds: float = _number(30, "time between updates of peaks and histograms", minimum=1)
+    material_change: float = _number(DEFAULT_CHANGE_THRESHOLD, "relative change required to store a new rate")
+    retention_seconds: float = _number(0, "time for which a sealed segment counts towards maxDagDepth")
 
     def __post_init__(self) -> None:
         for option in fields(self):

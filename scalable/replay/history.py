@@ -1,69 +1,63 @@
-"""Moving averages, peaks and slopes, precomputed for a whole load series.
-
-The key distribution is constant during a replay, so a segment's values are a fixed share of the topic's.
-"""
+"""A topic's load over time, and the part of it that the rules can see at a given time."""
 
 from __future__ import annotations
 
 import math
-from functools import cache
 
 import numpy as np
-from numpy.lib.stride_tricks import sliding_window_view
 
+from scalable.domain.load.rates import METRICS
+from scalable.estimation import TREND_POINTS, Floats, Integers, Samples, estimate_loads
 from scalable.replay.config import ReplayConfig
 from scalable.replay.traces import Series
 
 
 class History:
-    """A load series and its derived series, indexed by step."""
+    """A load series in messages per second. The load is constant within a step, and times are Unix ms."""
 
     def __init__(self, load: Series, config: ReplayConfig) -> None:
         self.config = config
         self.load = load
-        delay = min(len(load), round(config.report_delay_seconds / config.step_seconds))
-        self.seen = np.concatenate([np.full(delay, load[0]), load])[: len(load)]
-        self.mean = cache(self._mean)
-        self.peak = cache(self._peak)
-        self.lowest = cache(self._lowest)
+        self.start_ms = round(config.start_seconds * 1000)
+        self.step_ms = round(config.step_seconds * 1000)
+        self.delay_ms = round(config.report_delay_seconds * 1000)
+        self._edges_ms = self.start_ms + np.arange(len(load) + 1.0) * self.step_ms
+        self._messages = np.concatenate([[0.0], np.cumsum(load * self.step_ms / 1000)])
 
-    def _mean(self, seconds: float) -> Series:
-        """Return the exponential moving average with a time constant of `seconds`."""
-        weight = 1 - math.exp(-self.config.step_seconds / seconds)
-        means = np.empty_like(self.seen)
-        current = self.seen[0]
-        for step, rate in enumerate(self.seen):
-            current += weight * (rate - current)
-            means[step] = current
-        return means
+    def messages(self, start_ms: Integers, end_ms: Integers) -> Floats:
+        """Return the number of messages that the topic received in each period."""
+        before, after = (np.interp(at_ms, self._edges_ms, self._messages) for at_ms in (start_ms, end_ms))
+        return np.maximum(after - before, 0)
 
-    @property
-    def rate(self) -> Series:
-        """The smoothed rate that the rules evaluate."""
-        return self.mean(self.config.rate_window_seconds)
+    def estimates(self, end_ms: Integers, *, born_ms: int, window_ms: int, interval_ms: int) -> Floats:
+        """Return the pipeline's estimate at each time for a segment that carries the topic's whole load.
 
-    def _steps(self, seconds: float) -> int:
-        """Convert a duration to steps, capped at the length of the series."""
-        return min(len(self.load), max(1, round(seconds / self.config.step_seconds)))
+        Consecutive samples are added up into one per point of the trend. This does not change the
+        estimate, and makes the cost independent of the window's length.
+        """
+        start_ms = np.maximum(end_ms - window_ms, born_ms)
+        span_ms = np.maximum(end_ms - start_ms, TREND_POINTS)
+        edges_ms = start_ms[:, None] + span_ms[:, None] * np.arange(TREND_POINTS + 1) // TREND_POINTS
+        counts = np.zeros((len(end_ms) * TREND_POINTS, len(METRICS)))
+        counts[:, 0] = np.diff(self._sampled_until(edges_ms, born_ms, interval_ms)).clip(0).ravel()
+        rows = np.repeat(np.arange(len(end_ms)), TREND_POINTS)
+        return estimate_loads(
+            Samples(rows, edges_ms[:, :-1].ravel(), edges_ms[:, 1:].ravel(), counts),
+            born_ms=np.full_like(end_ms, born_ms),
+            end_ms=end_ms,
+            window_ms=np.full_like(end_ms, window_ms),
+        )
 
-    def _peak(self, seconds: float) -> Series:
-        """Return the rolling maximum of the smoothed rate."""
-        return self._extreme(self._steps(seconds), highest=True)
+    def _sampled_until(self, at_ms: Integers, born_ms: int, interval_ms: int) -> Floats:
+        """Return the cumulative message count at each time, with each sample spread over its interval."""
+        end_ms = at_ms - at_ms % interval_ms + interval_ms
+        start_ms = np.maximum(end_ms - interval_ms, born_ms)
+        partial = self.messages(start_ms, end_ms) * (at_ms - start_ms) / (end_ms - start_ms)
+        return np.interp(start_ms, self._edges_ms, self._messages) + partial
 
-    def _lowest(self, seconds: float) -> Series:
-        """Return the rolling minimum of the smoothed rate."""
-        return self._extreme(self._steps(seconds), highest=False)
-
-    def _extreme(self, steps: int, *, highest: bool) -> Series:
-        padded = np.concatenate([np.full(steps, self.rate[0]), self.rate])
-        windows = sliding_window_view(padded, steps + 1)
-        extremes: Series = windows.max(axis=1) if highest else windows.min(axis=1)
-        return extremes
-
-    @property
-    def slope(self) -> Series:
-        """The change per second over the last `trend_seconds`."""
-        steps = self._steps(self.config.trend_seconds)
-        before = np.concatenate([np.full(steps, self.seen[0]), self.seen[:-steps]])
-        slopes: Series = (self.seen - before) / (steps * self.config.step_seconds)
-        return slopes
+    def window_rates(self, seconds: float) -> Series:
+        """Return the newest unfiltered window rate that has arrived by the end of each step, or NaN."""
+        arrived = np.arange(1, len(self.load) + 1) - math.ceil(self.delay_ms / self.step_ms)
+        ends_ms = np.array_split(self.start_ms + arrived * self.step_ms, len(arrived) // 10_000 + 1)
+        window = {"born_ms": self.start_ms, "window_ms": round(seconds * 1000), "interval_ms": self.step_ms}
+        return np.concatenate([self.estimates(chunk, **window)[:, 0].copy() for chunk in ends_ms])

@@ -28,11 +28,8 @@ class KeyDistribution:
 
     def heat(self, hash_range: HashRange, parts: int) -> Series:
         """Return the fraction of the load in each of `parts` equal bins of a range."""
-        hashes = np.arange(hash_range.size)
-        histogram = np.zeros(parts)
-        shares = np.diff(self.below[hash_range.start : hash_range.end + 2])
-        np.add.at(histogram, hashes * parts // hash_range.size, shares)
-        return histogram
+        edges = hash_range.start - (-np.arange(parts + 1) * hash_range.size // parts)
+        return np.diff(self.below[edges])
 
 
 def uniform() -> KeyDistribution:

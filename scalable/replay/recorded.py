@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
 from scalable.domain.autoscale.policy import AutoScalePolicy
-from scalable.domain.load.rollups import MINUTE_MS
 from scalable.replay.config import ReplayConfig
 from scalable.replay.history import History
 from scalable.replay.keys import KeyDistribution
@@ -17,22 +18,41 @@ from scalable.replay.profile import ProfileRules
 from scalable.replay.simulation import simulate
 from scalable.replay.traces import Series
 
-MIN_STEP_MS = 10_000
-MAX_STEPS = 720
+STEP_MS = 10_000
+MAX_POINTS = 720
 MAX_SEGMENTS = 1_024
+
+
+class Period(NamedTuple):
+    """A topic's mean and peak message rate in whole minutes. Times are relative to the recording."""
+
+    start_ms: int
+    end_ms: int
+    mean: float
+    peak: float
 
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """A topic's incoming messages per second, with one value for every `step_ms` since `from_ms`."""
+    """A topic's incoming messages per second, with one value for every STEP_MS since `from_ms`."""
 
     from_ms: int
-    step_ms: int
     load: Series
     keys: KeyDistribution
     initial_segments: int
+    change_threshold: float
+    retention_seconds: float
     totals: Mapping[str, float]
     """The volume of each metric over the recording. Only the proportions matter."""
+
+    @property
+    def point_ms(self) -> int:
+        """The time that each point of a result covers."""
+        return math.ceil(len(self.load) / MAX_POINTS) * STEP_MS
+
+    def to_points(self, by_step: Series) -> Series:
+        """Reduce a series to at most MAX_POINTS maxima, so that short bursts stay visible."""
+        return np.maximum.reduceat(by_step, np.arange(0, len(by_step), self.point_ms // STEP_MS))
 
     def as_message_rate(self, thresholds: Mapping[str, float]) -> float:
         """Return the lowest incoming message rate at which any metric reaches its threshold.
@@ -46,48 +66,71 @@ class Recording:
 
 @dataclass(frozen=True, slots=True)
 class PolicyRun:
-    """The result of one policy. The lists have one value per step, and rates are in messages per second."""
+    """The result of one policy. The lists have one maximum per point. Rates are in messages per second."""
 
     segments: list[int]
     busiest_msg_rate_in: list[float]
     split_threshold: float
+    mean_segments: float
     overloaded_ms: int
     splits: int
     merges: int
 
 
-def resample(intervals: Iterable[tuple[int, int, float]], *, duration_ms: int) -> tuple[int, Series]:
-    """Sum (start ms, end ms, rate) intervals of whole minutes. Return the step in ms and each step's rate.
+def estimate_peak(means: Sequence[float], peaks: Sequence[float], *, span_ms: int, interval_ms: int) -> float:
+    """Estimate a segment's peak rate from the mean and the highest sample of each histogram bin.
 
-    Times are relative to the start of the recording. Minutes without an interval count as idle.
+    Bins peak at different times by chance, so their sum overstates the peak of a quiet segment. This
+    subtracts about as much as the highest of that many random counts exceeds their mean.
     """
-    rates = np.zeros(duration_ms // MIN_STEP_MS)
-    for start_ms, end_ms, rate in intervals:
-        rates[start_ms // MIN_STEP_MS : end_ms // MIN_STEP_MS] += rate
-    width = math.ceil(len(rates) / MAX_STEPS)
-    means = [rates[first : first + width].mean() for first in range(0, len(rates), width)]
-    return width * MIN_STEP_MS, np.array(means)
+    log_samples, per_message = math.log(max(1, span_ms / interval_ms)), 1000 / interval_ms
+    deviations = sum(map(math.sqrt, means)) * math.sqrt(2 * log_samples * per_message)
+    skew = sum(map(bool, means)) * log_samples * per_message / 3
+    return max(sum(means), sum(peaks) - deviations - skew)
+
+
+def resample(periods: Sequence[Period]) -> Series:
+    """Return the rate at each step of disjoint, ascending periods. Gaps count as idle.
+
+    Each period keeps its number of messages and its peak. The messages by which it exceeds its quieter
+    neighbour form one burst at the peak rate, next to its busier neighbour.
+    """
+    rates = np.zeros(periods[-1].end_ms // STEP_MS)
+    ending = {period.end_ms: period.mean for period in periods} | {0: periods[0].mean}
+    starting = {period.start_ms: period.mean for period in periods} | {periods[-1].end_ms: periods[-1].mean}
+    for start_ms, end_ms, mean, peak in periods:
+        steps = rates[start_ms // STEP_MS : end_ms // STEP_MS]
+        steps[:], total = mean, mean * len(steps)
+        peak = min(peak, total)
+        if peak > mean:
+            before, after = ending.get(start_ms, 0.0), starting.get(end_ms, 0.0)
+            base = min(mean, before, after)
+            length = min(max(1, int(len(steps) * (mean - base) / (peak - base))), len(steps) - 1)
+            steps[:] = max(0.0, total - peak * length) / (len(steps) - length)
+            steps[slice(length) if before > after else slice(-length, None)] = peak
+    return rates
 
 
 def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Callable[[], None]) -> PolicyRun:
     """Simulate a policy with at most MAX_SEGMENTS segments. `on_step` can raise to stop the simulation."""
-    step_seconds = recording.step_ms / 1000
     policy = replace(
         policy,
         split_msg_rate_in_threshold=recording.as_message_rate(policy.split_thresholds),
         merge_msg_rate_in_threshold=recording.as_message_rate(policy.merge_thresholds),
         min_segments=min(policy.min_segments, MAX_SEGMENTS),
         max_segments=min(policy.max_segments, MAX_SEGMENTS),
-        # The rules measure the merge window in evaluations, which happen only on whole steps.
-        auto_scale_interval_seconds=max(1, round(policy.auto_scale_interval_seconds / step_seconds))
-        * step_seconds,
+        schedules=tuple(
+            msgspec.structs.replace(schedule, min_segments=min(schedule.min_segments, MAX_SEGMENTS))
+            for schedule in policy.schedules
+        ),
     )
     config = ReplayConfig(
-        step_seconds=step_seconds,
+        step_seconds=STEP_MS / 1000,
+        start_seconds=recording.from_ms / 1000,
         initial_segments=min(recording.initial_segments, MAX_SEGMENTS),
         max_segments=MAX_SEGMENTS,
-        rate_window_seconds=max(1, policy.rate_window_seconds),
-        trend_seconds=MINUTE_MS / 1000,  # The recorded rate changes at most once per minute.
+        material_change=recording.change_threshold,
+        retention_seconds=recording.retention_seconds,
     )
     history = History(recording.load, config)
     outcome = simulate(
@@ -95,10 +138,11 @@ def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Cal
     )
     threshold = policy.split_msg_rate_in_threshold
     return PolicyRun(
-        segments=outcome.segments.astype(int).tolist(),
-        busiest_msg_rate_in=outcome.busiest.round(2).tolist(),
+        segments=recording.to_points(outcome.segments).astype(int).tolist(),
+        busiest_msg_rate_in=recording.to_points(outcome.busiest).round(2).tolist(),
         split_threshold=threshold,
-        overloaded_ms=int(np.sum(outcome.busiest > threshold)) * recording.step_ms,
+        overloaded_ms=int(np.sum(outcome.busiest > threshold)) * STEP_MS,
+        mean_segments=round(float(outcome.segments.mean()), 3),
         splits=len(outcome.splits),
         merges=len(outcome.merges),
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
+
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.replay import synthetic, traces
 from scalable.replay.baselines import PravegaRules, YdbRules
@@ -45,6 +47,8 @@ def replay(
     label: str | None = None,
 ) -> tuple[ReplayMetrics, Outcome]:
     """Simulate a rule on a load series and return the summary metrics and the per-step outcome."""
+    if config.noise:
+        load = load * np.random.default_rng(0).normal(1, config.noise, len(load)).clip(0)
     history = History(load, config)
     outcome = simulate(load, rules_named(rule, history, override or {}), history, keys)
     return measure(outcome, profile=label or rule, trace=trace, keys=keys.name), outcome

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -13,17 +13,15 @@ from scalable.domain.topics.layout import Layout
 from scalable.replay.config import ReplayConfig
 from scalable.replay.history import History
 from scalable.replay.keys import KeyDistribution
-from scalable.replay.topic import MILLISECONDS, SimulatedTopic
+from scalable.replay.topic import SimulatedTopic
 from scalable.replay.traces import Series
 
 
 class Rules(Protocol):
-    """A scaling strategy, evaluated every `interval_seconds`, or on every step if that is 0."""
+    """A scaling strategy."""
 
-    interval_seconds: float
-
-    def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> Sequence[Action]:
-        """Return the actions to execute at a step."""
+    def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> Iterable[Action]:
+        """Return the actions to execute at `now_ms`, the end of a step."""
 
 
 @dataclass
@@ -58,14 +56,13 @@ def simulate(
     config = history.config
     topic = SimulatedTopic(config, keys)
     outcome = Outcome(config, load, np.empty(len(load)), np.empty(len(load)), topic.layout)
-    steps_per_tick = max(1, round(rules.interval_seconds / config.step_seconds))
-    for step, rate in enumerate(load):
+    for step, rate in enumerate(load.tolist()):
         on_step()
-        outcome.segments[step] = len(topic.layout.active)
+        outcome.segments[step] = len(topic.shares)
         outcome.busiest[step] = rate * topic.largest_share
-        if step % steps_per_tick == 0:
-            now_ms = round(step * config.step_seconds * MILLISECONDS)
-            for action in rules.actions(topic, step, now_ms):
-                outcome.count(action, step, topic.act(action, now_ms))
+        now_ms = history.start_ms + (step + 1) * history.step_ms
+        topic.prune(now_ms)
+        for action in rules.actions(topic, step, now_ms):
+            outcome.count(action, step, topic.act(action, now_ms))
     outcome.layout = topic.layout
     return outcome

@@ -62,6 +62,14 @@ def idle(config: ReplayConfig) -> Series:
     return np.full(len(clock(24, config)), 100.0)
 
 
+def idle_bursts(config: ReplayConfig) -> Series:
+    """Stay at 300 for a week, with a ten-minute spike to at most 500,000 every eight hours on average."""
+    rng, count = np.random.default_rng(26), 7 * 24 * 12
+    points = np.where(rng.random(count) < 0.01, rng.uniform(50_000, 500_000, count), 300)
+    load: Series = np.interp(clock(7 * 24, config), np.arange(count) * 300.0, points)
+    return load
+
+
 SHAPES: dict[str, Callable[[ReplayConfig], Series]] = {
     "step": step,
     "sine": sine,
@@ -70,4 +78,5 @@ SHAPES: dict[str, Callable[[ReplayConfig], Series]] = {
     "sawtooth": sawtooth,
     "bursts": bursts,
     "idle": idle,
+    "idle-bursts": idle_bursts,
 }

@@ -2,32 +2,43 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from functools import lru_cache, partial
+from itertools import groupby
+from operator import attrgetter
+
 import numpy as np
 
 from scalable.domain.autoscale.decision import Action, Merge, Rebucket, Split
-from scalable.domain.topics.layout import Layout, LayoutChange
+from scalable.domain.keyspace import KEYSPACE_SIZE
+from scalable.domain.topics.layout import Layout, LayoutChange, Segment
 from scalable.replay.config import ReplayConfig
 from scalable.replay.keys import KeyDistribution
+from scalable.replay.traces import Series
 
-MILLISECONDS = 1_000
+HEAT_PARTS = 32
 
 
 class SimulatedTopic:
-    """A layout and each segment's share of the load. Operations and pruning are instantaneous."""
+    """A layout and each segment's share of the load. Operations are instantaneous."""
 
     def __init__(self, config: ReplayConfig, keys: KeyDistribution) -> None:
         self.config = config
         self.keys = keys
-        self.layout = Layout.initial(config.initial_segments, 0)
+        self.layout = Layout.initial(config.initial_segments, round(config.start_seconds * 1000))
+        self.heat = lru_cache(4_096)(partial(keys.heat, parts=HEAT_PARTS))
+        self._sealed: list[Segment] = []
+        self._pruned_count = 0
         self.merged_for_ms: dict[int, int] = {}
         self._merged_at_ms: dict[int, int] = {}
         self._refresh_shares()
 
     def _refresh_shares(self) -> None:
         active = self.layout.active
-        starts = np.array([segment.hash_range.start for segment in active] + [len(self.keys.below) - 1])
-        self.shares = np.diff(self.keys.below[starts])
-        self.created_seconds = np.array([segment.created_at_ms for segment in active]) / MILLISECONDS
+        self._edges = np.array([segment.hash_range.start for segment in active] + [KEYSPACE_SIZE])
+        self.shares = np.diff(self.keys.below[self._edges])
+        self.created_ms = np.array([segment.created_at_ms for segment in active])
         self.largest_share, self.smallest_share = float(self.shares.max()), float(self.shares.min())
 
     @property
@@ -41,11 +52,36 @@ class SimulatedTopic:
         for plan in self._plans(action):
             self.layout = self.layout.apply(plan, now_ms)
             self._track_merge_lifetimes(plan, now_ms)
-            for parent_id in plan.parent_ids:
-                self.layout = self.layout.prune(parent_id)
+            self._sealed += map(self.layout.get, plan.parent_ids)
             added += len(plan.children)
+        self.prune(now_ms)
         self._refresh_shares()
         return added
+
+    def prune(self, now_ms: int) -> None:
+        """Remove the sealed segments whose retention has expired."""
+        while self._pruned_count < len(self._sealed):
+            oldest = self._sealed[self._pruned_count]
+            if now_ms < oldest.sealed_at_ms + self.config.retention_seconds * 1000:
+                return
+            self.layout = self.layout.prune(oldest.segment_id)
+            self._pruned_count += 1
+
+    def sealed_since(self, since_ms: int) -> list[Segment]:
+        """Return the segments that were sealed after a time, pruned or not, oldest first."""
+        return self._sealed[bisect_right(self._sealed, since_ms, key=attrgetter("sealed_at_ms")) :]
+
+    def inherited_shares(self, sealed: Sequence[Segment]) -> Iterator[Series]:
+        """Yield the active segments' shares as estimated from the histograms of each earlier layout."""
+        below = self.keys.below[self._edges]
+        for _, parents in groupby(reversed(sealed), key=attrgetter("sealed_at_ms")):
+            for parent in parents:
+                start, size = parent.hash_range.start, parent.hash_range.size
+                bins = start + np.arange(HEAT_PARTS + 1) * size / HEAT_PARTS
+                inside = (self._edges >= start) & (self._edges <= start + size)
+                exact = self.keys.below[np.ceil(bins).astype(int)]
+                below[inside] = np.interp(self._edges[inside], bins, exact)
+            yield np.diff(below)
 
     def _track_merge_lifetimes(self, plan: LayoutChange, now_ms: int) -> None:
         """Maintain the values that `flapping.merged_for_ms` computes in production."""

@@ -107,7 +107,7 @@ def resample(trace: Trace, config: ReplayConfig) -> Series:
     """Convert a trace to messages per second at each simulation step.
 
     The trace is truncated, scaled so that `scale_percentile` equals `scale_rate`, interpolated linearly
-    and capped at `cap_rate`.
+    or held, and capped at `cap_rate`.
     """
     coarse = float(np.median(np.diff(trace.seconds))) >= COARSE_SECONDS
     count = max(2, config.coarse_points if coarse else config.points)
@@ -116,6 +116,8 @@ def resample(trace: Trace, config: ReplayConfig) -> Series:
     if reference <= 0:
         raise InvalidTrace(f"{trace.name} cannot be scaled: its value at --scale-percentile is zero")
     times = steps(trace.name, seconds[-1], config)
+    if config.stepped:
+        times = seconds[np.searchsorted(seconds, times, side="right") - 1]
     rates = np.interp(times, seconds, values / reference * config.scale_rate)
     load: Series = np.minimum(rates, config.cap_rate)
     return load

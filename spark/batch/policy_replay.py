@@ -1,7 +1,7 @@
 """Compare autoscaling policies by replaying the recorded load of each topic.
 
-The simulation in `scalable.replay` calls the same decision function as the live autoscaler. Topics are
-replayed in parallel.
+The simulation in `scalable.replay` uses the same rate, trend and decision code as the live autoscaler.
+Topics are replayed in parallel.
 """
 
 from __future__ import annotations
@@ -145,7 +145,11 @@ def replay_topic(
     if duration_minutes < MIN_MINUTES:
         return RESULT.empty_table()
     topic, keys = minutes["topic"][0].as_py(), key_distribution(ranges)
-    setup = replace(setup, initial_segments=min(minutes["segments"][0].as_py(), setup.max_segments))
+    setup = replace(
+        setup,
+        initial_segments=min(minutes["segments"][0].as_py(), setup.max_segments),
+        start_seconds=minutes["minute_ms"][0].as_py() / 1000,
+    )
     results = (
         replay(topic, load, each.rule, config=setup, keys=keys, override=each.fields, label=each.name)[0]
         for each in candidates

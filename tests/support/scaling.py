@@ -7,12 +7,15 @@ from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import topics
 from scalable.services.autoscale.evaluate import evaluate_topic
+from scalable.services.load.progress import advance_watermark
 from scalable.services.load.reports import report_load_history, report_loads
 
 MESSAGE_BYTES = 100
 
 
-def record_history(name: str, rates: Sequence[float], *, busy_parts: int = 32) -> None:
+def record_history(
+    name: str, rates: Sequence[float], *, busy_parts: int = 32, peak_factor: float = 1
+) -> None:
     """Record segment 0's message rate in each of the last minutes, in the first `busy_parts` of its range."""
     topic = topics.read(TopicName.resolve(name))
     first_minute = milliseconds(database_now()) // MINUTE_MS - len(rates)
@@ -20,7 +23,11 @@ def record_history(name: str, rates: Sequence[float], *, busy_parts: int = 32) -
     entries = []
     for minute, rate in enumerate(rates, first_minute):
         parts = [rate / busy_parts] * busy_parts + [0.0] * (32 - busy_parts)
-        load = {"mean": parts, "max": parts, "bytesRateIn": rate * MESSAGE_BYTES}
+        load = {
+            "mean": parts,
+            "max": [part * peak_factor for part in parts],
+            "bytesRateIn": rate * MESSAGE_BYTES,
+        }
         entries.append(segment | load | {"minuteMs": minute * MINUTE_MS})
     assert report_load_history(entries=entries).written == len(rates)
 
@@ -32,4 +39,5 @@ def evaluate_at_rate(name: str, rate: float) -> None:
     load |= {"msgRateIn": rate, "bytesRateIn": 0, "msgRateOut": 0, "bytesRateOut": 0}
     loads = [load | {"segmentId": segment.segment_id} for segment in topic.layout.active]
     report_loads(reporter="test", watermark_ms=milliseconds(database_now()), loads=loads)
+    advance_watermark(reporter="test", watermark_ms=milliseconds(database_now()))
     evaluate_topic(incarnation=topic.incarnation)

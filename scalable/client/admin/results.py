@@ -119,13 +119,14 @@ class PolicyRun(TypedDict):
     segments: list[int]
     busiestMsgRateIn: list[float]
     splitThreshold: float
+    meanSegments: float
     overloadedMs: int
     splits: int
     merges: int
 
 
 class Simulation(TypedDict):
-    """Two policies on the recorded load. Each list has one value for every `stepMs` since `fromMs`."""
+    """Two policies on the recorded load. Each list has the maximum of every `stepMs` since `fromMs`."""
 
     fromMs: int
     stepMs: int
@@ -361,6 +362,7 @@ class SegmentStats(TypedDict):
     """A segment's hash range, offsets, size in bytes, load and subscriptions.
 
     The rates come from the last load report. `loadKnown` is false if that report is stale.
+    `nodeUrl` is the node that serves the segment's stream reads.
     """
 
     name: str
@@ -380,6 +382,7 @@ class SegmentStats(TypedDict):
     averageMsgSize: float
     loadKnown: bool
     loadModifiedAtMs: int
+    nodeUrl: str | None
     subscriptions: dict[str, SegmentSubscriptionStats]
 
 
@@ -578,13 +581,14 @@ class PeekedMessage(TypedDict):
 
 
 class LayoutSegment(TypedDict):
-    """A segment in the layout. `storageSize` is in bytes."""
+    """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads."""
 
     name: str
     state: Literal["ACTIVE", "SEALED"]
     parentIds: list[int]
     childIds: list[int]
     entryBuckets: int
+    nodeUrl: str | None
     storageSize: int
 
 
@@ -844,6 +848,7 @@ class SubscriptionSummary(TypedDict):
     """A subscription. `lagMs` is the age of its oldest unacknowledged message.
 
     It is `lagging` from 30 seconds. The stats are None until the first measurement.
+    `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
     """
 
     name: str
@@ -853,6 +858,8 @@ class SubscriptionSummary(TypedDict):
     consumerCount: int
     msgBacklog: int | None
     lagMs: int | None
+    lagSeconds: float | None
+    suggestedConsumers: int
     msgAckRate: float | None
     lagging: bool
 
@@ -946,6 +953,7 @@ class SegmentBacklogSummary(TypedDict):
     segmentId: int
     msgBacklog: int
     storageSize: int
+    nodeUrl: str | None
     blocked: bool
     consumers: list[str]
     consumerCount: int
@@ -987,13 +995,30 @@ class Disk(TypedDict):
     walBytes: int
 
 
+class PipelineQuery(TypedDict):
+    """A query of the load pipeline. `lagMs` is the age of its watermark.
+
+    The counts are totals of the samples that it could not use, and of `missing` sample messages.
+    """
+
+    query: str
+    reportedAtMs: int
+    lagMs: int | None
+    batchDurationMs: int
+    malformed: int
+    late: int
+    future: int
+    missing: int
+
+
 class Health(TypedDict):
-    """The cluster's health. Only superusers and the system role receive `components` and `disk`."""
+    """The cluster's health. Only superusers and the system role receive the details."""
 
     status: Literal["healthy", "degraded"]
     autoscalerLastRunMs: int | None
     components: list[Component]
     disk: Disk | None
+    pipeline: list[PipelineQuery]
 
 
 class Schedule(TypedDict):

@@ -1,12 +1,15 @@
 """Read server-wide policy defaults from Pulsar-style broker settings (PIP-483, Configuration).
 
 A value is a plain number or has a unit: `60s` or `5m` for durations, `50MB` (decimal) for sizes, or `25%`.
+Schedules are a JSON list.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from scalable.domain.autoscale.policy import ATTRIBUTES, parse_override, resolve, validate
@@ -62,6 +65,9 @@ def change_threshold(environment: Mapping[str, str]) -> float:
 
 
 def _parse_value(text: str) -> Any:
+    if text.startswith("["):
+        with suppress(ValueError):
+            return json.loads(text)
     if text.lower() in {"true", "false"}:
         return text.lower() == "true"
     match = _QUANTITY.fullmatch(text.strip())

@@ -37,6 +37,8 @@ class GuardCode(StrEnum):
     OPERATION_FAILED = "OPERATION_FAILED"
     OPERATION_ABORTED = "OPERATION_ABORTED"
     RECENT_MERGE_REVERTED = "RECENT_MERGE_REVERTED"
+    SCHEDULED_MINIMUM = "SCHEDULED_MINIMUM"
+    SUBSCRIPTION_LAGGING = "SUBSCRIPTION_LAGGING"
 
 
 BLOCKING_GUARDS = (
@@ -54,6 +56,7 @@ BLOCKING_GUARDS = (
 BLOCKED_KEY_PATTERN = rf"^(?!{GuardCode.DISABLED})\w+\|\|.*\|({'|'.join(BLOCKING_GUARDS)}):"
 """Matches `Decision.key` if autoscaling is enabled, there is no action, and a blocking guard applies."""
 
+SCHEDULE_RULE = "schedule"
 CONSUMER_RULE = "consumer-count"
 COLD_RULE = "cold"
 LOAD_RULES = "load"
@@ -200,6 +203,12 @@ class Decision:
     def segment_ids(self) -> tuple[int, ...]:
         """The segments that the actions seal."""
         return tuple(segment_id for action in self.actions for segment_id in action.segment_ids)
+
+    @property
+    def next_expiry_ms(self) -> int | None:
+        """The time at which the next guard expires, and the topic must be evaluated again."""
+        expiries = (guard.next_eligible_at_ms or 0 for guard in self.held_by)
+        return min((at_ms for at_ms in expiries if at_ms > self.at_ms), default=None)
 
     @property
     def key(self) -> str:

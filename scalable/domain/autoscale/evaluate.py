@@ -1,5 +1,7 @@
 """Compute an autoscaling decision from a topic snapshot and the current time (PIP-483).
 
+An open schedule window takes precedence over both passes of PIP-483.
+
 The split pass runs first. It fires if there are more stream consumers than segments, or otherwise if a
 segment exceeds a split threshold. The merge pass runs if no split fires, even if one was only blocked.
 Ties go to the lowest segment ID, or for merges to the lowest range start.
@@ -43,8 +45,10 @@ from scalable.domain.autoscale.split import (
     propose_consumer_splits,
     propose_load_splits,
     propose_rebucket,
+    propose_scheduled_splits,
     should_split_for_consumers,
 )
+from scalable.domain.stats import LAGGING_MS
 
 __all__ = ["Decision", "Merge", "Rebucket", "Snapshot", "Split", "decide"]
 
@@ -77,6 +81,7 @@ def _violations(policy: AutoScalePolicy) -> tuple[str, ...]:
 
 def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
     """Lazily yield the proposals of each rule in priority order."""
+    yield propose_scheduled_splits(context)
     for_consumers = propose_consumer_splits(context) if should_split_for_consumers(context) else []
     yield for_consumers
     yield propose_rebucket(context)
@@ -84,8 +89,20 @@ def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
         for_load = propose_load_splits(context)
         yield for_load
         if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(for_load):
-            yield propose_capacity_merges(context, for_load)
-    yield propose_cold_merges(context)
+            yield _wait_for_lag(context, propose_capacity_merges(context, for_load))
+    yield _wait_for_lag(context, propose_cold_merges(context))
+
+
+def _wait_for_lag(context: EvaluationContext, merges: list[Proposal]) -> list[Proposal]:
+    """Block merges while consumers are behind, because a merge reduces their parallelism."""
+    lagging = context.snapshot.lagging
+    if not (context.policy.merge_waits_for_lag and lagging and merges):
+        return merges
+    name = max(sorted(lagging), key=lagging.__getitem__)
+    guard = Guard(
+        GuardCode.SUBSCRIPTION_LAGGING, merges[0].rule, (), lagging[name], LAGGING_MS / 1000, detail=name
+    )
+    return [replace(merge, guards=(*merge.guards, guard)) for merge in merges]
 
 
 def _blocked_only_by_max_segments(proposals: list[Proposal]) -> bool:

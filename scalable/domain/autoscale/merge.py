@@ -27,14 +27,13 @@ from scalable.domain.autoscale.snapshot import (
     ratio,
     sum_rates,
 )
-from scalable.domain.autoscale.split_points import would_be_isolated
+from scalable.domain.autoscale.split_points import may_be_isolated, would_be_isolated
 from scalable.domain.topics.layout import Segment
 
 Run = tuple[Segment, ...]
 
 SMALL_TOPIC_SEGMENTS = 4
 SMALL_TOPIC_DIVISOR = 4
-"""A small topic has at most max(SMALL_TOPIC_SEGMENTS, maxSegments // SMALL_TOPIC_DIVISOR) segments."""
 KIND_ORDER = {code: number for number, code in enumerate(GuardCode)}
 CAPACITY_RULE = "free-capacity"
 CAPACITY_MERGE_SHARE = 0.75
@@ -47,7 +46,8 @@ def adjacent(pair: Sequence[Segment]) -> bool:
 def min_segment_count(context: EvaluationContext) -> int:
     """Return the number of active segments that merges must leave."""
     consumers = context.largest_subscription[1] if context.policy.merge_keeps_consumers else 0
-    return max(context.policy.min_segments, consumers)
+    scheduled = context.window.schedule.min_segments if context.window else 0
+    return max(context.policy.min_segments, scheduled, consumers)
 
 
 def lost_buckets(context: EvaluationContext, run: Run) -> int:
@@ -161,17 +161,27 @@ def _min_run_length(context: EvaluationContext) -> int:
 def _mergeable_runs(context: EvaluationContext, ready: Sequence[Segment]) -> Iterator[Run]:
     """Yield the longest mergeable run that starts at each eligible segment."""
     longest, shortest, spare = _max_run_length(context), _min_run_length(context), spare_buckets(context)
+    end = 0
     for first in range(len(ready) - 1):
-        run: Run = (ready[first],)
-        for segment in ready[first + 1 : first + longest]:
-            wider = (*run, segment)
-            if not adjacent(wider[-2:]) or not _fits(context, wider) or would_be_isolated(context, wider):
+        # The tail of a run that fits also fits, so the search continues from the previous run's end.
+        end = max(end, first + 1)
+        while end < min(len(ready), first + longest):
+            wider = tuple(ready[first : end + 1])
+            if not adjacent(wider[-2:]) or not _fits(context, wider) or lost_buckets(context, wider) > spare:
                 break
-            if lost_buckets(context, wider) > spare:
-                break
-            run = wider
+            end += 1
+        run = _until_isolated(context, tuple(ready[first:end]))
         if len(run) >= shortest:
             yield run
+
+
+def _until_isolated(context: EvaluationContext, run: Run) -> Run:
+    """Cut a run before the first segment with which the dominant-key rule would split it again."""
+    if may_be_isolated(context, run):
+        for length in range(2, len(run) + 1):
+            if would_be_isolated(context, run[:length]):
+                return run[: length - 1]
+    return run
 
 
 def _candidate_runs(cold: Sequence[Segment], context: EvaluationContext, length: int) -> Iterator[Run]:
@@ -183,11 +193,16 @@ def _candidate_runs(cold: Sequence[Segment], context: EvaluationContext, length:
 
 
 def _select_runs(context: EvaluationContext, runs: Iterator[Run]) -> list[Run]:
-    """Select disjoint runs, longest first and then coldest first."""
+    """Select disjoint runs, longest first and then coldest first.
+
+    A policy that fills segments to a target share takes runs in range order instead of coldest first,
+    which would leave gaps that are too short to merge.
+    """
+    packs = context.policy.merge_target_share > 0
     removable, spare = len(context.active) - min_segment_count(context), spare_buckets(context)
     chosen: list[Run] = []
     taken: set[int] = set()
-    for run in sorted(runs, key=lambda run: (-len(run), _combined_rate(context, run))):
+    for run in sorted(runs, key=lambda run: (-len(run), 0 if packs else _combined_rate(context, run))):
         if len(chosen) == context.policy.max_actions_per_tick:
             break
         lost = lost_buckets(context, run)
@@ -270,6 +285,11 @@ def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:
     policy, active = context.policy, len(context.active)
     if active <= policy.min_segments:
         yield Guard(GuardCode.MIN_SEGMENTS, COLD_RULE, current=active, threshold=policy.min_segments)
+    elif context.window and active <= context.window.schedule.min_segments:
+        schedule, _, end_ms = context.window
+        yield Guard(
+            GuardCode.SCHEDULED_MINIMUM, COLD_RULE, (), active, schedule.min_segments, end_ms, schedule.label
+        )
     elif active <= min_segment_count(context):
         yield Guard(
             GuardCode.CONSUMERS_NEED_SEGMENTS, COLD_RULE, current=active, threshold=min_segment_count(context)
@@ -301,13 +321,20 @@ def _was_merge_reverted(context: EvaluationContext, segment: Segment) -> bool:
     """Return whether the segment's parent was merged and then split again within `mergeRepeatSeconds`.
 
     This applies only to small topics. In a large one, delayed merges would use up the segment budget that
-    hot ranges need.
+    hot ranges need. `mergeIdleShare` also exempts a segment that is below every merge threshold, because
+    its load is not hovering around a split threshold.
     """
-    small_topic_limit = max(SMALL_TOPIC_SEGMENTS, context.policy.max_segments // SMALL_TOPIC_DIVISOR)
-    lifetime_ms = context.snapshot.merged_for_ms.get(segment.segment_id, math.inf)
-    return (
-        lifetime_ms < context.policy.merge_repeat_seconds * 1000 and len(context.active) <= small_topic_limit
-    )
+    policy, key = context.policy, segment.segment_id
+    if policy.merge_idle_share and _is_below(context, context.demand[key]):
+        return False
+    lifetime_ms = context.snapshot.merged_for_ms.get(key, math.inf)
+    is_small = len(context.active) <= small_topic_limit(policy.max_segments)
+    return is_small and lifetime_ms < policy.merge_repeat_seconds * 1000
+
+
+def small_topic_limit(max_segments: int) -> int:
+    """Return the segment count up to which `mergeRepeatSeconds` applies."""
+    return max(SMALL_TOPIC_SEGMENTS, max_segments // SMALL_TOPIC_DIVISOR)
 
 
 def _age_guards(

@@ -14,6 +14,9 @@ from dataclasses import dataclass, fields
 from enum import StrEnum
 from typing import Any
 
+import msgspec
+
+from scalable.domain.autoscale.schedules import Schedule, parse_schedules
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
 
@@ -23,24 +26,26 @@ PULSAR_5: Mapping[str, Any] = {"entryBucketLane": True}
 RECOMMENDED: Mapping[str, Any] = {
     "autoScaleIntervalSeconds": 10,
     "splitMsgRateInThreshold": 11_500,
-    "splitCooldownSeconds": 150,
+    "splitCooldownSeconds": 120,
     "mergeCooldownSeconds": 600,
     "mergeWindowSeconds": 0,
     "maxDagDepth": 1_000,
     "maxActionsPerTick": 64,
-    "maxSplitChildren": 16,
-    "splitTargetShare": 1.0,
+    "maxSplitChildren": 32,
+    "splitTargetShare": 0.75,
     "loadBalancedSplit": True,
     "isolateDominantKey": True,
-    "lookAheadSeconds": 20,
+    "lookAheadSeconds": 10,
     "minMergeSegments": 4,
-    "maxMergeSegments": 16,
-    "mergeTargetShare": 0.9,
+    "maxMergeSegments": 64,
+    "mergeTargetShare": 0.8,
     "mergePeakSeconds": 1_200,
-    "mergeMinAgeSeconds": 600,
+    "mergeIdleShare": 0.02,
+    "mergeMinAgeSeconds": 300,
     "mergeRepeatSeconds": 7_200,
     "mergeKeepsConsumers": True,
     "mergeAtMaxSegments": True,
+    "mergeWaitsForLag": True,
 }
 """Split early and into many children; merge slowly and in large groups."""
 
@@ -113,10 +118,23 @@ class AutoScalePolicy:
     min_merge_segments: int = 2
     merge_target_share: float = 0.0
     merge_peak_seconds: float = 0.0
+    merge_idle_share: float = 0.0
     merge_min_age_seconds: float = 0.0
     merge_repeat_seconds: float = 0.0
     merge_keeps_consumers: bool = False
     merge_at_max_segments: bool = False
+    merge_waits_for_lag: bool = False
+    schedules: tuple[Schedule, ...] = ()
+
+    @property
+    def uses_history(self) -> bool:
+        """Whether an enabled option needs trends or load rollups."""
+        return bool(
+            self.load_balanced_split
+            or self.isolate_dominant_key
+            or self.look_ahead_seconds
+            or self.merge_peak_seconds
+        )
 
     @property
     def split_thresholds(self) -> dict[str, float]:
@@ -138,12 +156,15 @@ def _camel_case(attribute: str) -> str:
 
 
 def _plain(value: Any) -> Any:
+    if isinstance(value, tuple):
+        return msgspec.to_builtins(list(value))
     is_integral = isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER
     return int(value) if is_integral else value
 
 
 ATTRIBUTES: dict[str, str] = {_camel_case(field.name): field.name for field in fields(AutoScalePolicy)}
 DEFAULTS: dict[str, Any] = {_camel_case(field.name): field.default for field in fields(AutoScalePolicy)}
+DEFAULTS["schedules"] = []  # The JSON form of the empty tuple.
 DURATION_FIELDS = tuple(name for name in DEFAULTS if name.endswith("Seconds"))
 
 
@@ -173,7 +194,7 @@ def parse_override(body: object) -> dict[str, Any]:
 
     Raises:
         UnknownField: A key is not a policy field.
-        MalformedPolicy: A value has the wrong type, is not finite, or names an unknown profile.
+        MalformedPolicy: A value has the wrong type, is not finite, or is an invalid profile or schedule.
         PolicyInvalid: `mergePeakSeconds` is too large, or `minMergeSegments` exceeds `maxMergeSegments`.
     """
     if not isinstance(body, Mapping):
@@ -238,7 +259,21 @@ def _profile_problem(value: object) -> str | None:
     return None if known else f"known profiles are {', '.join(PROFILES)}"
 
 
-_TYPE_CHECKS = {bool: _boolean_problem, int: _integer_problem, float: _number_problem, str: _profile_problem}
+def _schedules_problem(value: object) -> str | None:
+    try:
+        parse_schedules(value)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+_TYPE_CHECKS = {
+    bool: _boolean_problem,
+    int: _integer_problem,
+    float: _number_problem,
+    str: _profile_problem,
+    list: _schedules_problem,
+}
 
 
 def _short_repr(value: object) -> str:
@@ -269,7 +304,9 @@ def resolve(
     sources: dict[str, PolicySource] = {}
     for name, default in DEFAULTS.items():
         source, level = next((source, level) for source, level in levels if name in level)
-        values[ATTRIBUTES[name]] = type(default)(level[name])
+        values[ATTRIBUTES[name]] = (
+            parse_schedules(level[name]) if name == "schedules" else type(default)(level[name])
+        )
         sources[name] = source
     return EffectivePolicy(AutoScalePolicy(**values), sources)
 
@@ -302,6 +339,12 @@ def _count_violations(policy: AutoScalePolicy) -> Iterator[str]:
         yield f"maxSegments ({policy.max_segments}) is below minSegments ({policy.min_segments})"
     if policy.max_segments > KEYSPACE_SIZE:
         yield f"maxSegments ({policy.max_segments}) is above {KEYSPACE_SIZE}"
+    for schedule in policy.schedules:
+        if schedule.min_segments > policy.max_segments:
+            yield (
+                f"schedules: {schedule.label!r} needs {schedule.min_segments} segments, "
+                f"which is above maxSegments ({policy.max_segments})"
+            )
     if policy.max_dag_depth < 0:
         yield f"maxDagDepth ({policy.max_dag_depth}) is negative"
 
@@ -350,8 +393,10 @@ def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
         share = getattr(policy, ATTRIBUTES[name])
         if not 0 < share <= 1:
             yield f"{name} ({_plain(share)}) must be above 0 and at most 1"
-    if not 0 <= policy.merge_target_share <= 1:
-        yield f"mergeTargetShare ({_plain(policy.merge_target_share)}) must be between 0 and 1"
+    for name in ("mergeTargetShare", "mergeIdleShare"):
+        share = getattr(policy, ATTRIBUTES[name])
+        if not 0 <= share <= 1:
+            yield f"{name} ({_plain(share)}) must be between 0 and 1"
     floor = policy.split_vs_rebucket_min_msg_rate_in_threshold
     if floor < 0:
         yield f"splitVsRebucketMinMsgRateInThreshold ({_plain(floor)}) is negative"

@@ -10,6 +10,7 @@ from functools import cached_property
 from scalable.domain.autoscale.backoff import FailureBackoffs
 from scalable.domain.autoscale.decision import Guard, GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.autoscale.schedules import open_window
 from scalable.domain.load.rates import METRICS, LoadRecord, Peak, Trend
 from scalable.domain.topics import buckets
 from scalable.domain.topics.layout import Layout, Segment
@@ -28,10 +29,11 @@ class Snapshot:
         load_known: False if the load pipeline is lagging, in which case all load records are ignored.
         bucket_consumers: The key-shared subset of `stream_consumers`. None means all of them.
         heat: Each segment's message rate in equal parts of its hash range.
-        trends: Each segment's rate of change in load.
+        trends: Each segment's smoothed current rates and their change per second.
         peaks: The load peaks in each segment's range during the last `mergePeakSeconds`, including those
             from before the segment was created.
         merged_for_ms: For each segment that was split from a merged segment, the lifetime of that parent.
+        lagging: The lag in seconds of each lagging subscription that has consumers.
     """
 
     layout: Layout
@@ -51,6 +53,7 @@ class Snapshot:
     merged_for_ms: Mapping[int, int] = field(default_factory=dict)
     max_buckets: int = buckets.MAX_PER_SEGMENT
     backoffs: FailureBackoffs = field(default_factory=dict)
+    lagging: Mapping[str, float] = field(default_factory=dict)
 
 
 class EvaluationContext:
@@ -61,6 +64,7 @@ class EvaluationContext:
         self.now_ms = now_ms
         self.policy = snapshot.policy
         self.active = snapshot.layout.active
+        self.window = open_window(self.policy.schedules, now_ms)
         self.records = snapshot.loads if snapshot.load_known else {}
         self.split_limits: Rates = tuple(self.policy.split_thresholds.values())
         self.merge_limits: Rates = tuple(self.policy.merge_thresholds.values())
@@ -87,7 +91,7 @@ class EvaluationContext:
 
     @cached_property
     def demand(self) -> Mapping[int, Rates]:
-        """Each known segment's current rates, or its look-ahead forecast where that is higher."""
+        """Each known segment's stored rates. With look-ahead, the higher of its trend and its forecast."""
         return {segment.segment_id: self._demand(segment.segment_id) for segment in self.known}
 
     def _demand(self, segment_id: int) -> Rates:
@@ -95,7 +99,8 @@ class EvaluationContext:
         trend = self.snapshot.trends.get(segment_id) if self.policy.look_ahead_seconds else None
         if trend is None:
             return rates
-        return max_rates(rates, trend.ahead(self.policy.look_ahead_seconds).values)
+        # The stored rates can be 25% off and half a window old, so the trend replaces them.
+        return max_rates(trend.rates.values, trend.ahead(self.policy.look_ahead_seconds).values)
 
     def demand_ahead(self, segment_id: int, seconds: float) -> Rates:
         """Return a segment's demand `seconds` from now. Without look-ahead, this is its current demand."""
@@ -119,6 +124,7 @@ class EvaluationContext:
         """Return the value that `with_peak` will have at `at_ms` if the load stays constant."""
         result = self.demand[segment_id]
         if self.policy.merge_peak_seconds:
+            result = max_rates(result, self.records[segment_id].rates.values)
             for peak in self.snapshot.peaks.get(segment_id, ()):
                 if peak.until_ms > at_ms:
                     result = max_rates(result, peak.rates.values)
@@ -134,6 +140,15 @@ class EvaluationContext:
         """The sum of each known segment's heat histogram."""
         parts = self.snapshot.heat
         return {segment.segment_id: sum(parts.get(segment.segment_id, ())) for segment in self.known}
+
+    @cached_property
+    def heat_density(self) -> Mapping[int, tuple[float, int]]:
+        """The load per hash in the hottest bin, and the bin count, of each known segment with a histogram."""
+        return {
+            segment.segment_id: (max(heat) * len(heat) / segment.hash_range.size, len(heat))
+            for segment in self.known
+            if (heat := self.snapshot.heat.get(segment.segment_id))
+        }
 
     @cached_property
     def total_heat(self) -> float:

@@ -15,6 +15,7 @@ from math import ceil
 from scalable.domain.autoscale.decision import (
     CONSUMER_RULE,
     KINDS,
+    SCHEDULE_RULE,
     Guard,
     GuardCode,
     Margin,
@@ -29,6 +30,40 @@ from scalable.domain.topics.layout import Segment
 
 AT_MAX_SEGMENTS = "at-max-segments"
 BELOW_SPLIT_RATE_FLOOR = "below-split-rate-floor"
+
+
+def propose_scheduled_splits(context: EvaluationContext) -> list[Proposal]:
+    """Propose splitting the widest segments until the topic has the open window's minimum.
+
+    The splits are even, because the current load says little about the expected peak. They ignore the
+    cooldown, which exists to let load measurements settle.
+    """
+    if context.window is None or len(context.active) >= context.window.schedule.min_segments:
+        return []
+    schedule, active = context.window.schedule, context.active
+    shares = [1] * len(active)
+    widest = [(-float(segment.hash_range.size), index) for index, segment in enumerate(active)]
+    heapify(widest)
+    for _ in range(schedule.min_segments - len(active)):
+        _, index = heappop(widest)
+        shares[index] += 1
+        heappush(widest, (-active[index].hash_range.size / shares[index], index))
+    proposals = []
+    for segment, count in zip(active, shares, strict=True):
+        if count > 1:
+            # If one split is not enough, cut only at final boundaries, so that the result is still even.
+            parts, children = segment.hash_range.parts(count), min(count, context.policy.max_split_children)
+            cuts = tuple(parts[child * count // children].start for child in range(1, children))
+            margin = Margin(
+                SCHEDULE_RULE,
+                "segments",
+                (segment.segment_id,),
+                len(active),
+                schedule.min_segments,
+                schedule.label,
+            )
+            proposals.append(Proposal(SCHEDULE_RULE, Split(segment.segment_id, cuts), margin))
+    return proposals
 
 
 def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
@@ -90,21 +125,20 @@ def _child_count(context: EvaluationContext, segment: Segment) -> int:
     """Return the number of children that keeps each one within `splitTargetShare`.
 
     With look-ahead, this uses the load forecast for the end of the cooldown, because no split can happen
-    before then. The count is rounded up to a power of two, so that the segments are still evenly loaded
-    when the topic reaches `maxSegments`.
+    before then.
     """
     demand = context.demand_ahead(segment.segment_id, context.policy.split_cooldown_seconds)
     desired = ceil(
         min(ratio(demand, context.split_limits) / context.policy.split_target_share, segment.hash_range.size)
     )
-    return max(2, min(1 << (desired - 1).bit_length(), context.policy.max_split_children))
+    return max(2, min(desired, context.policy.max_split_children))
 
 
 def _allocate_children(context: EvaluationContext, hot: Sequence[Segment]) -> list[tuple[Segment, int]]:
     """Divide the remaining segment budget among hot segments and return their child counts.
 
-    If the budget is too small, repeatedly double the child count of the segment with the highest load per
-    child. Segments that receive no share of the budget are listed last.
+    If the budget is too small, repeatedly add a child to the segment with the highest load per child.
+    Segments that receive no share of the budget are listed last.
     """
     headroom = context.policy.max_segments - len(context.active)
     desired = {item.segment_id: _child_count(context, item) for item in hot}
@@ -113,12 +147,11 @@ def _allocate_children(context: EvaluationContext, hot: Sequence[Segment]) -> li
     allocated = dict.fromkeys(desired, 1)
     fullest = [(-context.scores[segment_id], segment_id) for segment_id in desired]
     heapify(fullest)
-    while fullest:
+    while fullest and headroom > 0:
         _, segment_id = heappop(fullest)
-        extra = min(2 * allocated[segment_id], desired[segment_id]) - allocated[segment_id]
-        if 0 < extra <= headroom:
-            headroom -= extra
-            allocated[segment_id] += extra
+        if allocated[segment_id] < desired[segment_id]:
+            headroom -= 1
+            allocated[segment_id] += 1
             heappush(fullest, (context.scores[segment_id] / -allocated[segment_id], segment_id))
     allocations = [(item, allocated[item.segment_id]) for item in hot]
     return sorted(allocations, key=lambda item: item[1] == 1)

@@ -6,12 +6,13 @@ segment covers a single hash.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 
 from scalable.domain.autoscale.decision import Margin, Proposal, Split
-from scalable.domain.autoscale.snapshot import EvaluationContext, metric_name, ratio, sum_rates
+from scalable.domain.autoscale.snapshot import EvaluationContext, get_ids, metric_name, ratio, sum_rates
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.projection import estimate_share
 from scalable.domain.topics.layout import Segment
@@ -99,14 +100,25 @@ def propose_isolating_splits(context: EvaluationContext) -> Iterator[tuple[int, 
             yield segment.segment_id, Proposal(DOMINANT_KEY_RULE, split, margin)
 
 
+def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
+    """Return False if the run's load is too low or too even for any part of the run to be isolated."""
+    dominant = context.policy.dominant_key_share * context.total_heat
+    if not context.policy.isolate_dominant_key or dominant <= 0:
+        return False
+    if sum(context.heat[segment.segment_id] for segment in run) < dominant:
+        return False
+    densities, bins = zip(*filter(None, map(context.heat_density.get, get_ids(run))), strict=True)
+    # The last bin of a merged segment also takes the remainder of its range.
+    widest = sum(segment.hash_range.size for segment in run) / min(bins) + max(bins)
+    return max(densities) * widest >= dominant
+
+
 def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms: int | None = None) -> bool:
     """Return whether the dominant-key rule would split the run again after a merge.
 
     With `at_ms`, peaks that have expired by that time are ignored.
     """
-    share = context.policy.dominant_key_share
-    total = context.total_heat if context.policy.isolate_dominant_key else 0.0
-    if total <= 0 or sum(context.heat[segment.segment_id] for segment in run) < share * total:
+    if not may_be_isolated(context, run):
         return False
     get_rates = context.with_peak if at_ms is None else partial(context.with_peak_at, at_ms=at_ms)
     combined = sum_rates(get_rates(segment.segment_id) for segment in run)
@@ -114,13 +126,18 @@ def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms:
         return False
     union = HashRange(run[0].hash_range.start, run[-1].hash_range.end)
     parts = union.parts(min(max(len(_heat(context, segment)) for segment in run), union.size))
-    return max(sum(_load_in(context, segment, part) for segment in run) for part in parts) >= share * total
+    return max(_loads_in(context, run, parts)) >= context.policy.dominant_key_share * context.total_heat
 
 
 def _heat(context: EvaluationContext, segment: Segment) -> Sequence[float]:
     return context.snapshot.heat.get(segment.segment_id, ())
 
 
-def _load_in(context: EvaluationContext, segment: Segment, part: HashRange) -> float:
-    heat = _heat(context, segment)
-    return sum(heat) * estimate_share(part, segment.hash_range, heat)
+def _loads_in(context: EvaluationContext, run: Sequence[Segment], parts: Sequence[HashRange]) -> list[float]:
+    """Return the run's heat in each part. The parts cover the run's range, in order."""
+    loads, ends = [0.0] * len(parts), [part.end for part in parts]
+    for segment in run:
+        own, heat = segment.hash_range, _heat(context, segment)
+        for index in range(bisect_left(ends, own.start), bisect_left(ends, own.end) + 1):
+            loads[index] += context.heat[segment.segment_id] * estimate_share(parts[index], own, heat)
+    return loads

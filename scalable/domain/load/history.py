@@ -1,8 +1,9 @@
-"""Derive the autoscaler's view of recent load from per-minute load summaries (rollups).
+"""Derive the autoscaler's view of recent load from load records and per-minute summaries (rollups).
 
-Each segment gets a trend, its recent peaks and its *heat*: a histogram of the message rate over its hash
-range. A new segment inherits the load that its ancestors had in its range. In the minute of a split or
-merge, both parents and children have a rollup, and their messages are added up.
+A segment's trend comes from its load record. Rollups give it its recent peaks and its *heat*: a histogram
+of the message rate over its hash range. A new segment inherits the peaks that its ancestors had in its
+range. In the minute of a split or merge, both parents and children have a rollup, and their messages are
+added up.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import linear_regression
+from typing import NamedTuple
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.projection import estimate_share
@@ -21,16 +22,17 @@ from scalable.domain.topics.segment import Segment
 
 MINUTE_MS = 60_000
 HEAT_MINUTES = 3
-TREND_MINUTES = 6
-MIN_TREND_MINUTES = 3
+MISSING_AFTER_MINUTES = 6
+"""The peaks of a segment with traffic are unknown if it has had no rollup for this long."""
+IDLE_PEAK_SECONDS = 60
+"""The peak window of a range that has become idle."""
 MAX_OUTBOUND_FACTOR = 4.0
 """Caps the scaling of outbound rates, which do not follow inbound rates while consumers catch up."""
 
 ByMinute = Mapping[int, float]
 
 
-@dataclass(frozen=True, slots=True)
-class MinuteLoad:
+class MinuteLoad(NamedTuple):
     """A segment's message rate in equal parts of its range, averaged over the observed part of a minute."""
 
     segment_id: int
@@ -48,6 +50,11 @@ class RecentLoad:
     peaks: Mapping[int, Sequence[Peak]] = field(default_factory=dict)
 
 
+def history_start_ms(now_ms: int, peak_seconds: float) -> int:
+    """Return the earliest start of a rollup that `summarize_recent_load` needs."""
+    return now_ms - max(round(peak_seconds * 1000), MISSING_AFTER_MINUTES * MINUTE_MS) - MINUTE_MS
+
+
 def summarize_recent_load(
     layout: Layout,
     minutes: Iterable[MinuteLoad],
@@ -56,28 +63,28 @@ def summarize_recent_load(
     past: Mapping[int, HashRange],
     now_ms: int,
     peak_seconds: float,
+    idle_share: float = 0.0,
 ) -> RecentLoad:
     """Summarize the recent load of the active segments.
 
     `past` contains the ranges of pruned segments. Rollups count only inbound messages, so the other rates
-    are assumed to be proportional to them.
+    are assumed to be proportional to them. A segment whose rate is below `idle_share` of its highest peak
+    keeps only the peaks of the last IDLE_PEAK_SECONDS.
     """
     known = [item for item in minutes if item.segment_id in layout.segments or item.segment_id in past]
     by_segment = _by_active_segment(layout, past, known)
-    since_ms = now_ms - TREND_MINUTES * MINUTE_MS
-    records = {key: record for key, record in loads.items() if key in by_segment}
-    missing = {
-        key for key, record in records.items() if _is_history_missing(record.rates, by_segment[key], since_ms)
-    }
-    slopes = {key: _slopes(record.rates, by_segment[key], since_ms) for key, record in records.items()}
+    since_ms = now_ms - MISSING_AFTER_MINUTES * MINUTE_MS
+    peaks = {}
+    for key, by_minute in by_segment.items():
+        rates = loads[key].rates if key in loads else SegmentRates()
+        if (by_minute or key in loads) and not _is_history_missing(rates, by_minute, since_ms):
+            found = peaks[key] = _peaks(rates, by_minute, now_ms, peak_seconds)
+            if found and rates.msg_rate_in < idle_share * found[-1].rates.msg_rate_in:
+                peaks[key] = _peaks(rates, by_minute, now_ms, min(peak_seconds, IDLE_PEAK_SECONDS))
     return RecentLoad(
         heat=_heat(layout, known, now_ms - HEAT_MINUTES * MINUTE_MS),
-        trends={key: Trend(records[key].rates, slope) for key, slope in slopes.items() if slope},
-        peaks={
-            key: _peaks(records[key].rates if key in records else SegmentRates(), rates, now_ms, peak_seconds)
-            for key, rates in by_segment.items()
-            if (rates or key in records) and key not in missing
-        },
+        trends={key: record.trend for key, record in loads.items() if record.trend and key in by_segment},
+        peaks=peaks,
     )
 
 
@@ -92,16 +99,17 @@ def _by_active_segment(
     messages: dict[int, dict[int, float]] = {item.segment_id: defaultdict(float) for item in layout.active}
     observed_ms: dict[int, dict[int, int]] = {item.segment_id: defaultdict(int) for item in layout.active}
     ends = [item.hash_range.end for item in layout.active]
-    for minute in minutes:
-        source, at_ms = layout.segments.get(minute.segment_id), minute.minute_ms
-        hash_range = source.hash_range if source else past[minute.segment_id]
-        total = sum(minute.parts) * minute.observed_ms
-        for item in (
-            [source] if source and source.is_active else _overlapping_segments(layout, ends, hash_range)
-        ):
-            key = item.segment_id
-            messages[key][at_ms] += total * estimate_share(item.hash_range, hash_range, minute.parts)
-            observed_ms[key][at_ms] = max(observed_ms[key][at_ms], minute.observed_ms)
+    for source_id, at_ms, parts, duration_ms in minutes:
+        if source_id in messages:
+            shares = [(source_id, 1.0)]
+        else:
+            source = past.get(source_id) or layout.segments[source_id].hash_range
+            heirs = _overlapping_segments(layout, ends, source)
+            shares = [(item.segment_id, estimate_share(item.hash_range, source, parts)) for item in heirs]
+        total = sum(parts) * duration_ms
+        for key, share in shares:
+            messages[key][at_ms] += total * share
+            observed_ms[key][at_ms] = max(observed_ms[key][at_ms], duration_ms)
     return {
         key: {at_ms: sent / observed_ms[key][at_ms] for at_ms, sent in result.items()}
         for key, result in messages.items()
@@ -131,30 +139,6 @@ def _heat(layout: Layout, minutes: Iterable[MinuteLoad], since_ms: int) -> dict[
 def _is_history_missing(rates: SegmentRates, by_minute: ByMinute, since_ms: int) -> bool:
     """Return whether a segment has traffic but no recent rollups. Idle segments normally have none."""
     return rates.msg_rate_in > 0 and not any(at_ms >= since_ms for at_ms in by_minute)
-
-
-def _slopes(
-    rates: SegmentRates, by_minute: ByMinute, since_ms: int
-) -> tuple[float, float, float, float] | None:
-    """Return each rate's change per second, or None if there are too few data points.
-
-    Outbound slopes are capped at a rise from zero to the current rate over the sampled period.
-    """
-    if rates.msg_rate_in <= 0:
-        return (0.0, 0.0, 0.0, 0.0)
-    points = sorted((at_ms, rate) for at_ms, rate in by_minute.items() if at_ms >= since_ms)
-    if len(points) < MIN_TREND_MINUTES:
-        return None
-    line = linear_regression([at_ms / 1000 for at_ms, _ in points], [rate for _, rate in points])
-    relative = line.slope / rates.msg_rate_in
-    steepest = 1000 / (points[-1][0] - points[0][0])
-    outbound_factor = min(max(relative, -steepest), steepest)
-    return (
-        line.slope,
-        rates.bytes_rate_in * relative,
-        rates.msg_rate_out * outbound_factor,
-        rates.bytes_rate_out * outbound_factor,
-    )
 
 
 def _peaks(rates: SegmentRates, by_minute: ByMinute, now_ms: int, peak_seconds: float) -> tuple[Peak, ...]:

@@ -31,19 +31,20 @@ def estimate_share(child: HashRange, parent: HashRange, parts: Sequence[float]) 
     `parts` is a histogram over equal parts of the parent's range. If it is empty or all zero, traffic is
     assumed to be uniform.
     """
-    common = child.intersection(parent)
-    if common is None:
+    size = parent.size
+    first, end = max(child.start - parent.start, 0), min(child.end + 1 - parent.start, size)
+    if first >= end:
         return 0.0
-    total = sum(parts)
-    if total <= 0:
-        return common.size / parent.size
-    width = parent.size / len(parts)
-    first, end = common.start - parent.start, common.end + 1 - parent.start
-    inside = sum(
-        rate * max(0.0, min(end, (index + 1) * width) - max(first, index * width)) / width
-        for index, rate in enumerate(parts)
-    )
-    return min(1.0, inside / total)
+    if end - first == size or (total := sum(parts)) <= 0:
+        return (end - first) / size
+    inside = _load_below(parts, end * len(parts) / size) - _load_below(parts, first * len(parts) / size)
+    return min(1.0, max(0.0, inside / total))
+
+
+def _load_below(parts: Sequence[float], position: float) -> float:
+    """Return the load of a histogram up to a fractional index."""
+    index = min(int(position), len(parts) - 1)
+    return sum(parts[:index]) + parts[index] * (position - index)
 
 
 def scale_rates(rates: SegmentRates, share: float) -> SegmentRates:

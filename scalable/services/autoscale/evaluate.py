@@ -23,6 +23,7 @@ from scalable.domain.autoscale.policy import (
     parse_override,
     validate,
 )
+from scalable.domain.autoscale.schedules import next_change_ms
 from scalable.domain.errors import ScalableError, SegmentsProtected, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import decisions as metadata
@@ -49,6 +50,7 @@ TOPICS_PER_BATCH = 50
 BATCHES_PER_TICK = 20
 MAX_MARKED_PER_TICK = 1_000
 MIN_INTERVAL_SECONDS = 0.1
+LAG_POLL_MS = 30_000
 MAX_IDLE_MS = 3_600_000
 """Unchanged topics are still evaluated at this interval, in case a change was missed."""
 
@@ -284,7 +286,7 @@ def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
     state = EvaluationResult(
         topic_id=result.topic.incarnation,
         input_version=result.begun.input_version,
-        due_at=_next_due_at(decision),
+        due_at=_next_due_at(decision, policy),
         not_before=now + interval,
         decision_key=decision.key,
         load_known=result.inputs.snapshot.load_known,
@@ -310,8 +312,10 @@ def _interval(policy: AutoScalePolicy) -> timedelta:
     return timedelta(seconds=max(bounded_seconds(policy.auto_scale_interval_seconds), MIN_INTERVAL_SECONDS))
 
 
-def _next_due_at(decision: Decision) -> datetime:
-    """Return when the next time-based guard expires. Other changes mark the topic as due themselves."""
-    instants = (guard.next_eligible_at_ms for guard in decision.held_by)
+def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
+    """Return when a guard expires or a window opens or closes. Other changes mark the topic as due."""
+    instants = [decision.next_expiry_ms, next_change_ms(policy.schedules, decision.at_ms)]
+    if any(guard.code is GuardCode.SUBSCRIPTION_LAGGING for guard in decision.held_by):
+        instants.append(decision.at_ms + LAG_POLL_MS)
     later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
     return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))

@@ -2,18 +2,21 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import accumulate, groupby
 
 import numpy as np
+from django.conf import settings
 
-from scalable.domain.autoscale.policy import parse_override, validate
+from scalable.domain.autoscale.policy import MAX_SECONDS, parse_override, validate
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load.rates import METRICS
 from scalable.domain.load.rollups import MINUTE_MS, layers
 from scalable.domain.names import TopicName
+from scalable.domain.topics.retention import INFINITE_RETENTION_SECONDS
 from scalable.domain.topics.segment import Segment
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import rollups
@@ -22,10 +25,11 @@ from scalable.metadata.topics import pruned_segments, topics
 from scalable.metadata.topics.pruned_segments import PrunedSegmentRecord
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.replay import keys
-from scalable.replay.recorded import PolicyRun, Recording, replay_policy, resample
+from scalable.replay.recorded import Period, PolicyRun, Recording, estimate_peak, replay_policy, resample
 from scalable.replay.traces import Series
 from scalable.services.load.reports import MAX_ROLLUPS_READ
 from scalable.services.policies.autoscale import resolve
+from scalable.services.policies.retention import resolve_retention
 
 MAX_CONCURRENT = 2
 MAX_CPU_SECONDS = 5.0
@@ -58,7 +62,7 @@ def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -
         history = _read_rollups(topic.incarnation, window_seconds)
         if not history:
             return None
-        recording = _to_recording(topic, history)
+        recording = _to_recording(topic, history, max(1, round(current.load_report_interval_seconds * 1000)))
         runs = {
             policy: replay_policy(recording, policy, on_step=check_budget) for policy in {current, proposed}
         }
@@ -98,26 +102,49 @@ def _read_rollups(incarnation: int, window_seconds: int) -> Sequence[RollupRecor
     return [rollup for rollup in found if rollup.minute_ms > found[0].minute_ms]
 
 
-def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord]) -> Recording:
+def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord], interval_ms: int) -> Recording:
     from_ms = history[0].minute_ms
     pruned = pruned_segments.sealed_since([topic.incarnation], to_datetime(from_ms))[topic.incarnation]
     segments: list[Segment | PrunedSegmentRecord] = [*topic.layout.segments.values(), *pruned]
-    ranges = {segment.segment_id: segment.hash_range for segment in segments}
-    intervals = []
+    by_id = {segment.segment_id: segment for segment in segments}
     histograms: dict[HashRange, Series] = {}
     for rollup in history:
-        start_ms, span_ms = rollup.minute_ms - from_ms, rollup.span_minutes * MINUTE_MS
-        weights = np.array(rollup.mean) * rollup.observed_ms
-        intervals.append((start_ms, start_ms + span_ms, float(weights.sum()) / span_ms))
-        if hash_range := ranges.get(rollup.segment_id):
-            histograms[hash_range] = histograms.get(hash_range, 0) + weights
-    step_ms, load = resample(intervals, duration_ms=intervals[-1][1])
+        if segment := by_id.get(rollup.segment_id):
+            weights = np.array(rollup.mean) * rollup.observed_ms
+            histograms[segment.hash_range] = histograms.get(segment.hash_range, 0) + weights
+    by_time = groupby(history, key=lambda rollup: rollup.minute_ms)
+    periods = [_to_period(list(group), by_id, from_ms, interval_ms) for _, group in by_time]
     active_count = sum(_was_active(segment, from_ms) for segment in segments)
     volumes = np.dot([rollup.observed_ms for rollup in history], [rollup.rates for rollup in history])
-    totals = dict(zip(METRICS, volumes.tolist(), strict=True))
+    retention = resolve_retention(incarnation=topic.incarnation).value
     return Recording(
-        from_ms, step_ms, load, keys.from_histograms(histograms.items()), max(1, active_count), totals
+        from_ms=from_ms,
+        load=resample(periods),
+        keys=keys.from_histograms(histograms.items()),
+        initial_segments=max(1, active_count),
+        change_threshold=settings.SCALABLE_LOAD_CHANGE_THRESHOLD,
+        retention_seconds=MAX_SECONDS if retention == INFINITE_RETENTION_SECONDS else retention,
+        totals=dict(zip(METRICS, volumes.tolist(), strict=True)),
     )
+
+
+def _to_period(
+    group: Sequence[RollupRecord],
+    segments: Mapping[int, Segment | PrunedSegmentRecord],
+    from_ms: int,
+    interval_ms: int,
+) -> Period:
+    """Combine the rollups of one period. Peaks add up only if their segments were active together."""
+    start_ms, span_ms = group[0].minute_ms - from_ms, group[0].span_minutes * MINUTE_MS
+    changes = []
+    for rollup in group:
+        peak = estimate_peak(rollup.mean, rollup.peak, span_ms=rollup.observed_ms, interval_ms=interval_ms)
+        segment = segments.get(rollup.segment_id)
+        changes.append((segment.created_epoch if segment else 0, peak))
+        if segment and segment.sealed_at_ms > 0:
+            changes.append((segment.sealed_epoch, -peak))
+    mean = sum(sum(rollup.mean) * rollup.observed_ms for rollup in group) / span_ms
+    return Period(start_ms, start_ms + span_ms, mean, max(accumulate(peak for _, peak in sorted(changes))))
 
 
 def _was_active(segment: Segment | PrunedSegmentRecord, at_ms: int) -> bool:

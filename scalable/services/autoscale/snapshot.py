@@ -17,9 +17,10 @@ from scalable.metadata.autoscale import decisions as metadata
 from scalable.metadata.autoscale.decisions import ConsumerCounts
 from scalable.metadata.clock import to_datetime
 from scalable.metadata.load import reports as load_reports
+from scalable.metadata.stats import lists
 from scalable.metadata.topics import operations, pruned_segments
 from scalable.metadata.topics.topics import TopicRecord
-from scalable.services.load.history import recent_loads, uses_history
+from scalable.services.load.history import recent_loads
 from scalable.services.load.reports import load_known
 from scalable.services.policies.autoscale import MALFORMED_POLICY_ERRORS, resolve
 
@@ -57,6 +58,7 @@ class _BatchData:
     in_flight: Mapping[int, int]
     recent: Mapping[int, RecentLoad]
     backoffs: Mapping[int, FailureBackoffs]
+    lagging: Mapping[int, Mapping[str, float]]
     merged_for_ms: Mapping[int, Mapping[int, int]]
 
 
@@ -85,6 +87,7 @@ def _read_batch(
         in_flight=metadata.operations_in_flight(keys),
         recent=recent_loads(topics, policies, by_topic, now_ms=now_ms),
         backoffs=operations.backoffs(keys, actor=metadata.AUTOSCALER),
+        lagging=lists.lagging_with_consumers([key for key in keys if policies[key].merge_waits_for_lag]),
         merged_for_ms=_reverted_merges(topics, policies, now_ms=now_ms),
     )
 
@@ -114,9 +117,10 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         peaks=recent.peaks,
         max_buckets=settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT,
         backoffs=data.backoffs.get(key, {}),
+        lagging=data.lagging.get(key, {}),
         merged_for_ms=data.merged_for_ms.get(key, {}),
     )
-    return Inputs(topic, snapshot, stale_after, uses_history(policy))
+    return Inputs(topic, snapshot, stale_after, policy.uses_history)
 
 
 def _unknown_since(watermark_ms: int | None, stale_after_seconds: float, known: bool) -> int | None:

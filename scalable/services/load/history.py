@@ -8,9 +8,9 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load.history import (
     HEAT_MINUTES,
     MINUTE_MS,
-    TREND_MINUTES,
     MinuteLoad,
     RecentLoad,
+    history_start_ms,
     summarize_recent_load,
 )
 from scalable.domain.load.rates import LoadRecord
@@ -18,16 +18,6 @@ from scalable.metadata.clock import to_datetime
 from scalable.metadata.load import reports as metadata
 from scalable.metadata.topics import pruned_segments
 from scalable.metadata.topics.topics import TopicRecord
-
-
-def uses_history(policy: AutoScalePolicy) -> bool:
-    """Return whether the policy enables an option that uses load history."""
-    return bool(
-        policy.load_balanced_split
-        or policy.isolate_dominant_key
-        or policy.look_ahead_seconds
-        or policy.merge_peak_seconds
-    )
 
 
 def recent_loads(
@@ -38,7 +28,7 @@ def recent_loads(
     now_ms: int,
 ) -> dict[int, RecentLoad]:
     """Read as much history for each topic as its policy needs, including that of pruned segments."""
-    selected = {topic.incarnation: topic for topic in topics if uses_history(policies[topic.incarnation])}
+    selected = {topic.incarnation: topic for topic in topics if policies[topic.incarnation].uses_history}
     if not selected:
         return {}
     peak_seconds = {key: bounded_seconds(policies[key].merge_peak_seconds) for key in selected}
@@ -52,6 +42,7 @@ def recent_loads(
             past=past[key],
             now_ms=now_ms,
             peak_seconds=peak_seconds[key],
+            idle_share=policies[key].merge_idle_share,
         )
         for key, topic in selected.items()
     }
@@ -60,9 +51,8 @@ def recent_loads(
 def _read_minutes(
     topics: Mapping[int, TopicRecord], peak_seconds: Mapping[int, float], now_ms: int
 ) -> dict[int, list[MinuteLoad]]:
-    spans_ms = {key: max(round(peak_seconds[key] * 1000), TREND_MINUTES * MINUTE_MS) for key in topics}
     rollups = metadata.recent_rollups(
-        {key: _clamped_datetime(now_ms - span_ms - MINUTE_MS) for key, span_ms in spans_ms.items()},
+        {key: _clamped_datetime(history_start_ms(now_ms, peak_seconds[key])) for key in topics},
         active=[
             (key, segment.segment_id) for key, topic in topics.items() for segment in topic.layout.active
         ],

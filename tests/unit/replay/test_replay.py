@@ -33,7 +33,7 @@ JSON_KEYS = {
 
 def test_replay_reproduces_reference_results() -> None:
     load = load_named("Twitter_volume_AMZN", ReplayConfig())
-    for rule, violation, segments, actions in (("pip-483", 0.42, 3.86, 93), ("ydb", 1.61, 1.84, 1184)):
+    for rule, violation, segments, actions in (("pip-483", 0.34, 4.07, 77), ("pravega", 1.36, 1.78, 1888)):
         result, _ = run_replay("AMZN", load, rule, config=ReplayConfig(), keys=keys.uniform())
         assert result.violation_percent == pytest.approx(violation, abs=0.01)
         assert result.segments_over_clairvoyant == pytest.approx(segments, abs=0.01)
@@ -65,19 +65,40 @@ def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
 
 
 @pytest.mark.parametrize("profile", ["pip-483", "recommended"])
-@pytest.mark.parametrize("spread", [keys.uniform(), keys.dominant(0.3)], ids=lambda each: each.name)
+@pytest.mark.parametrize(
+    "spread", [keys.uniform(), keys.dominant(0.6), keys.zipf(0.8)], ids=lambda each: each.name
+)
 @pytest.mark.slow
 def test_skipping_idle_evaluations_does_not_change_outcome(profile: str, spread: KeyDistribution) -> None:
-    config = replace(SHORT, points=60)
-    history = History(load_named("elb_request_count_8c0756", config), config)
+    config = replace(SHORT, points=16, scale_rate=120_000, max_segments=16)
+    busy = load_named("elb_request_count_8c0756", config)
+    history = History(np.r_[busy, np.full(100, 50.0), busy[:60], np.full(200, 9_000.0)], config)
     policy = resolve_policy(profile, {}, config.max_segments)
     outcomes = [
-        simulate(history.load, ProfileRules(history, policy, every_tick=every), history, spread)
-        for every in (False, True)
+        simulate(history.load, ProfileRules(history, policy, screened=screened), history, spread)
+        for screened in (False, True)
     ]
     assert outcomes[0].layout == outcomes[1].layout
     assert outcomes[0].splits == outcomes[1].splits
-    assert outcomes[0].merges == outcomes[1].merges
+    assert outcomes[0].merges == outcomes[1].merges != []
+
+
+def test_schedule_raises_the_minimum_during_its_window() -> None:
+    override = {"schedules": [{"cron": "30 9 * * *", "durationSeconds": 1_200, "minSegments": 6}]}
+    config = ReplayConfig(initial_segments=1, start_seconds=(48 + 9) * 3_600)
+    _, outcome = run_replay(
+        "idle", np.zeros(360), "recommended", config=config, keys=keys.uniform(), override=override
+    )
+    assert outcome.segments.tolist() == [1] * 180 + [6] * 120 + [1] * 60
+
+
+@pytest.mark.parametrize(("retention_seconds", "segments"), [(0, 1), (86_400, 2)])
+def test_retained_segments_count_towards_max_dag_depth(retention_seconds: int, segments: int) -> None:
+    config = ReplayConfig(initial_segments=4, retention_seconds=retention_seconds)
+    _, outcome = run_replay(
+        "idle", np.zeros(360), "pip-483", config=config, keys=keys.uniform(), override={"maxDagDepth": 1}
+    )
+    assert outcome.segments[-1] == segments
 
 
 def test_recommended_converges_faster_than_pip_483_after_load_step() -> None:
@@ -125,7 +146,7 @@ def test_square_wave_around_threshold_does_not_flap(profile: str, minutes: int, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trace", ["elb_request_count_8c0756", "nyc_taxi"])
+@pytest.mark.parametrize("trace", ["elb_request_count_8c0756", "nyc_taxi", "idle-bursts"])
 def test_recommended_meets_its_documented_targets(trace: str) -> None:
     """A shortened run of the comparison in docs/concepts/autoscaling.md."""
     config = ReplayConfig(points=400, coarse_points=100)
@@ -228,7 +249,7 @@ def test_spreadsheet_csv_is_accepted(end: str, tmp_path: Path) -> None:
 
 
 def test_table_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
-    arguments = ["--trace", "step", "--trace", "nyc_taxi", "--profile", "recommended", "--points", "40"]
+    arguments = ["--trace", "step", "--trace", "nyc_taxi", "--profile", "recommended", "--coarse-points", "9"]
     assert command.main(arguments) == 0
     printed = capsys.readouterr().out
     assert "…" not in printed
@@ -271,7 +292,7 @@ def test_command_rejects_invalid_arguments(arguments: list[str], capsys: pytest.
 
 @pytest.mark.parametrize(
     "arguments",
-    [["--trend-seconds", "1e9"], ["--report-delay-seconds", "1e9"], ["--warm-up-seconds", "1e9"]],
+    [["--rollup-interval-seconds", "1e9"], ["--report-delay-seconds", "1e9"], ["--warm-up-seconds", "1e9"]],
     ids=str,
 )
 def test_durations_can_exceed_trace_length(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:

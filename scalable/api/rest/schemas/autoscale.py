@@ -88,13 +88,14 @@ class PolicyRunBody(Body):
     segments: list[int]
     busiest_msg_rate_in: list[float]
     split_threshold: float
+    mean_segments: float
     overloaded_ms: int
     splits: int
     merges: int
 
 
 class SimulationBody(Body):
-    """Two policies on the recorded load. Each list has one value for every `stepMs` since `fromMs`."""
+    """Two policies on the recorded load. Each list has the maximum of every `stepMs` since `fromMs`."""
 
     from_ms: int
     step_ms: int
@@ -106,8 +107,8 @@ class SimulationBody(Body):
 def serialize_simulation(simulation: Simulation) -> dict[str, Any]:
     return {
         "fromMs": simulation.recording.from_ms,
-        "stepMs": simulation.recording.step_ms,
-        "msgRateIn": simulation.recording.load.round(2).tolist(),
+        "stepMs": simulation.recording.point_ms,
+        "msgRateIn": simulation.recording.to_points(simulation.recording.load).round(2).tolist(),
         "current": _serialize_run(simulation.current),
         "proposed": _serialize_run(simulation.proposed),
     }

@@ -1,10 +1,7 @@
 """Policy simulation, and the searches for decisions and operations."""
 
-import numpy as np
 import pytest
 
-from scalable.domain.load.rollups import DAY_MS
-from scalable.replay.recorded import MAX_STEPS, resample
 from scalable.services.autoscale import simulation
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
 from tests.support.scaling import evaluate_at_rate, record_history
@@ -55,10 +52,11 @@ def test_simulation_rejects_bad_input_and_excess_work(rest: Rest, monkeypatch: p
         assert rest.error("POST", SIMULATE, {}) == (400, "invalid_parameter")
 
 
-def test_long_recording_keeps_its_messages_in_bounded_steps() -> None:
-    step_ms, load = resample([(0, DAY_MS, 70), (0, 7 * DAY_MS, 5)], duration_ms=7 * DAY_MS)
-    assert (len(load), len(load) * step_ms) == (MAX_STEPS, 7 * DAY_MS)
-    assert np.mean(load) == pytest.approx(15)
+def test_simulation_includes_bursts_within_a_minute(rest: Rest) -> None:
+    record_history("orders", [5_000] * 3, peak_factor=4)
+    current = rest.call("POST", SIMULATE, {}).json()["current"]
+    assert max(current["busiestMsgRateIn"]) == pytest.approx(20_000, rel=0.02)
+    assert current["overloadedMs"] == 30_000
 
 
 def test_topic_is_blocked_until_a_later_decision(rest: Rest) -> None:

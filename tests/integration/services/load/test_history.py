@@ -112,7 +112,6 @@ def test_history_includes_pruned_ancestors(newest_ms: int) -> None:
     report_rates(topic, {2: 400, 3: 200, 4: 200})
     snapshot = read(topic)
     assert highest(snapshot) == {2: 10_000, 3: 5_000, 4: 5_000}
-    assert snapshot.trends.keys() == {2, 3, 4}
     decision, guards = preview(topic)
     assert decision.action is None
     assert guards["RECENT_PEAK"].next_eligible_at_ms == newest_ms - 8 * MINUTE_MS + 1_200_000
@@ -142,19 +141,23 @@ def test_split_does_not_create_a_false_peak(newest_ms: int) -> None:
     assert preview(topic)[0].kind == "MERGE"
 
 
-@pytest.mark.parametrize(
-    ("policy", "guard"), [(MERGES, "PEAK_UNKNOWN"), ({"lookAheadSeconds": 20}, "TREND_UNKNOWN")]
-)
-def test_missing_history_blocks_scaling_and_is_reported(
-    policy: dict[str, Any], guard: str, newest_ms: int
-) -> None:
-    topic = topic_with_policy(segments=2, **policy, minSegments=1)
+def test_trend_needs_no_rollups() -> None:
+    topic = topic_with_policy(lookAheadSeconds=20)
+    report_rates(topic, {0: 5_000})
+    assert preview(topic)[1].keys() == {"TREND_UNKNOWN"}
+    trend: dict[str, Any] = {"trendRates": [9_000, 0, 0, 0], "trendSlopes": [100, 0, 0, 0]}
+    report(topic, {0: {**COLD, "msgRateIn": 7_000, **trend}})
+    assert preview(topic)[0].kind == "SPLIT"
+
+
+def test_missing_history_blocks_merges_and_is_reported(newest_ms: int) -> None:
+    topic = topic_with_policy(segments=2, **MERGES)
     report_rates(topic, {0: 100, 1: 5_000})
     decision, guards = preview(topic)
-    assert (decision.action, guard in guards) == (None, True)
+    assert (decision.action, "PEAK_UNKNOWN" in guards) == (None, True)
     for back in range(3):
         report_minute(topic, {0: 100.0, 1: 5_000.0}, newest_ms - back * MINUTE_MS)
-    assert guard not in preview(topic)[1]
+    assert "PEAK_UNKNOWN" not in preview(topic)[1]
 
 
 def test_idle_topic_needs_no_history() -> None:

@@ -27,14 +27,14 @@ from scalable.services.operations.requests import list_operations
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.streaming.load_report import Pipeline
-from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.processes import ProcessFactory
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
 from tests.support.values import non_null
 from tests.system.spark.nodes import FakeDatabase, Node
 from tests.system.spark.streaming.oracle import Message
 from tests.system.spark.streaming.reporter import Reporter
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.spark, pytest.mark.django_db(transaction=True)]
 
 STEP_SECONDS = 30
 TRACE = [5_000, 5_200, 9_000, 14_000, 19_000, 21_000, 4_000, 3_000, 3_000, 3_000, 3_000]
@@ -134,12 +134,12 @@ def autoscale(topic: TopicRecord, now_ms: int) -> Snapshot:
 
 
 def test_service_and_replay_see_the_same_load_and_scale_alike(
-    live_node: LiveNode, processes: ProcessFactory, session: SparkSession, tmp_path: Path, clock: Clock
+    processes: ProcessFactory, session: SparkSession, tmp_path: Path, clock: Clock
 ) -> None:
     expected = list(replay(clock.now_ms))
     counts = [step["segments"] for step in expected]
     assert max(counts) > 2 > counts[-1], "the trace must cause a multi-way split and a merge"
-    reporter = Reporter(live_node, processes, {}, tmp_path)
+    reporter = Reporter(processes.node(), processes, {}, tmp_path)
     topic = make_topic("traced", segments=1)
     topics.set_auto_scale_policy(name=topic.name, override=OVERRIDE, actor=ACTOR)
     with reporter.configured(session, "--change-threshold=0.25", "--history-days=0") as options:

@@ -17,7 +17,7 @@ from scalable.domain.topics.segment import Segment
 from scalable.replay import keys
 from scalable.replay.config import ReplayConfig
 from scalable.replay.topic import SimulatedTopic
-from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, snapshot
+from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, load, snapshot
 
 HOUR = {"mergeRepeatSeconds": 3_600, "mergeCooldownSeconds": 0, "mergeWindowSeconds": 0}
 
@@ -97,6 +97,14 @@ def test_reverted_merge_delay_applies_only_to_small_topics(
     assert {guard.code for guard in decision.held_by} == (
         {GuardCode.RECENT_MERGE_REVERTED} if blocked else set()
     )
+
+
+@pytest.mark.parametrize(("rate", "action"), [(999, Merge((0, 1))), (1_000, None)])
+def test_idle_range_can_repeat_a_reverted_merge(rate: float, action: Action | None) -> None:
+    policy = {**HOUR, "mergeTargetShare": 0.8, "mergeIdleShare": 0.02}
+    loads = {0: load(rate), 1: load(rate)}
+    case = snapshot(Layout.initial(2, NOW_MS), loads, policy, merged_for_ms={0: 1, 1: 1})
+    assert decide(case, NOW_MS).action == action
 
 
 def choices(layout: Layout) -> Iterator[Action]:

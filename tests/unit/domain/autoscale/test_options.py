@@ -107,6 +107,11 @@ def test_hottest_part_can_be_isolated(size: int, parts: int, data: st.DataObject
     assert any(each.contains(hot) for each in hash_range.split_at(cuts))
 
 
+def test_trend_replaces_an_outdated_stored_rate() -> None:
+    case = snapshot(1, {0: load(11_000)}, {"lookAheadSeconds": 10}, trends={0: Trend(SegmentRates(9_000))})
+    assert decide(case, NOW_MS).action is None
+
+
 def test_look_ahead_splits_before_the_threshold() -> None:
     trends = {0: Trend(SegmentRates(8_000), (50.0, 0.0, 0.0, 0.0))}
     assert decide(snapshot(1, {0: load(8_000)}, trends=trends), NOW_MS).action is None
@@ -166,7 +171,7 @@ def test_split_is_sized_for_load_at_end_of_cooldown() -> None:
     trends = {key: Trend(loads[key].rates, (slope, 0.0, 0.0, 0.0)) for key, slope in slopes.items()}
     actions = decide(snapshot(4, loads, policy, trends=trends), NOW_MS).actions
     assert [(each.segment_ids, len(each.cuts)) for each in actions if isinstance(each, Split)] == [
-        ((0,), 3),
+        ((0,), 2),
         ((1,), 0),
     ]
     later = {**policy, "lookAheadSeconds": 0}
@@ -175,7 +180,7 @@ def test_split_is_sized_for_load_at_end_of_cooldown() -> None:
 
 @pytest.mark.parametrize(
     ("headroom", "children"),
-    [(2, [2, 2, 2]), (3, [2, 2, 2]), (5, [4, 2, 2]), (7, [4, 4, 2]), (99, [8, 8, 8])],
+    [(2, [2, 2, 2]), (3, [2, 2, 2]), (5, [3, 3, 2]), (7, [4, 3, 3]), (99, [6, 5, 5])],
 )
 def test_limited_segment_budget_goes_to_hottest_segments(headroom: int, children: list[int]) -> None:
     loads = {0: load(60_000), 1: load(50_000), 2: load(42_000)}

@@ -54,9 +54,12 @@ DOCUMENTED_DEFAULTS = {
     "mergeTargetShare": 0,
     "mergePeakSeconds": 0,
     "mergeMinAgeSeconds": 0,
+    "mergeIdleShare": 0,
     "mergeRepeatSeconds": 0,
     "mergeKeepsConsumers": False,
     "mergeAtMaxSegments": False,
+    "mergeWaitsForLag": False,
+    "schedules": [],
 }
 MERGE_THRESHOLDS = [name for name in DOCUMENTED_DEFAULTS if name.startswith("merge") and "Threshold" in name]
 SPLIT_THRESHOLDS = [name.replace("merge", "split") for name in MERGE_THRESHOLDS]
@@ -158,6 +161,7 @@ def test_vector_83_valid_overrides_can_conflict() -> None:
         {"dominantKeyShare": 0},
         {"lookAheadSeconds": -1},
         {"mergeTargetShare": 1.1},
+        {"mergeIdleShare": 1.1},
         {"mergePeakSeconds": -1},
         {"mergeMinAgeSeconds": -1},
         {"mergeRepeatSeconds": -1},

@@ -1,4 +1,4 @@
-"""Trends and peaks are preserved across splits, merges and pruning."""
+"""Peaks are preserved across splits, merges and pruning."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -92,17 +92,16 @@ def rollups(past: TopicHistory) -> Iterator[MinuteLoad]:
 
 
 @given(histories())
-def test_layout_changes_create_no_false_peaks_or_trends(past: TopicHistory) -> None:
+def test_layout_changes_create_no_false_peaks(past: TopicHistory) -> None:
     records = {
         each.segment_id: LoadRecord(SegmentRates(steady_rate(each)), past.now_ms)
         for each in past.layout.active
     }
     summary = past.recent(list(rollups(past)), records)
-    assert summary.trends.keys() == summary.peaks.keys() == records.keys()
+    assert summary.peaks.keys() == records.keys()
     for key, record in records.items():
         steady = record.rates.msg_rate_in
         assert all(peak.rates.msg_rate_in == pytest.approx(steady) for peak in summary.peaks[key])
-        assert summary.trends[key].slopes[0] == pytest.approx(0, abs=steady / 1e6)
 
 
 @given(histories(), st.integers(1, 3))
@@ -170,29 +169,38 @@ def test_inbound_bytes_scale_and_outbound_rates_are_capped(rates: SegmentRates, 
         assert peak.rates.bytes_rate_in == pytest.approx(peak.rates.msg_rate_in * size)
         assert peak.rates.msg_rate_out <= MAX_OUTBOUND_FACTOR * rates.msg_rate_out * (1 + 1e-9)
         assert peak.rates.bytes_rate_out <= MAX_OUTBOUND_FACTOR * rates.bytes_rate_out * (1 + 1e-9)
-    messages, bytes_in, messages_out, bytes_out = summary.trends[0].slopes
-    assert bytes_in == pytest.approx(messages * size, rel=1e-9, abs=1e-9)
-    span_seconds = (count - 1) * 60
-    assert abs(messages_out) * span_seconds <= rates.msg_rate_out * (1 + 1e-9)
-    assert abs(bytes_out) * span_seconds <= rates.bytes_rate_out * (1 + 1e-9)
 
 
 @pytest.mark.parametrize(
-    ("rate", "minutes", "trend", "peak"),
+    ("rate", "minutes", "is_known"),
     [
-        (10, [], False, False),
-        (10, [1], False, False),
-        (10, [29], False, True),
-        (10, [28, 29, 30], True, True),
-        (0, [], True, True),
-        (0, [1], True, True),
-        (None, [], False, False),
-        (None, [30], False, True),
+        (10, [], False),
+        (10, [1], False),
+        (10, [29], True),
+        (0, [], True),
+        (0, [1], True),
+        (None, [], False),
+        (None, [30], True),
     ],
 )
 def test_missing_history_is_unknown_unless_segment_is_idle(
-    rate: float | None, minutes: list[int], trend: bool, peak: bool
+    rate: float | None, minutes: list[int], is_known: bool
 ) -> None:
     record = None if rate is None else load(rate)
     summary = one_segment(dict.fromkeys(minutes, 10.0), record, START_MS + 31 * MINUTE_MS)
-    assert (0 in summary.trends, 0 in summary.peaks) == (trend, peak)
+    assert (0 in summary.peaks) == is_known
+
+
+@pytest.mark.parametrize(("rate", "kept_seconds"), [(19, 60), (20, PEAK_SECONDS)])
+def test_peak_expires_early_once_the_range_is_idle(rate: float, kept_seconds: int) -> None:
+    end_ms = START_MS + MINUTE_MS
+    summary = summarize_recent_load(
+        Layout.initial(1, START_MS),
+        [MinuteLoad(0, START_MS, (1_000,))],
+        {0: load(rate)},
+        past={},
+        now_ms=end_ms,
+        peak_seconds=PEAK_SECONDS,
+        idle_share=0.02,
+    )
+    assert [peak.until_ms for peak in summary.peaks[0]] == [end_ms + kept_seconds * 1_000]

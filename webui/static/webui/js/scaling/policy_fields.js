@@ -29,6 +29,9 @@ export const GROUPS = {
   },
   "Split thresholds": thresholds("split", "Split", "above which a segment splits"),
   "Merge thresholds": thresholds("merge", "Merge", "that a segment must be below to merge"),
+  "Scheduled scaling": {
+    schedules: { label: "Schedules", help: "The topic splits when a window opens, even if it is idle. Start a few minutes before the peak." },
+  },
   Timing: {
     splitCooldownSeconds: seconds("Split cooldown", "The minimum time between splits."),
     mergeCooldownSeconds: seconds("Merge cooldown", "The minimum time between merges."),
@@ -51,11 +54,13 @@ export const GROUPS = {
     maxMergeSegments: number("Largest merge", "The most adjacent segments in one merge."),
     mergeTargetShare: number("Load after a merge", "A fraction of the split thresholds. If above 0, it replaces the merge thresholds."),
     mergePeakSeconds: seconds("Peak window", "Base merges on the peak load in this period."),
+    mergeIdleShare: number("Idle share", "Ignore a peak once the load is below this fraction of it. 0 turns it off."),
     mergeMinAgeSeconds: seconds("Minimum segment age", "Younger segments do not merge."),
     mergeRepeatSeconds: seconds("Wait after a reverted merge", "Stops a small topic from merging and splitting in cycles."),
     maxDagDepth: number("Merges per lineage", "Merging stops at this depth until retention prunes the ancestors."),
     mergeKeepsConsumers: toggle("Keep a segment per consumer", "Never leave a stream consumer without a segment."),
     mergeAtMaxSegments: toggle("Merge to allow a split", "At the segment limit, merge a quiet pair so that a hot segment can split."),
+    mergeWaitsForLag: toggle("Wait for lagging consumers", "Do not merge while a subscription with consumers is 30 seconds or more behind."),
   },
   "Entry buckets": {
     entryBucketLane: toggle("Add entry buckets", "Let extra key-shared consumers share segments if the topic is quiet or at its limit."),
@@ -66,9 +71,19 @@ export const GROUPS = {
 
 export const FIELDS = new Map(Object.values(GROUPS).flatMap(Object.entries));
 
+const SCHEDULE_KEYS = ["name", "cron", "timeZone", "durationSeconds", "minSegments"];
+
+/** Return a field's value as text. Equal values have equal text, and an inherited value has none. */
+export const toText = (value) => (Array.isArray(value) ? JSON.stringify(value, SCHEDULE_KEYS) : String(value ?? ""));
+
+function describeSchedule({ name, cron, timeZone = "UTC", durationSeconds, minSegments }) {
+  return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron} in ${timeZone}`;
+}
+
 /** Return a field of an effective policy and its source, such as "64 (default)". */
 export function describeValue(name, { policy, sources }) {
   const value = policy[name];
+  if (name === "schedules") return `${value.map(describeSchedule).join("; ") || "None"} (${sources[name]})`;
   const text = FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
   return `${text} (${sources[name]})`;
 }
@@ -82,4 +97,4 @@ export function labelWithUnit(name) {
 export const withLabels = (message) => message.replace(/\b[a-z]+[A-Z]\w+/g, (name) => FIELDS.get(name)?.label ?? name);
 
 /** Return an override as the NAME=VALUE arguments of the CLI. */
-export const cliPairs = (override) => Object.entries(override).map((pair) => pair.join("="));
+export const cliPairs = (override) => Object.entries(override).map(([name, value]) => `${name}=${toText(value)}`);

@@ -9,8 +9,9 @@
 
 import { createField } from "../kit/fields.js";
 import { api, banner, button, debounce, format, h, pill, poll, render, toast } from "../kit/index.js";
-import { describeValue, FIELDS, GROUPS, labelWithUnit, withLabels } from "./policy_fields.js";
+import { describeValue, FIELDS, GROUPS, labelWithUnit, toText, withLabels } from "./policy_fields.js";
 import { changedFields, reviewPolicy } from "./policy_review.js";
+import { schedulesField } from "./schedules_field.js";
 
 const OPEN_GROUPS = ["General", "Split thresholds"];
 const REFRESH_INTERVAL_MS = 10_000;
@@ -21,7 +22,7 @@ const REFRESH_INTERVAL_MS = 10_000;
  * @returns {{focus: (name: string) => Promise<void>}}
  */
 export function mountPolicyForm(element, target, onPreview = () => {}) {
-  const fields = new Map([...FIELDS.keys()].map((name) => [name, policyField(name)]));
+  const fields = new Map([...FIELDS.keys()].map((name) => [name, name === "schedules" ? schedulesField() : policyField(name)]));
   const groups = Object.entries(GROUPS).map(([title, members]) => ({ title, names: Object.keys(members), count: pill("", "accent") }));
   const problem = h("div", { class: "notice", role: "alert" });
   const status = h("span", { class: "muted grow nowrap", role: "status" });
@@ -41,7 +42,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   let latestValidation = 0;
 
   function reset(override) {
-    for (const [name, { control }] of fields) control.value = override[name] ?? "";
+    for (const [name, { control }] of fields) control.value = toText(override[name]);
     validate();
   }
 
@@ -49,14 +50,14 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   function rebase(latest) {
     for (const name of changedFields(saved, latest)) {
       const { control } = fields.get(name);
-      if (control.value === String(saved[name] ?? "")) control.value = latest[name] ?? "";
+      if (control.value === toText(saved[name])) control.value = toText(latest[name]);
     }
     saved = latest;
   }
 
   function read() {
     const filled = [...fields].filter(([, { control }]) => control.value.trim() !== "");
-    return Object.fromEntries(filled.map(([name, { control }]) => [name, parseValue(control.value.trim())]));
+    return Object.fromEntries(filled.map(([name, { control, parse = parseValue }]) => [name, parse(control.value.trim())]));
   }
 
   function showError(error) {
@@ -141,6 +142,7 @@ function parseValue(text) {
   return Number.isFinite(number) ? number : text;
 }
 
-function fieldMessage(name, { reason, fields: { violations } }) {
+function fieldMessage(name, { reason, fields: { violations, problem } }) {
+  if (name === "schedules" && !violations) return `Check ${withLabels(problem)}.`;
   return withLabels(violations ? `${violations.filter((violation) => violation.includes(name)).join(". ")}.` : reason);
 }

@@ -1,9 +1,9 @@
 /** The dialog that shows a policy's changes and saves them. */
 
 import { actionDialog, api, h } from "../kit/index.js";
-import { cliPairs, describeValue, FIELDS, labelWithUnit } from "./policy_fields.js";
+import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy_fields.js";
 
-export const changedFields = (before, after) => [...FIELDS.keys()].filter((name) => before[name] !== after[name]);
+export const changedFields = (before, after) => [...FIELDS.keys()].filter((name) => toText(before[name]) !== toText(after[name]));
 
 /** Compare the draft with the `current` effective policy, including the fields that change through the profile. */
 export function reviewPolicy({ name, path }, { saved, override, policy: proposed }, current) {

@@ -28,7 +28,7 @@ const GUARDS = {
   OPERATION_IN_FLIGHT: { title: "Waiting for an operation", reason: () => "another operation is still running" },
   LOAD_UNKNOWN: { blocks: true, title: "Waiting for load data", reason: () => "there is no recent load report" },
   SEGMENT_LOAD_UNKNOWN: { title: "Waiting for load data", reason: ({ segmentIds }) => `there is no load data yet for ${segments(segmentIds)}` },
-  TREND_UNKNOWN: { title: "No change needed", reason: () => "there is not enough history yet for a load forecast" },
+  TREND_UNKNOWN: { title: "No change needed", reason: () => "the load pipeline has not reported a trend yet" },
   MAX_SEGMENTS: { blocks: true, field: "maxSegments", reason: ({ threshold }) => `the topic has reached its limit of ${format.count(threshold, "segment")}` },
   SPLIT_COOLDOWN: { blocks: true, field: "splitCooldownSeconds", reason: () => "the cooldown after the last split has not ended" },
   REBUCKET_COOLDOWN: { blocks: true, field: "rebucketCooldownSeconds", reason: () => "the cooldown after the last rebucket has not ended" },
@@ -44,6 +44,8 @@ const GUARDS = {
   RECENT_PEAK: { field: "mergePeakSeconds", reason: () => "a recent peak was too high for one segment" },
   PEAK_UNKNOWN: { reason: () => "the recent peak load is unknown" },
   RECENT_MERGE_REVERTED: { field: "mergeRepeatSeconds", reason: () => "a split recently reverted a merge of this range" },
+  SCHEDULED_MINIMUM: { field: "schedules", reason: ({ detail, threshold }) => `the schedule “${detail}” keeps at least ${format.count(threshold, "segment")}` },
+  SUBSCRIPTION_LAGGING: { field: "mergeWaitsForLag", reason: ({ detail, current }) => `subscription ${detail} is ${seconds(current)} behind` },
   DOMINANT_KEY: { field: "isolateDominantKey", reason: () => "a dominant key needs its own segment" },
   CONSUMERS_NEED_BUCKETS: { reason: () => "a consumer would be left without an entry bucket" },
   CONSUMERS_NEED_SEGMENTS: { field: "mergeKeepsConsumers", reason: () => "a consumer would be left without a segment" },
@@ -64,6 +66,7 @@ export const guardReason = (guard) => GUARDS[guard.guard]?.reason(guard) ?? `the
 
 /** Return a sentence that compares a measurement with its threshold. */
 export function describeMargin({ rule, metric, segmentIds, current, threshold, detail }) {
+  if (rule === "schedule") return `The schedule “${detail}” needs ${format.count(threshold, "segment")}, and the topic has ${format.number(current)}.`;
   if (rule === "consumer-count") return `Subscription ${detail} has ${format.count(current, "consumer")} for ${format.count(threshold, "segment")}.`;
   if (metric === "consumers") return `${format.count(current, "consumer")} share ${format.count(threshold, "entry bucket")}.`;
   if (rule === "dominant-key") return `A dominant key in ${segments(segmentIds)} carries ${format.percent(current)} of the load.`;

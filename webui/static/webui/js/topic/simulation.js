@@ -7,7 +7,7 @@ import { topic } from "./store.js";
 const MEASURES = {
   "Time above its split threshold": (run) => format.duration(run.overloadedMs),
   "Peak load of a segment": (run) => format.rate(Math.max(...run.busiestMsgRateIn)),
-  "Average segments": (run) => format.number(run.segments.reduce((sum, count) => sum + count) / run.segments.length),
+  "Average segments": (run) => format.number(run.meanSegments),
   "Most segments": (run) => format.number(Math.max(...run.segments)),
   "Splits and merges": (run) => `${format.number(run.splits)} and ${format.number(run.merges)}`,
 };

@@ -1,0 +1,144 @@
+"""Simulate the load records that the service stores, with the pipeline's estimates, filters and delay.
+
+The key distribution is constant, and estimates and filters are proportional to the load. Segments that were
+created together therefore share one stream of reports, which each scales by its share of the load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+
+import numpy as np
+
+from scalable import estimation
+from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.load.rates import LoadRecord, SegmentRates, Trend
+from scalable.estimation import ESTIMATE_WIDTH, TREND_RATES, TREND_SLOPES, Floats, Mask
+from scalable.replay.history import History
+from scalable.replay.topic import SimulatedTopic
+
+SCANNED_SAMPLES = 32
+BLOCK_SAMPLES = 2_048
+Estimate = tuple[float, ...]
+Filter = Callable[[Floats, Floats], Mask]
+Scan = Callable[[Estimate, int], tuple[int, Estimate | None]]
+UNKNOWN: Estimate = (np.nan,) * ESTIMATE_WIDTH
+
+
+class Stored:
+    """The last estimate that passed a filter. Samples are numbered by their end, in intervals."""
+
+    def __init__(self, scan: Scan, first_sample: int) -> None:
+        self.value, self.modified_ms = UNKNOWN, 0
+        self._scan = scan
+        self.next_sample, self._next_value = scan(UNKNOWN, first_sample)
+
+    def advance(self, sample: int, now_ms: int) -> bool:
+        """Apply the reports up to a sample, and return whether there was one."""
+        while self.next_sample <= sample:
+            if self._next_value:
+                self.value, self.modified_ms = self._next_value, now_ms
+            self.next_sample, self._next_value = self._scan(self.value, self.next_sample + 1)
+        return self.modified_ms == now_ms
+
+
+class Cohort:
+    """The stored load of segments that were created together, as if each had the topic's whole load.
+
+    `rate`, `demand` and `later_demand` are NaN while the load is unknown.
+    """
+
+    def __init__(self, policy: AutoScalePolicy, stored: list[Stored]) -> None:
+        self.rate = self.demand = self.later_demand = np.nan
+        self.next_sample = 0
+        self._policy = policy
+        self._rates, self._trend = stored[0], stored[-1]
+
+    def advance(self, sample: int, now_ms: int) -> bool:
+        """Apply the reports up to a sample, and return whether there was one."""
+        changed = self._rates.advance(sample, now_ms) | self._trend.advance(sample, now_ms)
+        self.next_sample = min(self._rates.next_sample, self._trend.next_sample)
+        self.rate = self.demand = self.later_demand = self._rates.value[0]
+        if self._policy.look_ahead_seconds:
+            rise = max(0.0, self._trend.value[TREND_SLOPES.start])
+            self.demand = self._trend.value[TREND_RATES.start] + rise * self._policy.look_ahead_seconds
+            self.later_demand = self.demand + rise * self._policy.split_cooldown_seconds
+        return changed
+
+    def record(self, share: float) -> LoadRecord:
+        """Return the record of a segment with this share of the load. The load must be known."""
+        trend = None
+        if self._policy.look_ahead_seconds:
+            rate, slope = self._trend.value[TREND_RATES.start], self._trend.value[TREND_SLOPES.start]
+            trend = Trend(SegmentRates(rate * share), (slope * share, 0.0, 0.0, 0.0))
+        return LoadRecord(SegmentRates(self.rate * share), self._rates.modified_ms, trend)
+
+
+class Reports:
+    """The load records of a topic's active segments. `cohorts` is keyed by creation time."""
+
+    def __init__(self, history: History, policy: AutoScalePolicy) -> None:
+        self.cohorts: dict[int, Cohort] = {}
+        self.interval_ms = max(history.step_ms, round(policy.load_report_interval_seconds * 1000))
+        self._history, self._policy = history, policy
+        self._window_ms = max(1_000, round(policy.rate_window_seconds * 1000))
+        self._filters: list[Filter] = [
+            partial(estimation.rates_changed, threshold=history.config.material_change),
+            *([estimation.trend_changed] if policy.look_ahead_seconds else []),
+        ]
+        self._next_sample = 0
+        self._block = lru_cache(64)(self._estimate_block)
+        self._next_report = lru_cache(256)(self._find_next_report)
+
+    def track(self, topic: SimulatedTopic) -> None:
+        """Start reporting on the topic's new segments, and stop reporting on sealed ones."""
+        births = {segment.created_at_ms for segment in topic.layout.active}
+        self.cohorts = {born_ms: self.cohorts.get(born_ms) or self._new_cohort(born_ms) for born_ms in births}
+        self._next_sample = 0
+
+    def advance(self, now_ms: int) -> bool:
+        """Store the reports that have arrived, and return whether any record changed."""
+        sample = (now_ms - self._history.delay_ms) // self.interval_ms
+        if sample < self._next_sample:
+            return False
+        cohorts = self.cohorts.values()
+        changes = [cohort.advance(sample, now_ms) for cohort in cohorts if cohort.next_sample <= sample]
+        self._next_sample = min(cohort.next_sample for cohort in cohorts)
+        return any(changes)
+
+    def records(self, topic: SimulatedTopic) -> dict[int, LoadRecord]:
+        """Return the records of the segments whose load is known."""
+        return {
+            segment.segment_id: cohort.record(share)
+            for segment, share in zip(topic.layout.active, topic.shares.tolist(), strict=True)
+            if (cohort := self.cohorts[segment.created_at_ms]).rate >= 0
+        }
+
+    def _new_cohort(self, born_ms: int) -> Cohort:
+        scans = (partial(self._scan, passes, born_ms) for passes in self._filters)
+        return Cohort(self._policy, [Stored(scan, born_ms // self.interval_ms + 1) for scan in scans])
+
+    def _scan(self, passes: Filter, born_ms: int, value: Estimate, first: int) -> tuple[int, Estimate | None]:
+        # Once its window is full, a segment's age no longer matters, so cohorts can share cached results.
+        is_young = first * self.interval_ms - self._window_ms < born_ms
+        return self._next_report(passes, born_ms if is_young else self._history.start_ms, value, first)
+
+    def _find_next_report(
+        self, passes: Filter, born_ms: int, value: Estimate, first: int
+    ) -> tuple[int, Estimate | None]:
+        """Return the next sample that passes the filter and its estimate, or the last one tried and None."""
+        size = BLOCK_SAMPLES if born_ms == self._history.start_ms else SCANNED_SAMPLES
+        offset = (first - born_ms // self.interval_ms) % size
+        rows = self._block(born_ms, first - offset, size)[offset : offset + SCANNED_SAMPLES]
+        changed = passes(np.array([value]), rows)
+        index = int(changed.argmax())
+        if not changed[index]:
+            return first + len(rows) - 1, None
+        return first + index, tuple(rows[index].tolist())
+
+    def _estimate_block(self, born_ms: int, first: int, size: int) -> Floats:
+        end_ms = np.arange(first, first + size) * self.interval_ms
+        return self._history.estimates(
+            end_ms, born_ms=born_ms, window_ms=self._window_ms, interval_ms=self.interval_ms
+        )
