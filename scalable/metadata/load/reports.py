@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import starmap
 from typing import Any
 
 from django.db import connection
@@ -89,7 +90,7 @@ def load_records(incarnations: Collection[int]) -> dict[SegmentRef, LoadRecord]:
 
 def active_loads(incarnation: int) -> dict[int, LoadRecord]:
     """Return the last reported load of a topic's active segments, by segment id."""
-    rows = (SegmentLoad(*values) for values in prepared.execute(_ACTIVE_LOADS, {"topic": incarnation}))
+    rows = starmap(SegmentLoad, prepared.execute(_ACTIVE_LOADS, {"topic": incarnation}))
     return {row.segment_id: _load_record(row) for row in rows}
 
 

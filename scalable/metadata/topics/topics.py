@@ -1,7 +1,7 @@
 """Read and write topics and their layouts."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -214,8 +214,9 @@ def insert(
     except IntegrityError as error:
         # A concurrent request created the topic after the check above.
         raise TopicExists(topic=str(name)) from error
+    topic = read_incarnation(row.pk)  # Read first, so that a large layout is not loaded again.
     insert_segments(row.pk, layout.segments.values())
-    return read_incarnation(row.pk)
+    return replace(topic, layout=layout)
 
 
 def reserve(topic: TopicRecord, layout: Layout) -> int:
