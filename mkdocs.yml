@@ -89,6 +89,7 @@ nav:
       - design/segment-dag.md
       - design/operations.md
       - design/storage.md
+      - design/group-commit.md
       - design/stream-reads.md
       - design/timelines.md
       - design/producers.md

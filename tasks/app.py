@@ -23,6 +23,7 @@ AUDIT_SWEEP_SECONDS = 600
 KEYS_SWEEP_SECONDS = 600.0
 PRODUCER_SWEEP_SECONDS = 15.0
 STATS_SECONDS = 10.0
+ROLL_UP_SECONDS = 20.0
 SPARK_SWEEP_SECONDS = 15.0
 RETENTION_TICK_SECONDS = min(5.0, settings.SCALABLE_RETENTION_SWEEP_SECONDS)
 """Shorter than the per-topic sweep interval, so that the topics are spread over several ticks."""
@@ -63,6 +64,7 @@ app.conf.beat_schedule = {
     "delete-expired-idempotency-keys": _every(KEYS_SWEEP_SECONDS, "delete_expired_idempotency_keys"),
     "expire-producers": _every(PRODUCER_SWEEP_SECONDS, "expire_producers"),
     "collect-stats": _every(STATS_SECONDS, "collect_stats"),
+    "roll-up-load-history": _every(ROLL_UP_SECONDS, "roll_up_load_history"),
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),
     "daily-load-report": {
         "task": "tasks.jobs.daily_load_report",

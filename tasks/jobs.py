@@ -13,6 +13,7 @@ from scalable.services.audit import idempotency
 from scalable.services.audit import log as audit_log
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.cluster import schedules
+from scalable.services.load import rollups
 from scalable.services.messaging import producers
 from scalable.services.operations import executor, recovery
 from scalable.services.quotas import sweep as quotas
@@ -156,6 +157,15 @@ def expire_producers() -> None:
 def collect_stats() -> None:
     """Measure the topics that are due, and expire old stats history."""
     collector.collect_stats()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_running
+@periodic
+def roll_up_load_history() -> None:
+    """Aggregate the load history into coarser tiers, and delete expired rollups."""
+    rollups.roll_up_history()
 
 
 @shared_task

@@ -10,7 +10,7 @@ from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.cluster import Heartbeat, Schedule
 from scalable.models.controller import ControllerLease, Node
 from scalable.models.jobs import SparkJob
-from scalable.models.load import LoadRollup, LoadWatermark, SegmentLoad
+from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
 from scalable.models.login_links import LoginLink
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.presence import ClientConnection
@@ -30,6 +30,7 @@ __all__ = [
     "Grant",
     "Heartbeat",
     "IdempotentRequest",
+    "LoadProgress",
     "LoadRollup",
     "LoadWatermark",
     "LoginLink",
@@ -37,6 +38,7 @@ __all__ = [
     "Node",
     "Operation",
     "OperationClaim",
+    "PendingRollup",
     "PrunedSegment",
     "RetiredCount",
     "Schedule",

@@ -10,7 +10,8 @@ from scalable.models.topics import Topic
 class SegmentLoad(models.Model):
     """A segment's rates, updated only when they change significantly (PIP-483).
 
-    The autoscaler measures how long a load has lasted from `modified_at`.
+    The autoscaler measures how long a load has lasted from `modified_at`. The trend changes independently of
+    it. `as_of_ms` is the watermark of the report that last wrote the row.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
@@ -20,6 +21,9 @@ class SegmentLoad(models.Model):
     msg_rate_out = models.FloatField()
     bytes_rate_out = models.FloatField()
     modified_at = models.DateTimeField()
+    trend_rates = ArrayField(models.FloatField(), null=True)
+    trend_slopes = ArrayField(models.FloatField(), null=True)
+    as_of_ms = models.BigIntegerField(db_default=0)
 
     class Meta:
         constraints = [models.UniqueConstraint(fields=["topic", "segment_id"], name="segment_load_unique")]
@@ -39,13 +43,45 @@ class LoadWatermark(models.Model):
         return self.reporter
 
 
+class LoadProgress(models.Model):
+    """The last micro-batch of a query of the load pipeline, and its total counts of unusable input."""
+
+    query = models.CharField(max_length=20, primary_key=True)
+    query_id = models.CharField(max_length=255)
+    batch_id = models.PositiveBigIntegerField()
+    duration_ms = models.PositiveBigIntegerField()
+    watermark_ms = models.PositiveBigIntegerField(null=True)
+    reported_at_ms = models.PositiveBigIntegerField()
+    malformed = models.PositiveBigIntegerField()
+    late = models.PositiveBigIntegerField()
+    future = models.PositiveBigIntegerField()
+    missing = models.PositiveBigIntegerField()
+
+    def __str__(self) -> str:
+        return self.query
+
+
+class PendingRollup(models.Model):
+    """Topics with new minutes in the ten-minute block at `block_ms`, which the coarser tiers still lack.
+
+    Each report inserts its own row, so that reports never wait for each other.
+    """
+
+    block_ms = models.BigIntegerField()
+    topic_ids = ArrayField(models.BigIntegerField())
+    entries = models.PositiveBigIntegerField()
+
+    def __str__(self) -> str:
+        return f"Block at {self.block_ms}"
+
+
 class LoadRollup(models.Model):
     """Incoming messages per second for each 1/32 of a segment's range, over `span_minutes` from `minute`.
 
     The other three rates are means for the whole segment.
     """
 
-    topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, db_index=False)
     segment_id = models.BigIntegerField()
     minute = models.DateTimeField()
     mean = ArrayField(models.FloatField())

@@ -35,6 +35,7 @@ class SubscriptionStats(models.Model):
     backlog = models.PositiveBigIntegerField(default=0)
     lag_ms = models.PositiveBigIntegerField(default=0)
     ack_rate = models.FloatField(default=0)
+    consumer_capacity = models.FloatField(default=0, db_default=0)
     acknowledged = models.JSONField(default=dict)
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Prometheus metrics for component health and periodic tasks."""
+"""Prometheus metrics for component health, the load pipeline and periodic tasks."""
 
 from collections.abc import Iterator
 from typing import get_args
@@ -9,9 +9,9 @@ from scalable.services.cluster import health, schedules
 
 
 def cluster_metrics() -> Iterator[Metric]:
-    kinds = [
-        component.kind for component in health.check_health().components if component.status != "healthy"
-    ]
+    checked = health.check_health()
+    yield from _pipeline_metrics(checked)
+    kinds = [component.kind for component in checked.components if component.status != "healthy"]
     unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
     for kind in get_args(health.Kind):
         unhealthy.add_metric([kind], kinds.count(kind))
@@ -23,3 +23,22 @@ def cluster_metrics() -> Iterator[Metric]:
         failures.add_metric([task.name], task.failures)
         paused.add_metric([task.name], task.paused)
     yield from (unhealthy, failures, paused)
+
+
+def _pipeline_metrics(checked: health.Health) -> Iterator[Metric]:
+    lag = GaugeMetricFamily(
+        "scalable_load_pipeline_lag_seconds", "Age of a query's watermark.", labels=["query"]
+    )
+    duration = GaugeMetricFamily(
+        "scalable_load_pipeline_batch_seconds", "Duration of the last micro-batch.", labels=["query"]
+    )
+    skipped = CounterMetricFamily(
+        "scalable_load_pipeline_skipped", "Unusable samples and missing messages.", labels=["query", "reason"]
+    )
+    for query in checked.pipeline:
+        if query.lag_ms is not None:
+            lag.add_metric([query.query], query.lag_ms / 1000)
+        duration.add_metric([query.query], query.batch_duration_ms / 1000)
+        for reason in ("malformed", "late", "future", "missing"):
+            skipped.add_metric([query.query, reason], getattr(query, reason))
+    yield from (lag, duration, skipped)

@@ -61,7 +61,7 @@ def terminate_segment(*, name: SegmentName) -> None:
     """
     with transaction.atomic():
         topic, segment = _lock(name)
-        if name.topic == SAMPLES_TOPIC:  # The load pipeline needs this segment, and it cannot be split.
+        if name.topic == SAMPLES_TOPIC:  # The load pipeline needs these segments.
             raise SegmentsProtected(topic=str(name.topic))
         try:
             get_storage().terminate(_key(topic, segment))

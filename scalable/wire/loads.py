@@ -4,8 +4,7 @@ A single out-of-range value or unknown field causes the whole report to be rejec
 """
 
 from collections.abc import Sequence
-from math import isfinite
-from typing import Annotated, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -24,12 +23,18 @@ MAX_RATE = 1e30
 Identifier = Annotated[int, Meta(ge=0, le=MAX_BIGINT)]
 TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
 Rate = Annotated[float, Meta(ge=0, le=MAX_RATE)]
+Slope = Annotated[float, Meta(ge=-MAX_RATE, le=MAX_RATE)]
+Count = Annotated[int, Meta(ge=0, le=2**53)]
+Name = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
 Parts = Annotated[list[Rate], Meta(min_length=ROLLUP_PARTS, max_length=ROLLUP_PARTS)]
 _Schema = TypeVar("_Schema", bound=msgspec.Struct)
 
 
 class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
-    """A segment's inbound and outbound rates, in messages and bytes per second."""
+    """A segment's inbound and outbound rates, in messages and bytes per second.
+
+    The trend has a recent value and a change per second for each of the four rates.
+    """
 
     topic: str
     incarnation: Identifier
@@ -38,10 +43,12 @@ class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     bytes_rate_in: Rate
     msg_rate_out: Rate
     bytes_rate_out: Rate
+    trend_rates: tuple[Rate, Rate, Rate, Rate] | None = None
+    trend_slopes: tuple[Slope, Slope, Slope, Slope] | None = None
 
-    @property
-    def rates(self) -> tuple[float, float, float, float]:
-        return self.msg_rate_in, self.bytes_rate_in, self.msg_rate_out, self.bytes_rate_out
+    def __post_init__(self) -> None:
+        if (self.trend_rates is None) != (self.trend_slopes is None):
+            raise ValueError("trendRates and trendSlopes must be set together")
 
 
 class ReportedRollup(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
@@ -62,19 +69,33 @@ class ReportedRollup(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
     bytes_rate_out: Rate = 0.0
 
 
+class ReportedProgress(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
+    """A completed micro-batch. The query's results are complete up to `watermarkMs`.
+
+    The counts cover this micro-batch. `missing` counts sample messages that were lost before it.
+    """
+
+    reporter: Name
+    query: Literal["rates", "minutes"]
+    query_id: Name
+    batch_id: Identifier
+    duration_ms: Count
+    watermark_ms: TimeMs | None = None
+    malformed: Count = 0
+    late: Count = 0
+    future: Count = 0
+    missing: Count = 0
+
+
 def parse_loads(loads: object) -> list[ReportedLoad]:
     """Parse the segment loads of a report, or raise MalformedLoadReport."""
-    parsed = _convert(loads, ReportedLoad, MAX_REPORTED_LOADS)
-    for index, load in enumerate(parsed):
-        _check_finite(load.rates, f"loads[{index}]")
-    return parsed
+    return _convert(loads, ReportedLoad, MAX_REPORTED_LOADS)
 
 
 def parse_rollups(rollups: object) -> list[ReportedRollup]:
     """Parse a list of rollups, or raise MalformedLoadReport."""
     parsed = _convert(rollups, ReportedRollup, MAX_REPORTED_ROLLUPS)
     for index, rollup in enumerate(parsed):
-        _check_finite([*rollup.mean, *rollup.max], f"rollups[{index}]")
         if rollup.minute_ms % 60_000:
             raise MalformedLoadReport(problem=f"rollups[{index}].minuteMs is not the start of a minute")
     return parsed
@@ -89,8 +110,3 @@ def _convert(value: object, schema: type[_Schema], limit: int) -> list[_Schema]:
         return msgspec.convert(value, list[schema])  # type: ignore[valid-type]
     except (msgspec.ValidationError, OverflowError) as error:
         raise MalformedLoadReport(problem=str(error)) from error
-
-
-def _check_finite(rates: Sequence[float], location: str) -> None:
-    if not all(isfinite(rate) and rate >= 0 for rate in rates):
-        raise MalformedLoadReport(problem=f"{location} has a negative or non-finite rate")

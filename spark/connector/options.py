@@ -10,7 +10,7 @@ from typing import Literal, cast
 from uuid import uuid4
 
 from scalable.client.credentials import Token, TokenFile, environment_token
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -51,6 +51,9 @@ class SourceOptions:
     ending: Checkpoint | None
     max_messages: int
     max_bytes: int
+    hold_retention: bool
+    subscription: str | None
+    fail_on_data_loss: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +83,11 @@ def source_options(options: Mapping[str, str]) -> SourceOptions:
         ending=_ending(options.get("ending", "latest")),
         max_messages=_positive_int(options, "maxMessagesPerSegment", DEFAULT_MAX_MESSAGES),
         max_bytes=_positive_int(options, "maxBytesPerRequest", DEFAULT_MAX_BYTES),
+        hold_retention=_boolean(options, "holdRetention", default=True),
+        subscription=validate_part(options["subscription"], "subscription")
+        if "subscription" in options
+        else None,
+        fail_on_data_loss=_boolean(options, "failOnDataLoss", default=False),
     )
 
 
@@ -109,6 +117,13 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
         order=tuple(name.strip() for name in options.get("orderBy", "").split(",") if name.strip()),
         timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
     )
+
+
+def parse_offset(offset: object) -> Checkpoint:
+    """Parse a streaming offset, which is a checkpoint that may also name the query's subscription."""
+    if isinstance(offset, Mapping):
+        offset = {name: value for name, value in offset.items() if name != "subscription"}
+    return checkpoint_from_json(offset)
 
 
 def _url(options: Mapping[str, str]) -> str:
@@ -148,7 +163,7 @@ def _ending(text: str) -> Checkpoint | None:
 
 def _checkpoint(name: str, text: str) -> Checkpoint:
     try:
-        return checkpoint_from_json(load_shallow_json(text))
+        return parse_offset(load_shallow_json(text))
     except ValueError as error:
         raise ValueError(f"{name} is not a checkpoint: {error}") from error
 
@@ -158,3 +173,10 @@ def _positive_int(options: Mapping[str, str], name: str, default: int) -> int:
     if not (text.isascii() and text.isdecimal()) or int(text) < 1:
         raise ValueError(f"{name} must be an integer of at least 1, not {text!r}.")
     return int(text)
+
+
+def _boolean(options: Mapping[str, str], name: str, *, default: bool) -> bool:
+    text = options.get(name, str(default))
+    if text.lower() not in {"true", "false"}:
+        raise ValueError(f"{name} must be true or false, not {text!r}.")
+    return text.lower() == "true"

@@ -1,7 +1,8 @@
 """The `scalable-topic` PySpark data source and its batch and streaming readers.
 
 Each segment is a Spark partition. The streaming offset is a `Checkpoint`, so a query resumes from Spark's
-checkpoint directory and needs no subscription. Options are listed in docs/how-to/spark-connector.md.
+checkpoint directory. Its subscription only holds back retention.
+Options are listed in docs/how-to/spark-connector.md.
 """
 
 # ruff: noqa: N802 - PySpark names the methods
@@ -9,10 +10,12 @@ checkpoint directory and needs no subscription. Options are listed in docs/how-t
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
+from uuid import uuid4
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSource, DataSourceReader, DataSourceStreamReader, InputPartition
@@ -26,19 +29,21 @@ from pyspark.sql.types import StructType
 
 from scalable.client import Admin
 from scalable.client.credentials import Token
-from scalable.domain.errors import SegmentNotFound, TopicDeleted
-from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, checkpoint_from_json, resume
+from scalable.domain.errors import ReadOnly, SegmentNotFound, TopicDeleted
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, resume
 from scalable.wire.records.batch import Record, decode_batch, decode_header
-from spark.connector.options import FORMAT, SourceOptions, sink_options, source_options
+from spark.connector.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
 from spark.connector.sink import TopicStreamWriter, TopicWriter
 
 REQUEST_TIMEOUT_SECONDS = 10.0
+HOLD_INTERVAL_SECONDS = 5.0
+"""How often a streaming query moves its subscription. This also keeps the subscription from expiring."""
 
 logger = logging.getLogger(__name__)
 
 SCHEMA = (
     "segment_id bigint, offset bigint, key string, value binary, sequence bigint, event_time timestamp,"
-    " published_at timestamp, properties map<string, string>"
+    " published_at timestamp, properties map<string, string>, timestamp timestamp"
 )
 _TIME = pa.timestamp("us", tz="UTC")
 ARROW_SCHEMA = pa.schema(
@@ -51,12 +56,17 @@ ARROW_SCHEMA = pa.schema(
         ("event_time", _TIME),
         ("published_at", _TIME),
         ("properties", pa.map_(pa.string(), pa.string())),
+        ("timestamp", _TIME),
     ]
 )
 
 
 class TopicChanged(Exception):
     """The topic was deleted and recreated after the checkpoint was taken."""
+
+
+class DataLoss(Exception):
+    """Messages were deleted before the query read them, and `failOnDataLoss` is set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +160,8 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
         self._target: TopicExtents | None = None
+        self._generated_name = f"spark-{uuid4().hex[:12]}"
+        self._hold_due_at = 0.0
 
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the `starting` option for a new query.
@@ -158,7 +170,9 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """
         extents = _fetch_extents(self._options)
         start = _start(self._options, extents)
-        positions = resume(start, extents.segments, {}).positions if start.positions else {}
+        # Messages that were deleted before the query started must not count as lost.
+        is_trimmed = any(extent.start_offset for extent in extents.segments.values())
+        positions = resume(start, extents.segments, {}).positions if start.positions or is_trimmed else {}
         return Checkpoint(start.incarnation, positions, timeline=extents.timeline).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:
@@ -166,12 +180,47 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return ReadMaxRows(self._options.max_messages)
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
-        """Return the checkpoint at which the next micro-batch ends."""
-        checkpoint = checkpoint_from_json(start)
+        """Return the offset at which the next micro-batch ends, and retain the messages from `start`.
+
+        Spark calls this after committing the micro-batch that ended at `start`. It calls `commit` only when
+        another micro-batch follows, which would leave a backlog on an idle topic.
+        """
+        checkpoint = parse_offset(start)
         extents = self._target or _fetch_extents(self._options)
         _require_same_history(self._options, checkpoint, extents)
-        end = checkpoint.advance(extents.segments, max_messages=_max_messages(limit))
-        return replace(end, timeline=extents.timeline).to_json()
+        end = self._plan(checkpoint, extents, _max_messages(limit))
+        offset = replace(end, timeline=extents.timeline).to_json()
+        if not self._options.hold_retention:
+            return offset
+        subscription = self._options.subscription or start.get("subscription", self._generated_name)
+        pruned = checkpoint.positions.keys() - extents.segments.keys()
+        is_finished = self._target is not None and end == checkpoint
+        if pruned or is_finished or time.monotonic() >= self._hold_due_at:
+            # The executors report the gaps in the segments that still exist.
+            for segment_id in pruned.intersection(self._hold(subscription, checkpoint)):
+                _report_gap(self._options, segment_id, checkpoint.positions[segment_id])
+        return {**offset, "subscription": subscription}
+
+    def _plan(self, start: Checkpoint, extents: TopicExtents, max_messages: int | None) -> Checkpoint:
+        """Advance all segments to the same time.
+
+        Otherwise a quiet segment would move the watermark past the backlog of a busy one, or past children
+        that are waiting for their parent.
+        """
+        end = start.advance(extents.segments, max_messages=max_messages)
+        if all(end.positions.get(key, 0) >= extent.end_offset for key, extent in extents.segments.items()):
+            return end
+        aligned = _admin(self._options).align_checkpoint(self._options.topic, end).positions
+        positions = {key: max(offset, start.positions.get(key, 0)) for key, offset in aligned.items()}
+        # If the database clock was set back, a child can look older than its parent.
+        return end if positions == start.positions else replace(end, positions=positions)
+
+    def _hold(self, subscription: str, checkpoint: Checkpoint) -> list[int]:
+        self._hold_due_at = time.monotonic() + HOLD_INTERVAL_SECONDS
+        try:
+            return _admin(self._options).hold_checkpoint(self._options.topic, subscription, checkpoint)
+        except ReadOnly:  # A read-only server deletes no messages.
+            return []
 
     def prepareForTriggerAvailableNow(self) -> None:
         """Make the query stop at the topic's current end offsets."""
@@ -179,7 +228,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
         """Return one slice per segment that has messages between the checkpoints."""
-        before, after = checkpoint_from_json(start).positions, checkpoint_from_json(end)
+        before, after = parse_offset(start).positions, parse_offset(end)
         return [
             SegmentSlice(after.incarnation, segment_id, before.get(segment_id, 0), offset, after.timeline)
             for segment_id, offset in after.positions.items()
@@ -194,11 +243,10 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.RecordBatch]:
     """Read a slice, yielding one Arrow batch per request.
 
-    After a crash Spark replays a planned slice without validating it again. Messages that retention has
-    deleted since then are skipped, because the query could otherwise never advance. Raises TopicChanged if
-    the topic was recreated, and DatabaseRolledBack if the slice's messages were lost.
+    After a crash Spark replays a planned slice without validating it again. Raises TopicChanged if the topic
+    was recreated, DatabaseRolledBack if a restore lost the slice's messages, or DataLoss.
     """
-    admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
+    admin = _admin(options)
     offset = part.first
     planned = Checkpoint(part.incarnation, {part.segment_id: part.end}, timeline=part.timeline)
     while offset < part.end:
@@ -214,13 +262,26 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
             raise _changed(options) from None
         except SegmentNotFound:
             _verify(options, planned, timeline=None)
-            logger.warning("Skipping messages from offset %s: segment %s was pruned", offset, part.segment_id)
+            _report_gap(options, part.segment_id, offset)
             return
         _verify(options, planned, timeline=page.timeline)
         if page.next_offset <= offset:
             raise RuntimeError(f"Segment {part.segment_id} returned no messages at offset {offset}.")
+        if not page.batches or page.batches[0][0] > offset:
+            _report_gap(options, part.segment_id, offset)
         yield _arrow_batch(part, page.batches)
         offset = page.next_offset
+
+
+def _report_gap(options: SourceOptions, segment_id: int, offset: int) -> None:
+    gap = f"Unread messages from offset {offset} in segment {segment_id} of {options.topic} were deleted."
+    if options.fail_on_data_loss:
+        raise DataLoss(f"{gap} Set failOnDataLoss=false to skip them.")
+    logger.warning("%s Skipping them.", gap)
+
+
+def _admin(options: SourceOptions) -> Admin:
+    return _shared_admin(options.url, options.token, options.retry_timeout_seconds)
 
 
 @cache
@@ -232,7 +293,7 @@ def _shared_admin(url: str, token: Token, retry_timeout_seconds: int) -> Admin:
 
 
 def _fetch_extents(options: SourceOptions) -> TopicExtents:
-    admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
+    admin = _admin(options)
     positions = admin.get_positions(options.topic)
     segments = {
         int(segment_id): SegmentExtent(
@@ -266,7 +327,7 @@ def _require_same_history(options: SourceOptions, checkpoint: Checkpoint, extent
 def _verify(options: SourceOptions, checkpoint: Checkpoint, *, timeline: int | None) -> None:
     """Raise DatabaseRolledBack if the checkpoint's messages did not survive into `timeline`."""
     if checkpoint.timeline not in {0, timeline}:
-        admin = _shared_admin(options.url, options.token, options.retry_timeout_seconds)
+        admin = _admin(options)
         admin.verify_checkpoint(options.topic, checkpoint)
 
 
@@ -299,4 +360,5 @@ def _rows(part: SegmentSlice, base_offset: int, data: bytes) -> Iterator[tuple[A
 def _fields(record: Record, published_at_us: int) -> tuple[Any, ...]:
     event_time_us = record.event_time_ms * 1000 if record.event_time_ms else None
     properties = list(record.properties.items())
-    return record.key, record.value, record.sequence, event_time_us, published_at_us, properties
+    time_us = event_time_us or published_at_us
+    return record.key, record.value, record.sequence, event_time_us, published_at_us, properties, time_us

@@ -30,7 +30,7 @@ _OPERATIONS_BY_ACTION = {
     "segment.delete": ("deleteSegment",),
     "segment.terminate": ("terminateSegment",),
     "subscription.clear_backlog": ("clearBacklog", "clearSegmentBacklog"),
-    "subscription.create": ("createSubscription",),
+    "subscription.create": ("createSubscription", "holdCheckpoint"),
     "subscription.delete": ("deleteSubscription",),
     "subscription.redrive": ("redrive",),
     "subscription.seek": ("seek", "seekSegment"),

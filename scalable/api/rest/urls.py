@@ -17,6 +17,7 @@ from scalable.api.rest.views import (
     operations,
     producers,
     quotas,
+    readers,
     redrive,
     retention,
     segments,
@@ -122,6 +123,7 @@ urlpatterns: list[URLPattern] = [
     path(SUBSCRIPTION, subscriptions.SubscriptionView.as_view(), name="subscription"),
     path(f"{SUBSCRIPTION}/assignments", subscriptions.AssignmentsView.as_view(), name="assignments"),
     path(f"{SUBSCRIPTION}/seek", subscriptions.SeekView.as_view(), name="seek"),
+    path(f"{SUBSCRIPTION}/checkpoint", readers.HoldCheckpointView.as_view(), name="hold-checkpoint"),
     path(f"{SUBSCRIPTION}/skip-all", subscriptions.SkipAllView.as_view(), name="skip-all"),
     path(f"{SUBSCRIPTION}/skip", subscriptions.SkipView.as_view(), name="skip"),
     path(f"{SUBSCRIPTION}/redrive", redrive.RedriveView.as_view(), name="redrive"),
@@ -141,6 +143,7 @@ urlpatterns: list[URLPattern] = [
     path(f"{TOPIC}/producers/<str:producer>", producers.ProducerView.as_view(), name="producer"),
     # Segments
     path(f"{TOPIC}/verifyCheckpoint", segments.VerifyCheckpointView.as_view(), name="verify-checkpoint"),
+    path(f"{TOPIC}/alignCheckpoint", readers.AlignCheckpointView.as_view(), name="align-checkpoint"),
     path(f"{TOPIC}/positions", segments.PositionsView.as_view(), name="positions"),
     path(f"{TOPIC}/segments/<str:segment_id>/batches", segments.BatchesView.as_view(), name="batches"),
     path(
@@ -164,6 +167,7 @@ urlpatterns: list[URLPattern] = [
     path(f"{TOPIC}/loadHistory", load.LoadHistoryView.as_view(), name="load-history"),
     path(f"{LOAD}/reports", load.LoadReportView.as_view(), name="load-reports"),
     path(f"{LOAD}/loadHistory", load.RollupReportView.as_view(), name="load-history-reports"),
+    path(f"{LOAD}/progress", load.LoadProgressView.as_view(), name="load-progress"),
     # Tenants and namespaces
     path("admin/v2/namespaces", discovery.NamespaceSearchView.as_view(), name="namespace-search"),
     path("admin/v2/tenants", tenants.TenantsView.as_view(), name="tenants"),

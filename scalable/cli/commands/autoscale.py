@@ -82,10 +82,7 @@ def set_policy(
     previous = _get_override(admin, target) or {}
     if merge:
         override = {**previous, **override}
-    if isinstance(target, TopicName):
-        admin.set_policy(target, override, expected_epoch=expected_epoch)
-    else:
-        admin.set_namespace_policy(str(target), override)
+    _set_override(admin, target, override, expected_epoch)
     removed = {name: value for name, value in previous.items() if name not in override}
     session.output.done(
         f"Set the policy of {target}", **target_field(target), policy=override, removed=removed
@@ -93,6 +90,65 @@ def set_policy(
     if removed:
         pairs = ", ".join(f"{name}={json.dumps(value)}" for name, value in removed.items())
         session.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
+
+
+def _set_override(
+    admin: Admin, target: Target, override: dict[str, Any], expected_epoch: int | None = None
+) -> None:
+    if isinstance(target, TopicName):
+        admin.set_policy(target, override, expected_epoch=expected_epoch)
+    else:
+        admin.set_namespace_policy(str(target), override)
+
+
+@autoscale.command("set-schedule")
+@target_argument
+@click.argument("name")
+@click.option("--cron", required=True, help='When the window opens, such as "45 7 * * MON-FRI".')
+@click.option("--duration", type=DURATION, required=True, help="How long the window stays open.")
+@click.option("--min-segments", type=int, required=True, help="The minimum segment count in the window.")
+@click.option("--time-zone", default="UTC", show_default=True, help="The IANA time zone of --cron.")
+@with_admin
+def set_schedule(
+    session: Session,
+    admin: Admin,
+    target: Target,
+    name: str,
+    cron: str,
+    duration: float,
+    min_segments: int,
+    time_zone: str,
+) -> None:
+    """Add or replace a window with a higher segment count.
+
+    A topic's own schedules replace those of its namespace.
+    """
+    schedule = {
+        "name": name,
+        "cron": cron,
+        "timeZone": time_zone,
+        "durationSeconds": math.ceil(duration),
+        "minSegments": min_segments,
+    }
+    override = _get_override(admin, target) or {}
+    others = [each for each in override.get("schedules", []) if each.get("name") != name]
+    _set_override(admin, target, {**override, "schedules": [*others, schedule]})
+    session.output.done(f"Set the schedule {name} of {target}", **target_field(target), schedule=schedule)
+
+
+@autoscale.command("remove-schedule")
+@target_argument
+@click.argument("name")
+@with_admin
+def remove_schedule(session: Session, admin: Admin, target: Target, name: str) -> None:
+    """Remove a schedule from the policy override."""
+    override = _get_override(admin, target) or {}
+    schedules = override.get("schedules", [])
+    others = [each for each in schedules if each.get("name") != name]
+    if others == schedules:
+        raise click.UsageError(f"{target} has no schedule named {name!r}. List them with get-policy.")
+    _set_override(admin, target, {**override, "schedules": others or None})
+    session.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
 
 
 def _check_epoch(target: Target, expected_epoch: int | None) -> None:

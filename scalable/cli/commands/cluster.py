@@ -6,6 +6,7 @@ from scalable.cli.exit_codes import FAILED
 from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 
+PIPELINE_COLUMNS = ("query", "lagMs", "batchDurationMs", "malformed", "late", "future", "missing")
 COLUMNS = ("kind", "name", "status", "detail")
 
 
@@ -26,4 +27,6 @@ def health(session: Session, admin: Admin) -> int:
         session.output.document(result)
     else:
         session.output.rows(result["components"], COLUMNS, empty=f"The cluster is {result['status']}.")
+        if result["pipeline"]:
+            session.output.rows(result["pipeline"], PIPELINE_COLUMNS, empty="")
     return 0 if result["status"] == "healthy" else FAILED

@@ -17,7 +17,16 @@ from scalable.client.admin.stats import SubscriptionSort
 from scalable.domain.names import NamespaceName, TopicName
 
 HISTORY_COLUMNS = ("time", "msgRateIn", "msgRateOut", "msgBacklog", "storageSize", "activeSegments")
-SUBSCRIPTION_COLUMNS = ("name", "topic", "type", "consumerCount", "msgAckRate", "msgBacklog", "lagMs")
+SUBSCRIPTION_COLUMNS = (
+    "name",
+    "topic",
+    "type",
+    "consumerCount",
+    "suggestedConsumers",
+    "msgAckRate",
+    "msgBacklog",
+    "lagMs",
+)
 optional_target = click.argument("target", type=TARGET, required=False)
 
 

@@ -24,7 +24,7 @@ from scalable.client.admin.topology import TopologyAdmin
 from scalable.client.admin.users import UserAdmin
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
 NAMESPACE_ROOT = "/admin/v2/namespaces"
 _BATCH_HEADER = struct.Struct(">QI")
@@ -558,6 +558,22 @@ class Admin(
             timeline=int(headers.get("X-Scalable-Timeline", 0)),
         )
 
+    def align_checkpoint(self, topic: TopicName | str, checkpoint: Checkpoint) -> Checkpoint:
+        """Move a checkpoint back until it includes no message newer than one that it excludes.
+
+        A reader that stops at aligned checkpoints advances through all segments in order of storage time.
+
+        Args:
+            topic: The topic name.
+            checkpoint: The furthest positions to read to. Segments without an entry count as unread.
+
+        Raises:
+            TopicDeleted: The topic was recreated.
+        """
+        return checkpoint_from_json(
+            self._json("POST", topic_path(topic, "alignCheckpoint"), json=checkpoint.to_json())
+        )
+
     def verify_checkpoint(self, topic: TopicName | str, checkpoint: Checkpoint) -> None:
         """Check that no database restore or failover has lost messages before a checkpoint.
 
@@ -598,7 +614,7 @@ class Admin(
     # Load pipeline (system role)
 
     def report_loads(self, report: Mapping[str, Any]) -> results.ReportOutcome:
-        """Store segment rates. Requires the system role.
+        """Store segment rates without moving the watermark. Requires the system role.
 
         Args:
             report: An object with `reporter`, `watermarkMs` and `loads`.
@@ -607,6 +623,14 @@ class Admin(
             The numbers of written, unchanged and unknown entries.
         """
         return self._result(results.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", json=dict(report))
+
+    def report_load_progress(self, progress: Mapping[str, Any]) -> None:
+        """Record a completed micro-batch and advance the watermark. Requires the system role.
+
+        Args:
+            progress: The micro-batch, in its REST representation.
+        """
+        self._call("POST", f"{LOAD_ROOT}/progress", json=dict(progress))
 
     def report_load_history(self, rollups: Sequence[Mapping[str, Any]]) -> None:
         """Store or replace one-minute load rollups. Requires the system role.

@@ -22,6 +22,9 @@ from scalable.domain.strict_json import load_json, load_shallow_json
 ROOT = "/admin/v2/scalable"
 LOAD_ROOT = "/admin/v2/scalable-load"
 TOKENS_PATH = "/admin/v2/tokens"
+CHECKPOINT_PATH = re.compile(
+    r"/admin/v2/scalable(/[^/]+){3}/(alignCheckpoint|subscriptions/[^/]+/checkpoint)"
+)
 SUBSCRIPTION_PATH = re.compile(ROOT + r"(/[^/]+){3}/subscriptions/[^/]+")
 KEY_HEADER = "Idempotency-Key"
 MIN_RETRIES = 1
@@ -181,9 +184,12 @@ class RestClient:
 def _is_idempotent(method: str, path: str) -> bool:
     """Return whether a request is safe to repeat without a key.
 
-    Load reports carry absolute values. Creating a subscription leaves an existing one unchanged.
+    Load reports and checkpoints carry absolute values. Creating a subscription leaves an existing one
+    unchanged.
     """
     if method == "PUT" and SUBSCRIPTION_PATH.fullmatch(path):
+        return True
+    if method in {"PUT", "POST"} and CHECKPOINT_PATH.fullmatch(path):
         return True
     return method == "GET" or path.startswith(LOAD_ROOT)
 

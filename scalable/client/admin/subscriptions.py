@@ -88,6 +88,26 @@ class SubscriptionAdmin(RestClient):
         """
         return self._result(results.Assignments, "GET", _path(topic, subscription, "assignments"))
 
+    def hold_checkpoint(self, topic: TopicName | str, subscription: str, checkpoint: Checkpoint) -> list[int]:
+        """Retain the messages after a checkpoint, for a reader that uses `read_batches`.
+
+        Args:
+            topic: The topic name.
+            subscription: A CHECKPOINT subscription to create or move. Delete it to release the messages.
+            checkpoint: The position from which the reader would resume.
+
+        Returns:
+            The checkpoint's segments in which unread messages had already been deleted.
+
+        Raises:
+            SubscriptionTypeMismatch: The existing subscription has an incompatible type.
+            InvalidParameter: The subscription has consumers, or a position is past the end of its segment.
+            TopicDeleted: The topic was recreated.
+            DatabaseRolledBack: Messages before the checkpoint were lost.
+        """
+        body = self._json("PUT", _path(topic, subscription, "checkpoint"), json=checkpoint.to_json())
+        return list(body["skippedSegmentIds"])
+
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False
     ) -> results.SeekPreview | None:

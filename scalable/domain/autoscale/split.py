@@ -52,8 +52,9 @@ def propose_scheduled_splits(context: EvaluationContext) -> list[Proposal]:
     for segment, count in zip(active, shares, strict=True):
         if count > 1:
             # If one split is not enough, cut only at final boundaries, so that the result is still even.
-            parts, children = segment.hash_range.parts(count), min(count, context.policy.max_split_children)
-            cuts = tuple(parts[child * count // children].start for child in range(1, children))
+            hashes, children = segment.hash_range, min(count, context.policy.max_split_children)
+            firsts = (child * count // children for child in range(1, children))
+            cuts = tuple(hashes.start + hashes.size * first // count for first in firsts)
             margin = Margin(
                 SCHEDULE_RULE,
                 "segments",

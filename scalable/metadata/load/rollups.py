@@ -9,36 +9,54 @@ from django.db.models import Q
 
 from scalable.domain.load.rollups import TIERS, Layer, RollupTier
 from scalable.metadata.clock import milliseconds, to_datetime
-from scalable.metadata.load.reports import RollupRecord, SegmentRef
+from scalable.metadata.load.reports import RollupRecord
 from scalable.models import LoadRollup
+from scalable.wire.loads import MAX_TIME_MS, ROLLUP_PARTS
 
-# Means are weighted by observed time, so aggregation preserves the total number of messages.
-_ROLL_UP = """
-INSERT INTO scalable_loadrollup (topic_id, segment_id, span_minutes, minute, mean, peak, observed_ms,
+_ROLL_UP_LOCK = 0x10AD_0010
+
+# Means are weighted by observed time, so aggregation preserves the total number of messages. Rounding
+# avoids an underflow, which is an error in PostgreSQL.
+_MEAN = "round(sum({} * observed_ms) * 1e9) / 1e9 / sum(observed_ms)"
+_PARTS = range(1, ROLLUP_PARTS + 1)
+# One aggregate per part avoids expanding each rollup into 32 rows.
+_ROLL_UP = f"""
+INSERT INTO scalable_loadrollup (topic_id, span_minutes, minute, segment_id, mean, peak, observed_ms,
                                  bytes_rate_in, msg_rate_out, bytes_rate_out)
-SELECT topic_id, segment_id, %(span)s, block, array_agg(mean ORDER BY part), array_agg(peak ORDER BY part),
-       max(observed), max(bytes_rate_in), max(msg_rate_out), max(bytes_rate_out)
-FROM (
-    SELECT r.topic_id, r.segment_id, target.block, parts.part,
-           sum(parts.mean * r.observed_ms) / sum(r.observed_ms) AS mean,
-           sum(r.bytes_rate_in * r.observed_ms) / sum(r.observed_ms) AS bytes_rate_in,
-           sum(r.msg_rate_out * r.observed_ms) / sum(r.observed_ms) AS msg_rate_out,
-           sum(r.bytes_rate_out * r.observed_ms) / sum(r.observed_ms) AS bytes_rate_out,
-           max(parts.peak) AS peak, sum(r.observed_ms) AS observed
-    FROM unnest(%(topics)s::bigint[], %(segments)s::bigint[], %(blocks)s::timestamptz[])
-         AS target(topic_id, segment_id, block)
-    JOIN scalable_loadrollup r ON r.topic_id = target.topic_id AND r.segment_id = target.segment_id
-         AND r.span_minutes = %(finer)s
-         AND r.minute >= target.block AND r.minute < target.block + make_interval(mins => %(span)s)
-    CROSS JOIN LATERAL unnest(r.mean, r.peak) WITH ORDINALITY AS parts(mean, peak, part)
-    GROUP BY r.topic_id, r.segment_id, target.block, parts.part
+SELECT topic.id, %(span)s, %(block)s, rolled.*
+FROM (SELECT id FROM scalable_topic WHERE id = ANY(%(topics)s::bigint[]) ORDER BY id FOR KEY SHARE) AS topic
+CROSS JOIN LATERAL (
+    SELECT segment_id,
+           ARRAY[{", ".join(_MEAN.format(f"mean[{part}]") for part in _PARTS)}],
+           ARRAY[{", ".join(f"max(peak[{part}])" for part in _PARTS)}],
+           sum(observed_ms),
+           {_MEAN.format("bytes_rate_in")}, {_MEAN.format("msg_rate_out")}, {_MEAN.format("bytes_rate_out")}
+    FROM scalable_loadrollup
+    WHERE topic_id = topic.id AND span_minutes = %(finer)s AND minute >= %(block)s AND minute < %(end)s
+    GROUP BY segment_id
 ) AS rolled
-GROUP BY topic_id, segment_id, block
 ON CONFLICT (topic_id, span_minutes, minute, segment_id)
 DO UPDATE SET mean = excluded.mean, peak = excluded.peak, observed_ms = excluded.observed_ms,
               bytes_rate_in = excluded.bytes_rate_in,
               msg_rate_out = excluded.msg_rate_out,
               bytes_rate_out = excluded.bytes_rate_out
+"""
+
+_TAKE_PENDING = """
+WITH taken AS (
+    DELETE FROM scalable_pendingrollup WHERE block_ms = (
+        SELECT block_ms FROM scalable_pendingrollup GROUP BY block_ms
+        HAVING block_ms <= %(until_ms)s OR sum(entries) <= %(max_entries)s ORDER BY block_ms LIMIT 1)
+    RETURNING *
+), block AS (
+    SELECT block_ms, sum(entries) AS entries,
+           ARRAY(SELECT DISTINCT unnest(topic_ids) FROM taken ORDER BY 1) AS topic_ids
+    FROM taken GROUP BY block_ms
+), remainder AS (
+    INSERT INTO scalable_pendingrollup (block_ms, entries, topic_ids)
+    SELECT block_ms, entries, topic_ids[%(limit)s + 1:] FROM block WHERE cardinality(topic_ids) > %(limit)s
+)
+SELECT block_ms, topic_ids[:%(limit)s] FROM block
 """
 
 _TOTALS = """
@@ -63,32 +81,43 @@ DELETE FROM scalable_loadrollup WHERE id = ANY(ARRAY(
 """
 
 
-def roll_up(blocks: Collection[tuple[SegmentRef, int]], *, tier: RollupTier, finer: RollupTier) -> None:
-    """Recompute rollups of `tier` from the `finer` tier.
+def take_pending(*, until_ms: int, max_entries: int, limit: int) -> tuple[int, list[int]] | None:
+    """Dequeue up to `limit` topics of the oldest due block, and return its start time and the topics.
 
-    `blocks` holds (segment, start time in Unix milliseconds) pairs. The caller must hold the topic locks.
+    A block is due if it starts by `until_ms` or has at most `max_entries` new rollups. Other callers wait
+    until the transaction ends, so that an older aggregate cannot overwrite a newer one.
     """
-    if not blocks:
-        return
-    ordered = sorted(blocks)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock(%s)", [_ROLL_UP_LOCK])
+        cursor.execute(_TAKE_PENDING, {"until_ms": until_ms, "max_entries": max_entries, "limit": limit})
+        row: tuple[int, list[int]] | None = cursor.fetchone()
+    return row
+
+
+def roll_up(incarnations: Collection[int], *, at_ms: int, tier: RollupTier, finer: RollupTier) -> None:
+    """Recompute the topics' rollups of `tier` that contain `at_ms` from the `finer` tier."""
+    start_ms = tier.block_ms(at_ms)
     with connection.cursor() as cursor:
         cursor.execute(
             _ROLL_UP,
             {
                 "span": tier.minutes,
                 "finer": finer.minutes,
-                "topics": [ref[0] for ref, _ in ordered],
-                "segments": [ref[1] for ref, _ in ordered],
-                "blocks": [to_datetime(start_ms) for _, start_ms in ordered],
+                "topics": list(incarnations),
+                "block": to_datetime(start_ms),
+                "end": to_datetime(min(start_ms + tier.width_ms, MAX_TIME_MS)),
             },
         )
 
 
-def trim(*, now_ms: int, limit: int) -> None:
-    """Delete up to `limit` expired rollups from each tier."""
+def trim(*, now_ms: int, limit: int) -> int:
+    """Delete up to `limit` expired rollups from each tier, and return their number."""
+    deleted = 0
     with connection.cursor() as cursor:
         for tier in TIERS:
             cursor.execute(_TRIM, [tier.minutes, to_datetime(tier.start_ms(now_ms)), limit])
+            deleted += cursor.rowcount
+    return deleted
 
 
 def read_layers(

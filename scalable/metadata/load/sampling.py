@@ -7,6 +7,7 @@ from typing import Any
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import SegmentState
+from scalable.metadata.clock import milliseconds
 from scalable.models import Segment, Topic
 
 UNSAMPLED_TENANT = "system"
@@ -21,6 +22,8 @@ class SampledTopic:
     topic_policy: dict[str, Any] | None
     namespace_policy: dict[str, Any] | None
     ranges: dict[int, HashRange]
+    created_at_ms: dict[int, int]
+    active_segments: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +39,8 @@ def read_topic(incarnation: int) -> SampledTopic | None:
     topic = Topic.objects.select_related("namespace").filter(pk=incarnation).first()
     if topic is None:
         return None
-    rows = Segment.objects.filter(topic_id=incarnation).values_list("segment_id", "hash_start", "hash_end")
-    return _topic(topic, {segment_id: HashRange(start, end) for segment_id, start, end in rows})
+    rows = Segment.objects.filter(topic_id=incarnation)
+    return _topic(topic, list(rows.only("segment_id", "hash_start", "hash_end", "created_at")))
 
 
 def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
@@ -45,16 +48,17 @@ def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
     rows = Segment.objects.filter(pk__gt=above, state=SegmentState.ACTIVE)
     rows = rows.exclude(topic__namespace__tenant=UNSAMPLED_TENANT).select_related("topic__namespace")
     for row in rows.order_by("pk")[:limit]:
-        hash_range = HashRange(row.hash_start, row.hash_end)
-        yield SampledSegment(row.pk, row.segment_id, _topic(row.topic, {row.segment_id: hash_range}))
+        yield SampledSegment(row.pk, row.segment_id, _topic(row.topic, [row]))
 
 
-def _topic(topic: Topic, ranges: dict[int, HashRange]) -> SampledTopic:
+def _topic(topic: Topic, segments: list[Segment]) -> SampledTopic:
     namespace = topic.namespace
     return SampledTopic(
         name=TopicName(namespace.tenant, namespace.name, topic.name),
         incarnation=topic.pk,
         topic_policy=topic.auto_scale_policy,
         namespace_policy=namespace.auto_scale_policy,
-        ranges=ranges,
+        ranges={row.segment_id: HashRange(row.hash_start, row.hash_end) for row in segments},
+        created_at_ms={row.segment_id: milliseconds(row.created_at) for row in segments},
+        active_segments=topic.active_segments,
     )

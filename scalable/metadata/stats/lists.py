@@ -1,11 +1,14 @@
 """Build subscription lists and topic totals from the stats collector's last measurements."""
 
-from collections.abc import Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from django.db.models import Count, F, Max, QuerySet, Sum
 
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.stats import LAGGING_MS, Levels, Rates
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.sizing import Consumption
 from scalable.metadata import presence
 from scalable.metadata.stats.history import Topics
 from scalable.models import ConsumerRegistration, Subscription, SubscriptionStats, Topic
@@ -36,6 +39,28 @@ class SubscriptionSummary:
     backlog: int | None
     lag_ms: int | None
     ack_rate: float | None
+    consumer_capacity: float
+    msg_rate_in: float
+    active_segments: int
+
+    @property
+    def lag_seconds(self) -> float | None:
+        return None if self.lag_ms is None else self.lag_ms / 1000
+
+    @property
+    def suggested_consumers(self) -> int:
+        consumption = Consumption(
+            consumers=self.consumers,
+            backlog=self.backlog or 0,
+            lag_ms=self.lag_ms or 0,
+            ack_rate=self.ack_rate or 0,
+        )
+        shares_segments = self.key_shared or self.type == SubscriptionType.QUEUE
+        return consumption.suggest_consumers(
+            msg_rate_in=self.msg_rate_in,
+            capacity=self.consumer_capacity,
+            limit=None if shares_segments else self.active_segments,
+        )
 
     @property
     def is_lagging(self) -> bool:
@@ -60,12 +85,29 @@ def list_subscriptions(
     """Return a page of the topics' subscriptions, with a constant number of queries."""
     column = F(_COLUMNS[criteria.sort])
     order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
-    rows = (
-        _matching(topics, criteria).select_related("topic__namespace", "stats").order_by(order, "name", "pk")
-    )
+    rows = _matching(topics, criteria).select_related("topic__namespace", "topic__stats", "stats")
+    rows = rows.order_by(order, "name", "pk")
     page = list(rows.defer("stats__acknowledged")[offset : offset + limit])
-    consumers = _count_consumers(page)
+    consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
     return [_to_summary(row, consumers.get(row.pk, 0)) for row in page]
+
+
+def most_lagging(*, limit: int) -> list[SubscriptionSummary]:
+    """Return the subscriptions with the highest lag, excluding those of system topics."""
+    topics = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT)
+    return list_subscriptions(topics, SubscriptionFilter(sort="lag", descending=True), limit=limit)
+
+
+def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float]]:
+    """Return the lag in seconds of the lagging subscriptions that have consumers, by topic and name."""
+    lagging = _matching(incarnations, SubscriptionFilter(lagging=True))
+    rows = list(lagging.values_list("pk", "topic_id", "name", "stats__lag_ms"))
+    consumers = count_consumers([row[0] for row in rows], {row[1] for row in rows})
+    found: dict[int, dict[str, float]] = {}
+    for key, incarnation, name, lag_ms in rows:
+        if key in consumers:
+            found.setdefault(incarnation, {})[name] = lag_ms / 1000
+    return found
 
 
 def count_subscriptions(topics: Topics, criteria: SubscriptionFilter) -> int:
@@ -95,9 +137,12 @@ def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscrip
     return rows.filter(stats__lag_ms__gte=LAGGING_MS) if criteria.lagging else rows
 
 
-def _count_consumers(page: Sequence[Subscription]) -> dict[int | None, int]:
-    registered = ConsumerRegistration.objects.filter(subscription__in=page)
-    connected = presence.live_connections().filter(incarnation__in={row.topic_id for row in page})
+def count_consumers(
+    subscription_ids: Collection[int], incarnations: Collection[int]
+) -> dict[int | None, int]:
+    """Count the consumers of subscriptions of these topics, including those in their grace period."""
+    registered = ConsumerRegistration.objects.filter(subscription__in=subscription_ids)
+    connected = presence.live_connections().filter(incarnation__in=incarnations)
     counts: dict[int | None, int] = {}
     for rows in (registered, connected):
         counts.update(rows.values_list("subscription_id").annotate(count=Count("name", distinct=True)))
@@ -116,4 +161,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         backlog=stats.backlog if stats else None,
         lag_ms=stats.lag_ms if stats else None,
         ack_rate=stats.ack_rate if stats else None,
+        consumer_capacity=stats.consumer_capacity if stats else 0,
+        msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
+        active_segments=row.topic.active_segments,
     )

@@ -6,7 +6,9 @@ from operator import attrgetter
 from django.db import connection, transaction
 
 from scalable.domain.stats import Levels, Measurement, Progress, Rates
+from scalable.domain.subscriptions.sizing import Consumption
 from scalable.metadata.stats import history
+from scalable.metadata.stats.lists import count_consumers
 from scalable.models import Subscription, SubscriptionStats, Topic, TopicStats
 
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
@@ -36,10 +38,12 @@ def store(measurements: Mapping[int, Measurement], *, at_ms: int) -> None:
     columns = [*Rates._fields, *Levels._fields, "lag_ms", "measured_at_ms", "active_at_ms", "due_at_ms"]
     TopicStats.objects.bulk_create(rows, update_conflicts=True, unique_fields=["pk"], update_fields=columns)
     history.add("topic", Levels._fields, deltas, at_ms=at_ms)
-    _store_subscriptions(progress, at_ms)
+    _store_subscriptions(progress, count_consumers(list(progress), list(measurements)), at_ms)
 
 
-def _store_subscriptions(progress: Mapping[int, tuple[Progress, int]], at_ms: int) -> None:
+def _store_subscriptions(
+    progress: Mapping[int, tuple[Progress, int]], consumers: Mapping[int | None, int], at_ms: int
+) -> None:
     keys = _protect(Subscription, progress)
     previous = SubscriptionStats.objects.in_bulk(keys)
     rows, deltas = [], {}
@@ -47,13 +51,21 @@ def _store_subscriptions(progress: Mapping[int, tuple[Progress, int]], at_ms: in
         new, elapsed_ms = progress[key]
         old = previous.get(key) or SubscriptionStats(acknowledged=new.acknowledged)
         ack_rate = round(new.acknowledged_since(old.acknowledged) * 1000 / elapsed_ms, 3)
-        rows.append(SubscriptionStats(subscription_id=key, ack_rate=ack_rate, **new._asdict()))
+        consumption = Consumption(
+            consumers=consumers.get(key, 0), backlog=new.backlog, lag_ms=new.lag_ms, ack_rate=ack_rate
+        )
+        capacity = consumption.update_capacity(old.consumer_capacity)
+        rows.append(
+            SubscriptionStats(
+                subscription_id=key, ack_rate=ack_rate, consumer_capacity=capacity, **new._asdict()
+            )
+        )
         deltas[key] = (new.backlog - old.backlog, new.lag_ms - old.lag_ms)
     SubscriptionStats.objects.bulk_create(
         rows,
         update_conflicts=True,
         unique_fields=["pk"],
-        update_fields=[*Progress._fields, "ack_rate"],
+        update_fields=[*Progress._fields, "ack_rate", "consumer_capacity"],
         batch_size=1_000,
     )
     history.add("subscription", history.PROGRESS_COLUMNS, deltas, at_ms=at_ms)

@@ -9,7 +9,7 @@ import msgspec
 
 from scalable.node.executor import Call
 from scalable.services.messaging import load_samples
-from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.batch import Codec, Record, encode_batch
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_def
     """A segment's traffic during the `interval_ms` before the message's timestamp.
 
     `every_ms` is the topic's sampling interval. `parts` counts the incoming messages for each 1/32 of the
-    segment's hash range.
+    segment's hash range. The range is inclusive, and absent if the segment has been pruned.
     """
 
     topic: str
@@ -44,6 +44,10 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_def
     msg_out: int
     bytes_out: int
     parts: Sequence[int]
+    hash_start: int | None = None
+    hash_end: int | None = None
+    created_at_ms: int | None = None
+    active_segments: int | None = None
     hot_keys: KeyCounts | None = None
 
 
@@ -113,4 +117,4 @@ class SamplePublisher:
 
 def _encode(message: SampleMessage) -> bytes:
     record = Record(message.node, msgspec.json.encode(message), message.sequence, message.at_ms)
-    return encode_batch([record], published_at_ms=message.at_ms)
+    return encode_batch([record], published_at_ms=message.at_ms, codec=Codec.ZSTD)

@@ -198,10 +198,13 @@ class Sampler:
                 await self._refresh_changed(call, watch)
 
     async def finish(self, publisher: SamplePublisher, call: Call) -> None:
-        """Publish the remaining counts at shutdown."""
-        for tracked in self._topics.values():
-            tracked.due_ms = 0
-        self.take(publisher)
+        """Publish the remaining counts at shutdown, and then a zero sample for each busy segment."""
+        while True:
+            for tracked in self._topics.values():
+                tracked.due_ms = 0
+            self.take(publisher)
+            if not any(tracked.busy for tracked in self._topics.values()):
+                break
         async with asyncio.timeout(FINISH_SECONDS):
             await publisher.publish(call)
 
@@ -334,6 +337,9 @@ class Sampler:
         incarnation = new.topic.incarnation
         if new.segment_id not in self._counts.get(incarnation, {}):
             self._new[incarnation, new.segment_id] = new.topic
+        tracked = self._topics.get(incarnation)
+        if tracked is not None and new.segment_id not in tracked.sampling.ranges:
+            self._changed.add(incarnation)  # The notification of the layout change may have been lost.
 
     @property
     def _idle_interval_ms(self) -> int:
@@ -361,6 +367,10 @@ def _sample(topic: TopicSampling, segment_id: int, counts: SegmentCounts, *, cov
         msg_out=counts.messages_out,
         bytes_out=counts.bytes_out,
         parts=counts.parts if hash_range is None else counts.placed(hash_range),
+        hash_start=None if hash_range is None else hash_range.start,
+        hash_end=None if hash_range is None else hash_range.end,
+        created_at_ms=topic.created_at_ms.get(segment_id),
+        active_segments=topic.active_segments,
         hot_keys=_key_counts(counts),
     )
 

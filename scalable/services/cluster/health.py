@@ -14,6 +14,7 @@ from scalable.domain.disk import DiskSpace
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.cluster import heartbeats, schedules
 from scalable.metadata.cluster.schedules import ScheduleRecord
+from scalable.metadata.load.progress import QueryProgress, read_queries
 from scalable.services.cluster.heartbeats import TIMEOUT_MS
 from scalable.services.controller import nodes
 from scalable.storage.postgres import disk
@@ -57,6 +58,7 @@ class Health:
     components: list[Component]
     autoscaler_last_run_ms: int | None
     disk: DiskSpace | None
+    pipeline: list[QueryProgress]
 
     @property
     def is_healthy(self) -> bool:
@@ -88,7 +90,9 @@ def check_health() -> Health:
     space = disk.measure() if disk.is_monitored() else None
     if space is not None and not space.available_bytes():
         components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
-    return Health(components, autoscale.last_run_at_ms if autoscale else None, space)
+    return Health(
+        components, autoscale.last_run_at_ms if autoscale else None, space, read_queries(now_ms=now_ms)
+    )
 
 
 def _check_age(kind: Kind, name: str, seen_ms: int | None, *, cutoff_ms: float, detail: str) -> Component:

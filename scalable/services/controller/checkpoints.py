@@ -18,14 +18,17 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     SubscriptionTypeMismatch,
 )
+from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
 from scalable.domain.subscriptions.ownership import Ownership
 from scalable.domain.topics.layout import Layout
+from scalable.metadata.stats_schedule import mark_active_on_commit
+from scalable.metadata.subscriptions import activity, subscriptions
 from scalable.metadata.subscriptions import checkpoints as metadata
-from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.services import timelines
 from scalable.services.controller.sessions import (
     ConsumerSession,
@@ -35,7 +38,7 @@ from scalable.services.controller.sessions import (
     require_leader,
 )
 from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors
-from scalable.services.subscriptions.lifecycle import verify_session
+from scalable.services.subscriptions.lifecycle import create_subscription, verify_session
 from scalable.services.subscriptions.positions import validate_position
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.base import SegmentKey
@@ -178,6 +181,48 @@ def join(
         return group, result
 
 
+@transaction.atomic
+def hold(*, name: TopicName, subscription: str, checkpoint: Checkpoint) -> list[int]:
+    """Move a group without consumers to a checkpoint, in either direction. Create it if necessary.
+
+    Returns the checkpoint's segments in which unread messages have been deleted.
+
+    Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack or
+    InvalidParameter.
+    """
+    topic = topics.lock(name)
+    timelines.verify_positions(
+        name=name,
+        timeline=checkpoint.timeline,
+        incarnation=checkpoint.incarnation,
+        positions=checkpoint.positions,
+    )
+    group = create_subscription(
+        name=name,
+        subscription=subscription,
+        kind=SubscriptionType.CHECKPOINT,
+        incarnation=checkpoint.incarnation,
+    )
+    locked = subscriptions.lock(group.subscription_id)
+    if subscriptions.consumers(locked.subscription_id):
+        problem = "it has consumers, so close them or choose another name"
+        raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)
+    resumption, floors = _resume(topic, checkpoint), _floors(locked)
+    moves = {
+        key: position
+        for key, position in resumption.positions.items()
+        if position != floors.get(key, position)
+    }
+    move_cursors(_moves(locked, moves))
+    if any(position < floors[key] for key, position in moves.items()):
+        metadata.clear_positions(locked.subscription_id)
+        reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
+    activity.mark_active(locked.subscription_id)
+    if moves:
+        mark_active_on_commit(topic.incarnation)
+    return [each.segment_id for each in resumption.skipped if each.segment_id in checkpoint.positions]
+
+
 def _lock_and_resume(
     leader: Leader, subscription_id: int, checkpoint: Checkpoint, session: ConsumerSession | None
 ) -> tuple[SubscriptionRecord, Resumption]:
@@ -194,9 +239,12 @@ def _lock_and_resume(
     locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
     if session is not None:
         verify_session(subscription_id, session.consumer, session.session_id)
-    extents = _extents(locked.incarnation, topic.layout)
-    pruned = metadata.pruned_extents(locked.incarnation)
-    return locked, resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)
+    return locked, _resume(topic, checkpoint)
+
+
+def _resume(topic: TopicRecord, checkpoint: Checkpoint) -> Resumption:
+    extents, pruned = _extents(topic.incarnation, topic.layout), metadata.pruned_extents(topic.incarnation)
+    return resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)
 
 
 def _check_incarnation(checkpoint: Checkpoint, incarnation: int) -> None:

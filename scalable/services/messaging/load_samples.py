@@ -2,14 +2,14 @@
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from scalable.domain.autoscale.policy import AutoScalePolicy
-from scalable.domain.keyspace import HashRange
+from scalable.domain.keyspace import HashRange, key_hash, segment_hash
 from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.metadata.load import sampling as metadata
 from scalable.metadata.load.sampling import UNSAMPLED_TENANT, SampledTopic
-from scalable.metadata.subscriptions import subscriptions
+from scalable.metadata.topics import topics
 from scalable.services.messaging import streams
 from scalable.services.policies.autoscale import MALFORMED_POLICY_ERRORS, resolve
 
@@ -25,7 +25,6 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-SAMPLES_SEGMENT = 0
 NEW_SEGMENTS_LIMIT = 1_000
 SHORTEST_INTERVAL_MS = 100
 HOUR_MS = 3_600_000
@@ -33,13 +32,15 @@ HOUR_MS = 3_600_000
 
 @dataclass(frozen=True, slots=True)
 class TopicSampling:
-    """A topic's sampling settings and the hash ranges of its segments."""
+    """A topic's sampling settings and the hash ranges and creation times of its segments."""
 
     name: TopicName
     incarnation: int
     interval_ms: int
     window_ms: int
     ranges: Mapping[int, HashRange]
+    created_at_ms: Mapping[int, int] = field(default_factory=dict)
+    active_segments: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +67,18 @@ def new_segments(*, above: int) -> Sequence[NewSegment]:
 def publish_samples(*, node_id: str, batch: bytes) -> None:
     """Append a batch to the samples topic. Retries are deduplicated by sequence id.
 
+    The records' key must be `node_id`, which keeps a node's messages in order.
+
     Raises TopicNotFound.
     """
+    topic = topics.read(SAMPLES_TOPIC)
     streams.append(
         name=SAMPLES_TOPIC,
-        incarnation=subscriptions.get_incarnation(SAMPLES_TOPIC),
-        segment_id=SAMPLES_SEGMENT,
+        incarnation=topic.incarnation,
+        segment_id=topic.layout.find_active(segment_hash(key_hash(node_id))).segment_id,
         batches=[batch],
         producer=f"node-{node_id}",
-        admitted=True,  # Retention bounds this topic, and monitoring must continue on a full disk.
+        admitted=True,  # The quota sweep bounds this topic, and monitoring must continue on a full disk.
         expiry="close",
     )
 
@@ -87,6 +91,8 @@ def _sampling(topic: SampledTopic) -> TopicSampling:
         interval_ms=_milliseconds(policy.load_report_interval_seconds, SHORTEST_INTERVAL_MS, HOUR_MS),
         window_ms=_milliseconds(policy.rate_window_seconds, SHORTEST_INTERVAL_MS, 24 * HOUR_MS),
         ranges=topic.ranges,
+        created_at_ms=topic.created_at_ms,
+        active_segments=topic.active_segments,
     )
 
 

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from django.conf import settings
+
 from scalable.domain.access import Subject
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
@@ -17,6 +19,7 @@ from scalable.services.access.authorization import visible_scopes
 from scalable.services.stats.collector import measure
 
 MAX_SUBSCRIPTIONS = 1_000
+EXPORTED_PER_TOPIC = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,11 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
         if (progress := measured.subscriptions.get(each.subscription_id))
     ]
     return StatsSummary(measured, presence.count_clients(incarnation).producers, current)
+
+
+def most_lagging_subscriptions() -> list[SubscriptionSummary]:
+    """Return the subscriptions whose lag the metrics endpoint exports."""
+    return lists.most_lagging(limit=settings.SCALABLE_METRICS_TOPICS * EXPORTED_PER_TOPIC)
 
 
 def cluster_totals(*, subject: Subject, namespace: NamespaceName | None) -> Totals:

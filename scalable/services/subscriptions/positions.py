@@ -1,10 +1,19 @@
 """Resolve a start position to an offset in each segment (PIP-468, Admin API, seek)."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from scalable.domain.errors import InvalidParameter, PositionInvalid, SegmentNotFound, SegmentStoreMissing
+from scalable.domain.errors import (
+    InvalidParameter,
+    PositionInvalid,
+    SegmentNotFound,
+    SegmentStoreMissing,
+    TopicDeleted,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services import timelines
 from scalable.storage.base import SegmentKey, SegmentStats
@@ -82,6 +91,24 @@ def validate_position(key: SegmentKey, position: int) -> SegmentStats:
         problem = f"the segment ends at {stats.end_offset}"
         raise PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
     return stats
+
+
+def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
+    """Move positions back to the millisecond in which the oldest unread message was stored.
+
+    Raises TopicNotFound or TopicDeleted.
+    """
+    topic, storage = topics.read(name), get_storage()
+    if topic.incarnation != checkpoint.incarnation:
+        raise TopicDeleted(topic=str(name))
+    positions = {key: checkpoint.positions.get(key, 0) for key in topic.layout.segments}
+    unread = storage.list_batches(incarnation=topic.incarnation, positions=positions, backward=False, limit=1)
+    if not unread:
+        return checkpoint
+    oldest_ms = min(batch.stored_at_us for batch in unread) // 1000
+    limits = storage.offsets_at(incarnation=topic.incarnation, time_ms=oldest_ms + 1)
+    aligned = {key: min(offset, limits.get(key, offset)) for key, offset in checkpoint.positions.items()}
+    return replace(checkpoint, positions=aligned)
 
 
 def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) -> dict[int, int]:

@@ -19,8 +19,11 @@ WITHOUT_COMMAND = {
     "merge_pair",  # Covered by `segments merge`.
     "publish_messages",  # `produce` uses a producer.
     "read_batches",  # Returns encoded batches; `consume` prints messages.
+    "align_checkpoint",  # For callers of `read_batches`.
+    "hold_checkpoint",
     # Internal APIs for the system role.
     "report_loads",
+    "report_load_progress",
     "report_load_history",
     "ensure_segment",
     "terminate_segment",

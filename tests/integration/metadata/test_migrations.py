@@ -43,9 +43,15 @@ def test_migrations_are_reversible() -> None:
     call_command("migrate", "scalable", "0003", verbosity=0)
     # The test never commits, and deferred checks of the initial data would block later schema changes.
     connection.check_constraints()
+    fetch_value(
+        "INSERT INTO segment_batch SELECT log_id, 0, 3, 0, 0, NULL, 0, 0, 1, 'x', now() FROM segment_log"
+        " RETURNING count"
+    )
     call_command("migrate", verbosity=0)
     assert fetch_value(TRIGGERS) == triggers
     assert str(Topic.objects.get()) == "system/load/samples"
+    ends = fetch_value("SELECT array_agg(end_offset ORDER BY segment_id) FROM segment_log")
+    assert ends == [3, *[None] * 8], "existing samples stay readable in the sealed parent"
 
 
 def test_current_functions_are_not_reinstalled() -> None:

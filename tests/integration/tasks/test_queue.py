@@ -67,6 +67,7 @@ def test_beat_schedules_only_registered_tasks() -> None:
                 "daily_load_report",
                 "sweep_spark_jobs",
                 "collect_stats",
+                "roll_up_load_history",
                 "expire_producers",
             ),
         )

@@ -68,8 +68,11 @@ async def test_see_autoscale_schedule_and_stalled_components(
     await console.open("/cluster")
     later = timezone.now() + timedelta(minutes=5)  # Keeps Spark healthy for the whole test.
     await run_sync(LoadWatermark.objects.create, reporter="spark", watermark=later, updated_at=later)
+    batch = {"reporter": "r", "query": "rates", "queryId": "q", "batchId": 0, "durationMs": 420}
+    console.call("POST", "scalable-load/progress", batch | {"late": 1_200, "missing": 3}, role="system")
     await console.refresh()
     await expect(page.locator("#health")).to_contain_text("All services healthy")
+    await expect(page.locator("#pipeline td.numeric")).to_have_text(["–", "420 ms", "0", "1,200", "0", "3"])
     try:
         for process in celery:
             process.send_signal(signal.SIGSTOP)

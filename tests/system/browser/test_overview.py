@@ -98,6 +98,10 @@ async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> N
     }
     report = {"reporter": "test", "watermarkMs": round(time.time() * 1000), "loads": [load]}
     console.call("POST", "scalable-load/reports", report, role="system")
+    batch = {"reporter": "r", "query": "rates", "queryId": "q", "batchId": 0, "durationMs": 420}
+    console.call(
+        "POST", "scalable-load/progress", batch | {"watermarkMs": report["watermarkMs"]}, role="system"
+    )
 
     await expect(banner).to_contain_text(
         "13,400 msg/s (split threshold: 10,000 msg/s), and autoscaling is off"

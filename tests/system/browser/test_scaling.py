@@ -72,6 +72,27 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     await expect(page.locator("#activity-card")).to_contain_text("Split 0 into 1 and 2")
 
 
+async def test_schedule_a_window(console: Console) -> None:
+    page, cron = console.page, console.page.get_by_label("Opens at")
+    console.call("PUT", TOPIC)
+    await console.open_topic("orders", "autoscaling")
+    await page.get_by_text("Scheduled scaling").click()
+    await click(page, "Add schedule")
+    await page.get_by_label("Name", exact=True).fill("sale")
+    await page.get_by_label("Time zone").fill("Europe/Berlin")
+    await cron.fill("0 25 * * *")
+    await expect(page.get_by_role("group", name="Schedules")).to_contain_text("bad hour")
+    await console.screenshot("schedule-editor")
+    await console.check_accessibility()
+    await cron.fill("* * * * *")
+    await expect(page.locator("#policy-preview")).to_contain_text("The schedule “sale” needs 4 segments")
+    await click(page, "Review and save", "Save policy")
+    await expect(page.get_by_text("unsaved change")).to_be_hidden()
+    assert console.call("GET", POLICY)["schedules"][0]["timeZone"] == "Europe/Berlin"
+    await click(page, "Remove schedule", "Discard")
+    await expect(cron).to_have_value("* * * * *")
+
+
 async def test_namespace_policy_form_covers_every_field_and_guard(console: Console) -> None:
     page, threshold = console.page, console.page.get_by_label("Split at messages in")
     for name, count, rate in (("orders", 64, 13_400), ("carts", 2, 300), ("clicks", 1, 11_000)):

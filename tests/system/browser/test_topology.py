@@ -98,6 +98,10 @@ def report_load(console: Console, rates: Mapping[int, Mapping[str, float]]) -> N
     console.call("POST", "scalable-load/loadHistory", {"rollups": rollups}, role="system")
     report = {"reporter": "test", "watermarkMs": now_ms, "loads": loads}
     console.call("POST", "scalable-load/reports", report, role="system")
+    batch = {"reporter": "r", "query": "rates", "queryId": "q", "batchId": 0, "durationMs": 420}
+    console.call(
+        "POST", "scalable-load/progress", batch | {"watermarkMs": report["watermarkMs"]}, role="system"
+    )
 
 
 def node(console: Console, segment_id: int) -> Locator:

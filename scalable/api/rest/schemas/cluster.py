@@ -31,13 +31,30 @@ class DiskBody(Body):
     wal_bytes: int
 
 
+class PipelineQueryBody(Body):
+    """A query of the load pipeline. `lagMs` is the age of its watermark.
+
+    The counts are totals of the samples that it could not use, and of `missing` sample messages.
+    """
+
+    query: str
+    reported_at_ms: int
+    lag_ms: int | None
+    batch_duration_ms: int
+    malformed: int
+    late: int
+    future: int
+    missing: int
+
+
 class HealthBody(Body):
-    """The cluster's health. Only superusers and the system role receive `components` and `disk`."""
+    """The cluster's health. Only superusers and the system role receive the details."""
 
     status: Literal["healthy", "degraded"]
     autoscaler_last_run_ms: int | None
     components: list[ComponentBody]
     disk: DiskBody | None
+    pipeline: list[PipelineQueryBody]
 
 
 class ScheduleBody(Body):
@@ -70,6 +87,7 @@ def serialize_health(health: Health, *, detailed: bool) -> Any:
         autoscaler_last_run_ms=health.autoscaler_last_run_ms,
         components=[ComponentBody(**asdict(component)) for component in health.components if detailed],
         disk=_disk_body(health.disk) if detailed and health.disk else None,
+        pipeline=[PipelineQueryBody(**asdict(query)) for query in health.pipeline if detailed],
     )
     return msgspec.to_builtins(body)
 

@@ -15,7 +15,7 @@ class LoadHistoryQuery(Query):
 
 
 class LoadReportBody(Body):
-    """Segment rates from the load pipeline. Its input is complete up to `watermarkMs`."""
+    """Segment rates from the load pipeline, as of `watermarkMs`."""
 
     reporter: str
     watermark_ms: TimeMs

@@ -50,6 +50,7 @@ class SubscriptionSummaryBody(Body):
     """A subscription. `lagMs` is the age of its oldest unacknowledged message.
 
     It is `lagging` from 30 seconds. The stats are null until the first measurement.
+    `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
     """
 
     name: str
@@ -59,6 +60,8 @@ class SubscriptionSummaryBody(Body):
     consumer_count: int
     msg_backlog: int | None
     lag_ms: int | None
+    lag_seconds: float | None
+    suggested_consumers: int
     msg_ack_rate: float | None
     lagging: bool
 
@@ -128,6 +131,8 @@ def serialize_subscription_summary(summary: SubscriptionSummary) -> dict[str, An
         "consumerCount": summary.consumers,
         "msgBacklog": summary.backlog,
         "lagMs": summary.lag_ms,
+        "lagSeconds": summary.lag_seconds,
+        "suggestedConsumers": summary.suggested_consumers,
         "msgAckRate": summary.ack_rate,
         "lagging": summary.is_lagging,
     }

@@ -17,7 +17,9 @@ from scalable.domain.access import Permission
 from scalable.domain.errors import MalformedLoadReport, TopicNotFound
 from scalable.domain.load.rates import METRICS
 from scalable.metadata.load.reports import RollupRecord
+from scalable.services.load import progress
 from scalable.services.load import reports as load_reports
+from scalable.wire.loads import ReportedProgress
 
 
 class LoadsView(EndpointView):
@@ -96,6 +98,24 @@ class RollupReportView(EndpointView):
     def post(self, request: Request) -> Response:
         outcome = load_reports.report_load_history(entries=parse_body(request, RollupReportBody).rollups)
         return Response(outcome.to_json())
+
+
+class LoadProgressView(EndpointView):
+    tag = "Load"
+    endpoints = {
+        "POST": Endpoint(
+            operation_id="reportLoadProgress",
+            summary="Report a completed micro-batch and advance the watermark",
+            permission=Permission.SYSTEM,
+            from_pipeline=True,
+            body=ReportedProgress,
+            responses={204: None},
+        ),
+    }
+
+    def post(self, request: Request) -> Response:
+        progress.report_progress(batch=parse_body(request, ReportedProgress))
+        return Response(status=204)
 
 
 def _serialize_rollup(rollup: RollupRecord) -> dict[str, object]:

@@ -177,6 +177,7 @@ EXPECTED_PERMISSIONS = {
     "DELETE-user": Permission.SUPERUSER,
     "POST-tokens": Permission.SUPERUSER,
     "POST-load-reports": Permission.SYSTEM,
+    "POST-load-progress": Permission.SYSTEM,
     "POST-load-history-reports": Permission.SYSTEM,
 }
 

@@ -151,9 +151,10 @@ CHANGES = [
     for name, (method, path, endpoint) in ENDPOINTS.items()
     if endpoint.changes(method) and endpoint.permission is not Permission.AUTHENTICATED
 ]
-LOAD_REPORTS = {"POST-load-reports", "POST-load-history-reports"}
+LOAD_REPORTS = {"POST-load-reports", "POST-load-progress", "POST-load-history-reports"}
 PREVIEWS = {
     "POST-verify-checkpoint",
+    "POST-align-checkpoint",
     "POST-policy-simulation",
     "POST-namespace-policy-preview",
     "POST-decision-preview",

@@ -11,6 +11,7 @@ from scalable.domain.disk import DiskSpace
 from scalable.metadata.clock import database_now
 from scalable.metadata.cluster.schedules import ScheduleEntry
 from scalable.models import AuditEvent, Heartbeat, LoadWatermark, Schedule
+from scalable.node.health_metrics import cluster_metrics
 from scalable.services.autoscale import evaluate
 from scalable.services.cluster import heartbeats, schedules
 from scalable.storage.postgres import disk
@@ -54,13 +55,43 @@ def test_silent_components_are_stalled_after_25_seconds(rest: Rest) -> None:
     assert statuses(rest)["spark"] == "stalled"
 
 
+def test_pipeline_progress_counts_each_batch_once(rest: Rest) -> None:
+    def post(query: str, query_id: str, batch_id: int, watermark_ms: int) -> None:
+        batch = {"query": query, "queryId": query_id, "batchId": batch_id, "watermarkMs": watermark_ms}
+        body = {**batch, "reporter": "spark", "durationMs": 250, "late": 2, "missing": 1}
+        assert Rest("system").call("POST", "/admin/v2/scalable-load/progress", body).status_code == 204
+
+    for batch_id in (1, 2, 2, 1):
+        post("rates", "first", batch_id, batch_id * 1_000)
+    post("rates", "after a reset", 0, 500)
+    post("minutes", "other", 0, 9_000)
+    assert LoadWatermark.objects.get().watermark.timestamp() == 2
+    rates, minutes = rest.json(HEALTH)["pipeline"]
+    assert (rates["late"], rates["missing"], rates["batchDurationMs"], minutes["late"]) == (6, 3, 250, 2)
+    assert rates["lagMs"] - minutes["lagMs"] == 8_500
+    assert Rest("vera").json(HEALTH)["pipeline"] == []
+    exported = {
+        (sample.name, *sample.labels.values()): sample.value
+        for metric in cluster_metrics()
+        for sample in metric.samples
+    }
+    assert exported["scalable_load_pipeline_skipped_total", "rates", "late"] == 6
+    assert exported["scalable_load_pipeline_batch_seconds", "minutes"] == 0.25
+
+
 @override_settings(SCALABLE_REDIS_URL="redis://127.0.0.1:1", SCALABLE_DATABASE_VOLUME="/")
 def test_ordinary_users_see_only_a_summary_of_outages(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "measure", lambda: DiskSpace(free_bytes=5, wal_bytes=1, max_wal_bytes=1))
     assert statuses(rest).items() >= {"valkey": "down", "disk": "full"}.items()
     assert rest.json(HEALTH)["disk"]["freeBytes"] == 5
     summary = Rest("vera").json(HEALTH)
-    assert summary == {"status": "degraded", "autoscalerLastRunMs": None, "components": [], "disk": None}
+    assert summary == {
+        "status": "degraded",
+        "autoscalerLastRunMs": None,
+        "components": [],
+        "disk": None,
+        "pipeline": [],
+    }
 
 
 @pytest.mark.django_db(transaction=True)

@@ -10,7 +10,8 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.stats import Traffic
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import Topic, TopicDelta
+from scalable.models import Subscription, Topic, TopicDelta
+from scalable.node import lag_metrics
 from scalable.services.stats import collector, history
 from scalable.services.stats.collector import collect_stats, record_traffic
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
@@ -72,6 +73,24 @@ def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance
     assert (hourly["msgRateIn"], hourly["msgBacklog"]) == (10, 10)
     (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert (billing["msgAckRate"], billing["lagging"]) == (1.5, True)
+
+
+@pytest.mark.parametrize(("query", "suggested"), [("keyShared=true", 3), ("type=STREAM", 1)])
+def test_lag_and_suggested_consumers_are_exported(
+    rest: Rest, advance: Advance, query: str, suggested: int
+) -> None:
+    key = fill(rest, "orders", 100, query)
+    for name in "ab":
+        Subscription.objects.get().consumers.create(name=name, created_at=database_now())
+    record_traffic(traffic={key: Traffic(75)}, at_ms=advance(0))
+    collect_stats()
+    advance(20)
+    rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=40")
+    collect_stats()  # Each consumer handles one message per second, and 2.5 arrive.
+    (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+    assert (billing["suggestedConsumers"], billing["lagSeconds"]) == (suggested, billing["lagMs"] / 1000)
+    exported = [sample.value for metric in lag_metrics.cluster_metrics() for sample in metric.samples]
+    assert exported == [billing["lagSeconds"], suggested]
 
 
 def test_idle_topics_cost_no_history_and_no_queries_of_their_own(rest: Rest, advance: Advance) -> None:

@@ -12,6 +12,7 @@ from scalable.metadata.topics import summaries
 from scalable.models import Segment, Topic
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
+from scalable.services.load.progress import advance_watermark
 from scalable.services.topics import lifecycle as topics
 from tests.support.rest.client import NAMESPACE, Orders, Rest, complete_operation
 
@@ -178,4 +179,5 @@ def test_rate_comes_from_latest_report(rest: Rest) -> None:
             for segment_id in (0, 1)
         ]
         load_reports.report_loads(reporter="r", watermark_ms=watermark_ms, loads=reported)
+        advance_watermark(reporter="r", watermark_ms=watermark_ms)
         assert rest.json(COLLECTION)["topics"][0]["msgRateIn"] == rate * 3

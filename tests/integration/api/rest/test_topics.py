@@ -151,6 +151,9 @@ def test_report_and_read_load(rest: Rest, orders: Orders) -> None:
     report = {"reporter": "r", "watermarkMs": 1_700_000_000_000, "loads": [{**segment, **rates}]}
     response = system.call("POST", "/admin/v2/scalable-load/reports", report)
     assert response.json() == {"written": 1, "unchanged": 0, "unknown": 0}
+    assert rest.json(f"{orders.path}/loads")["watermarkMs"] is None
+    batch = {"reporter": "r", "query": "rates", "queryId": "q", "batchId": 0, "durationMs": 420}
+    system.call("POST", "/admin/v2/scalable-load/progress", batch | {"watermarkMs": report["watermarkMs"]})
     loads = rest.json(f"{orders.path}/loads")
     assert (loads["watermarkMs"], loads["known"]) == (1_700_000_000_000, False)
     reported = loads["segments"][str(orders.free)]

@@ -38,16 +38,22 @@ def topic(live_node: LiveNode) -> topics.TopicRecord:
 
 async def sample_messages() -> list[dict[str, Any]]:
     """All messages of the samples topic."""
-    page = await run_sync(
-        streams.read_by_name,
-        name=SAMPLES_TOPIC,
-        segment_id=0,
-        offset=0,
-        max_bytes=10_000_000,
-        max_batches=10_000,
-    )
+    layout = (await run_sync(topics.get_topic, name=SAMPLES_TOPIC)).layout
+    assert len(layout.active) == 8
+    pages = [
+        await run_sync(
+            streams.read_by_name,
+            name=SAMPLES_TOPIC,
+            segment_id=segment_id,
+            offset=0,
+            max_bytes=10_000_000,
+            max_batches=10_000,
+        )
+        for segment_id in layout.segments
+    ]
     return [
         json.loads(non_null(record.value))
+        for page in pages
         for stored in page.batches
         for record in decode_batch(stored.payload)
     ]
@@ -87,6 +93,8 @@ async def test_node_publishes_numbered_busy_and_idle_samples(
     since_ms = busy["atMs"] - busy["intervalMs"]
     assert sent_ms <= since_ms <= stored_ms, "it covers the time since the first count"
     assert busy["parts"] == list(count_parts(LOW, hashes))
+    assert (busy["hashStart"], busy["hashEnd"], busy["activeSegments"]) == (LOW.start, LOW.end, 2)
+    assert busy["createdAtMs"] == topic.layout.segments[0].created_at_ms
     hot_keys = busy["hotKeys"]
     assert hot_keys["seen"] == 40
     assert len(hot_keys["counts"]) <= 8

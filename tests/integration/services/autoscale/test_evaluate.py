@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from datetime import datetime, timedelta
 
 import pytest
 from django.utils import timezone
@@ -10,10 +11,12 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import Outcome
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import milliseconds
+from scalable.metadata.topics.operations import unfinished
 from scalable.models import (
     ConsumerRegistration,
     Evaluation,
     Subscription,
+    SubscriptionStats,
     Topic,
 )
 from scalable.services.autoscale import evaluate as autoscaler
@@ -21,6 +24,7 @@ from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_t
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.sessions import Leader
 from scalable.services.load import reports as load_reports
+from scalable.services.load.progress import advance_watermark
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
@@ -54,6 +58,7 @@ def report(topic: TopicRecord, rates: Mapping[int, Mapping[str, float]]) -> None
     ]
     now_ms = milliseconds(timezone.now())
     load_reports.report_loads(reporter="test", watermark_ms=now_ms, loads=entries)
+    advance_watermark(reporter="test", watermark_ms=now_ms)
 
 
 def new_group(topic: TopicRecord) -> tuple[Leader, int]:
@@ -252,3 +257,45 @@ def test_locked_topic_is_skipped_until_the_next_tick(second_connection: Callable
     assert evaluate_due_topics() == [free.incarnation]
     second_connection("ROLLBACK")
     assert evaluate_due_topics() == [busy.incarnation]
+
+
+def test_idle_topic_follows_its_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
+    opens_at = timezone.now().replace(second=0, microsecond=0) + timedelta(minutes=30)
+    closes_at = opens_at + timedelta(minutes=10)
+    schedule = {"cron": f"{opens_at:%M %H} * * *", "durationSeconds": 600, "minSegments": 2}
+    topic = topic_with_policy(schedules=[schedule], rateWindowSeconds=3_600)
+
+    def evaluate_at(now: datetime) -> tuple[str, datetime]:
+        monkeypatch.setattr(autoscaler, "database_now", lambda: now)
+        decision = evaluate_topic(incarnation=topic.incarnation)
+        assert decision is not None
+        return decision.rule, Evaluation.objects.get(topic_id=topic.incarnation).due_at
+
+    assert evaluate_at(timezone.now()) == ("LOAD_UNKNOWN", opens_at)
+    assert evaluate_at(opens_at)[0] == "schedule"
+    drive(unfinished([topic.incarnation])[0])
+    report(topic, {1: COLD, 2: COLD})
+    assert evaluate_at(opens_at) == ("SCHEDULED_MINIMUM", closes_at)
+    assert evaluate_at(closes_at)[0] == "cold"
+
+
+@pytest.mark.parametrize(
+    ("profile", "consumers", "lag_ms", "rule"),
+    [
+        ("recommended", 1, 30_000, "SUBSCRIPTION_LAGGING"),
+        ("recommended", 1, 29_999, "cold"),
+        ("recommended", 0, 30_000, "cold"),
+        ("pip-483", 1, 30_000, "cold"),
+    ],
+)
+def test_merge_waits_for_lagging_consumers(profile: str, consumers: int, lag_ms: int, rule: str) -> None:
+    topic = topic_with_policy(segments=2, profile=profile, mergeMinAgeSeconds=0)
+    subscribe(topic, "billing", consumers=consumers)
+    SubscriptionStats.objects.create(subscription=Subscription.objects.get(), lag_ms=lag_ms)
+    report(topic, {0: COLD, 1: COLD})
+    decision = evaluate_topic(incarnation=topic.incarnation)
+    assert decision is not None
+    assert decision.rule == rule
+    if not decision.actions:
+        due_at = Evaluation.objects.get(topic_id=topic.incarnation).due_at
+        assert milliseconds(due_at) == decision.at_ms + autoscaler.LAG_POLL_MS

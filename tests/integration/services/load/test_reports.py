@@ -2,22 +2,28 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import pytest
+from django.db import connections, transaction
 from django.utils import timezone
 
 from scalable import events
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.errors import InvalidParameter, MalformedLoadReport, TopicNotFound
-from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS
+from scalable.domain.load.rates import IDLE_INTERVAL_SECONDS, SegmentRates, Trend
 from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.clock import milliseconds, to_datetime
+from scalable.metadata.load.reports import load_records
 from scalable.models import LoadRollup
 from scalable.services.autoscale.evaluate import evaluate_due_topics, evaluate_topic, preview_decision
 from scalable.services.load import reports as load_reports
+from scalable.services.load.progress import advance_watermark
 from scalable.services.load.reports import ReportOutcome
+from scalable.services.load.rollups import roll_up_history
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.loads import MAX_RATE, MAX_REPORTED_LOADS, MAX_REPORTED_ROLLUPS
@@ -64,9 +70,11 @@ def rollup(record: TopicRecord, minute_ms: int, rate: float = 1.0, **fields: Any
 
 
 def report(*entries: dict[str, Any], watermark_ms: int | None = None, reporter: str = "r") -> ReportOutcome:
-    return load_reports.report_loads(
-        reporter=reporter, watermark_ms=watermark_ms or now_ms() - 1000, loads=list(entries)
-    )
+    """Report loads and then the watermark, as the pipeline does."""
+    watermark_ms = watermark_ms or now_ms() - 1000
+    outcome = load_reports.report_loads(reporter=reporter, watermark_ms=watermark_ms, loads=list(entries))
+    advance_watermark(reporter=reporter, watermark_ms=watermark_ms)
+    return outcome
 
 
 def read_rate(topic: TopicRecord, segment_id: int = 0) -> float | None:
@@ -84,6 +92,17 @@ def published() -> Iterator[list[events.Event]]:
 
 
 class TestMaterialChange:
+    @pytest.mark.parametrize(("profile", "slope"), [("recommended", -2), ("pip-483", 1)])
+    def test_trend_changes_without_the_rates_if_the_policy_uses_it(self, profile: str, slope: int) -> None:
+        topic = make_topic()
+        topics.set_auto_scale_policy(name=topic.name, override={"profile": profile}, actor=ACTOR)
+        evaluate_topic(incarnation=topic.incarnation)
+        report(load(topic, rate=100, trendRates=[9, 0, 0, 0], trendSlopes=[1, 0, 0, 0]))
+        (before,) = load_records([topic.incarnation]).values()
+        report(load(topic, rate=101, trendRates=[9, 0, 0, 0], trendSlopes=[-2, 0, 0, 0]))
+        (after,) = load_records([topic.incarnation]).values()
+        assert after == replace(before, trend=Trend(SegmentRates(9), (slope, 0, 0, 0)))
+
     def test_only_changes_above_25_percent_are_written(self) -> None:
         topic = make_topic()
         rates = [100.0, 125.0, 80.0, 126.0, 126.0 * 1.25, 200.0, 149.0, 0.0, 0.0, 0.001]
@@ -150,6 +169,28 @@ class TestUnknown:
 
 
 class TestWatermark:
+    def test_stale_attempt_is_ignored_before_the_watermark_moves(self) -> None:
+        topic = make_topic()
+        for at_ms, rate in ((2_000, 10), (1_000, 999)):
+            load_reports.report_loads(reporter="r", watermark_ms=at_ms, loads=[load(topic, rate=rate)])
+        assert read_rate(topic) == 10
+        assert load_reports.topic_loads(name=topic.name).watermark_ms is None
+
+    @pytest.mark.django_db(transaction=True)
+    def test_unfinished_report_does_not_block_other_executors(self) -> None:
+        first, second = make_topic("first"), make_topic("second")
+
+        def post(topic: TopicRecord, segment_id: int) -> int:
+            loads = load_reports.report_loads(reporter="r", watermark_ms=1, loads=[load(topic)])
+            entries = [rollup(first, this_minute_ms(), segmentId=segment_id)]
+            return loads.written + load_reports.report_load_history(entries=entries).written
+
+        with ThreadPoolExecutor(1) as other, transaction.atomic():
+            assert post(first, 0) == 2
+            posted = other.submit(post, second, 1)
+            other.submit(connections.close_all)
+            assert posted.result(timeout=60) == 2
+
     def test_older_report_is_ignored(self) -> None:
         topic = make_topic()
         later_ms = now_ms() - 1000
@@ -341,7 +382,8 @@ class TestHistory:
             entries=[rollup(topic, old_ms), rollup(topic, recent_ms, observedMs=1)]
         )
         assert outcome == ReportOutcome(written=1, unchanged=1, unknown=0)
-        assert LoadRollup.objects.filter(topic_id=topic.incarnation).count() == 1
+        roll_up_history(seconds=60)
+        assert set(LoadRollup.objects.values_list("segment_id", flat=True)) == {0}
         found = load_reports.get_load_history(name=topic.name, from_ms=0, to_ms=recent_ms)
         assert [entry.minute_ms for entry in found] == [recent_ms]
 

@@ -11,6 +11,7 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.models import LoadRollup, Segment
 from scalable.services import retention
 from scalable.services.load import reports as load_reports
+from scalable.services.load import rollups
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.aged_topics import set_retention
 from tests.support.topology import drive, make_topic, request
@@ -30,6 +31,11 @@ def reported(topic: TopicRecord, minute_ms: int, rate: float, observed_ms: int =
         "max": [2 * value for value in mean],
         "observedMs": observed_ms,
     }
+
+
+def store(entries: list[dict[str, Any]]) -> None:
+    load_reports.report_load_history(entries=entries)
+    rollups.roll_up_history(seconds=60)
 
 
 def row(topic: TopicRecord, minutes: int, start_ms: int) -> LoadRollup:
@@ -99,7 +105,7 @@ def test_mean_excludes_time_after_the_seal(burst: float, over_ms: int | None, is
     sealed.created_at = to_datetime(minute_ms - HOUR_MS)
     sealed.save(update_fields=["created_at"])
     body = reported(topic, minute_ms, 1.0) | {"max": [burst * (part + 1) for part in range(32)]}
-    load_reports.report_load_history(entries=[body])
+    store([body])
     if is_pruned:
         set_retention(topic, 0)
         assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
@@ -124,7 +130,7 @@ def test_longest_observation_wins_then_newest(observations: list[int], expected_
     topic = make_topic("replaced", segments=1)
     minute_ms = (milliseconds(database_now()) // HOUR_MS - 1) * HOUR_MS
     for rate, observed_ms in enumerate(observations, start=1):
-        load_reports.report_load_history(entries=[reported(topic, minute_ms, rate, observed_ms)])
+        store([reported(topic, minute_ms, rate, observed_ms)])
     newest = max(rate for rate, observed_ms in enumerate(observations, start=1) if observed_ms == expected_ms)
     for span in (1, 10, 60):
         found = row(topic, span, minute_ms)
@@ -145,7 +151,7 @@ class TestRollUp:
         ]
         wrong = reported(topic, hour_ms, 99.0, observed[0])
         for part in (bodies[40:], bodies[:10], bodies[5:45], [wrong], bodies[:1]):
-            load_reports.report_load_history(entries=part)
+            store(part)
         known = [number for number in range(60) if number not in (25, 26)]
         for minutes in (10, 60):
             for start in range(0, 60, minutes):
@@ -157,11 +163,15 @@ class TestRollUp:
                 np.testing.assert_allclose(found.mean, mean * np.arange(1, 33))
                 np.testing.assert_allclose(found.peak, 2 * max(rates[n] for n in inside) * np.arange(1, 33))
 
-    def test_incomplete_minute_is_not_rolled_up(self) -> None:
-        topic = make_topic("running", segments=1)
-        running_ms = milliseconds(database_now()) // MINUTE_MS * MINUTE_MS
-        load_reports.report_load_history(entries=[reported(topic, running_ms + MINUTE_MS, 1.0, 59_999)])
-        assert set(LoadRollup.objects.values_list("span_minutes", flat=True)) == {1}
+    def test_large_block_is_rolled_up_in_rounds_after_it_ends(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(rollups, "SMALL_BLOCK_ENTRIES", 2)
+        monkeypatch.setattr(rollups, "TOPICS_PER_ROUND", 2)
+        running_ms = MINUTES.block_ms(milliseconds(database_now())) + HOUR_MS
+        ended_ms = running_ms - 2 * HOUR_MS
+        topics = [make_topic(name, segments=1) for name in "abc"]
+        store([reported(topic, at_ms, 5e-324) for topic in topics for at_ms in (ended_ms, running_ms)])
+        rolled = LoadRollup.objects.filter(span_minutes=10).values_list("minute", flat=True)
+        assert list(rolled) == [to_datetime(TEN_MINUTES.block_ms(ended_ms))] * 3
 
     @pytest.mark.parametrize("ahead_minutes", [1, 2, 10])
     def test_fast_pipeline_clock_loses_no_minutes(self, ahead_minutes: int) -> None:
@@ -169,21 +179,10 @@ class TestRollUp:
         start_ms = (milliseconds(database_now()) // MINUTE_MS + ahead_minutes) * MINUTE_MS
         minutes = range(start_ms, start_ms + 3 * MINUTE_MS, MINUTE_MS)
         for minute_ms in minutes:
-            load_reports.report_load_history(entries=[reported(topic, minute_ms, 1.0)])
+            store([reported(topic, minute_ms, 1.0)])
         for span in (10, 60):
             found = LoadRollup.objects.filter(topic_id=topic.incarnation, span_minutes=span)
             assert sum(rollup.observed_ms for rollup in found) == 3 * MINUTE_MS
-
-    @pytest.mark.parametrize("hours_ago", [0, 1])
-    def test_incomplete_minute_is_rolled_up_with_the_next(self, hours_ago: int) -> None:
-        topic = make_topic("reported-early", segments=1)
-        now_ms = milliseconds(database_now())
-        last_ms = (now_ms // HOUR_MS - hours_ago) * HOUR_MS
-        first_ms = last_ms - MINUTE_MS  # In the previous hour.
-        fields = {"topic_id": topic.incarnation, "segment_id": 0, "mean": [1.0] * 32, "peak": [1.0] * 32}
-        LoadRollup.objects.create(**fields, span_minutes=1, minute=to_datetime(first_ms), observed_ms=20_000)
-        load_reports.report_load_history(entries=[reported(topic, last_ms, 1.0)])
-        assert row(topic, 60, last_ms - HOUR_MS).observed_ms == 20_000
 
     def test_oldest_minute_does_not_overwrite_earlier_rollups(self) -> None:
         topic = make_topic("oldest", segments=1)
@@ -194,7 +193,7 @@ class TestRollUp:
                 **fields, span_minutes=span, minute=to_datetime(start_ms), observed_ms=60_000
             )
         LoadRollup.objects.filter(span_minutes=10).update(observed_ms=600_000)
-        load_reports.report_load_history(entries=[reported(topic, first_ms, 1.0)])
+        store([reported(topic, first_ms, 1.0)])
         assert row(topic, 10, first_ms - 10 * MINUTE_MS).observed_ms == 600_000
 
     def test_query_uses_finest_available_tier(self) -> None:
@@ -207,7 +206,7 @@ class TestRollUp:
             for span in (1, 10, 60):
                 LoadRollup.objects.create(**fields, span_minutes=span, minute=to_datetime(start_ms))
         hour_ms = (now_ms // HOUR_MS - 1) * HOUR_MS
-        load_reports.report_load_history(entries=[reported(topic, hour_ms, 1.0)])
+        store([reported(topic, hour_ms, 1.0)])
         found = load_reports.get_load_history(name=topic.name, from_ms=0, to_ms=now_ms)
         assert [(rollup.minute_ms, rollup.span_minutes) for rollup in found] == [
             *((week_ms, 60), (day_ms, 10), (hour_ms, 1)),

@@ -29,6 +29,8 @@ from scalable.services.access import grants
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.controller import sessions as controller
 from scalable.services.load import reports as load_reports
+from scalable.services.load.progress import advance_watermark
+from scalable.services.load.rollups import roll_up_history
 from scalable.services.messaging import streams
 from scalable.services.operations import recovery
 from scalable.services.operations import requests as operation_requests
@@ -149,7 +151,7 @@ def report(topic: TopicRecord) -> None:
 
 def test_topic_deletion_leaves_no_rows() -> None:
     node_id = new_node()
-    load_reports.report_loads(reporter="r", watermark_ms=1, loads=[])
+    advance_watermark(reporter="r", watermark_ms=1)
     before = counts()
     topic = make("short-lived")
     populate(topic, node_id)
@@ -163,6 +165,7 @@ def test_topic_deletion_leaves_no_rows() -> None:
         )
     }
     topics.delete_topic(name=topic.name, force=True, actor=ACTOR)
+    roll_up_history(seconds=60)  # Drains its queue.
     assert counts() == before
 
 
@@ -171,6 +174,7 @@ def test_populate_covers_every_topic_table() -> None:
     shared_tables = {"scalable_node", "scalable_namespace", "scalable_loadwatermark", "scalable_tenant"}
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
     unrelated_tables |= {"scalable_heartbeat", "scalable_schedule", "scalable_loginlink"}
+    unrelated_tables.add("scalable_loadprogress")
     unrelated_tables.add("scalable_clientconnection")  # A node deletes these rows when the sockets close.
     before = {table for table, count in counts().items() if table.startswith("scalable_") and count}
     populate(make("full"), new_node())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics.operations import OperationKind
 from scalable.metadata.timelines import current_timeline
 from scalable.services import retention
+from scalable.services.operations.requests import request_split
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import SegmentKey
@@ -26,6 +28,7 @@ from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Codec, Record, encode_batch
 from spark.connector.source import (
     ARROW_SCHEMA,
+    DataLoss,
     ScalableTopicSource,
     SegmentSlice,
     TopicChanged,
@@ -164,6 +167,7 @@ def test_children_are_read_after_parents(stream: Stream, topic: TopicRecord) -> 
 
 
 def test_trimmed_and_pruned_messages_are_skipped(stream: Stream, topic: TopicRecord) -> None:
+    stream.options["holdRetention"] = "false"
     append(topic, "read 0")
     assert stream.values() == ["read 0"]
     for number in range(3):
@@ -179,6 +183,64 @@ def test_trimmed_and_pruned_messages_are_skipped(stream: Stream, topic: TopicRec
     assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
     assert [batch for part in planned for batch in reader.read(part)] == []
     assert stream.values() == ["child"]
+
+
+def test_stopped_query_retains_its_unread_messages(stream: Stream, topic: TopicRecord) -> None:
+    append(topic, "read")
+    assert stream.values() == ["read"]
+    append(topic, "unread")
+    drive(request(OperationKind.SPLIT, topic))
+    append(topic, "child", segment_id=1)
+    retention.sweep_topic(incarnation=topic.incarnation)
+    assert get_storage().stats(SegmentKey(topic.incarnation, 0)).start_offset == 1
+    assert stream.values(failOnDataLoss=True) == ["unread", "child"]
+    assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
+
+
+def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
+    options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
+    reader = make_reader(options, subscription="job", failOnDataLoss=True)
+    for value in "abc":
+        append(topic, value)
+    get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=1, max_batches=9)
+    start = reader.initialOffset()
+    (part,) = reader.partitions(start, reader.latestOffset(start, ReadAllAvailable()))
+    assert [batch.num_rows for batch in reader.read(part)] == [2]
+    get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=2, max_batches=9)
+    with pytest.raises(DataLoss, match="from offset 1 in segment 0"):
+        list(reader.read(part))
+    drive(request(OperationKind.SPLIT, topic))
+    retention.prune_segment(incarnation=topic.incarnation, segment_id=0, force=True)
+    with pytest.raises(DataLoss, match="from offset 1 in segment 0"):
+        reader.latestOffset(start, ReadAllAvailable())
+
+
+def test_new_query_moves_its_subscription_back(live_node: LiveNode, topic: TopicRecord) -> None:
+    options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
+    append(topic, "a", "b")
+    for starting, position in (("latest", 2), ("earliest", 0)):
+        reader = make_reader(options, subscription="job", starting=starting)
+        reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
+        assert [each.position for each in get_storage().backlogs(incarnation=topic.incarnation)] == [position]
+
+
+def test_watermark_drops_nothing_across_a_split(
+    session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
+) -> None:
+    """Segment 2 has the newest message. It must wait for the backlog of segment 1 and its child."""
+    drive(request(OperationKind.SPLIT, topic))
+    for hour, segment_id in enumerate((1, 1, 3, 2), start=1):
+        if segment_id == 3:
+            drive(request_split(name=topic.name, segment_id=1, actor=ACTOR))
+        hash_start = read_layout(topic).segments[segment_id].hash_range.start
+        batch = encode_batch([Record(None, b"")], published_at_ms=hour * 3_600_000, keyless_hash=hash_start)
+        get_storage().append(SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
+        time.sleep(0.002)  # Storage times are compared in milliseconds.
+    source = session.readStream.format("scalable-topic").options(**stream.options, maxMessagesPerSegment=1)
+    on_time = source.load().withWatermark("timestamp", "1 second").dropDuplicates(["timestamp"])
+    writer = on_time.writeStream.format("memory").queryName("on_time").trigger(availableNow=True)
+    writer.option("checkpointLocation", str(tmp_path)).start().awaitTermination()
+    assert [row["segment_id"] for row in session.table("on_time").collect()] == [1, 1, 3, 2]
 
 
 def test_starting_option(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:

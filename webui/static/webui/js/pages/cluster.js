@@ -1,4 +1,4 @@
-/** The cluster page: component health, the database's disk, and nodes with the topics that they lead. */
+/** The cluster page: component health, the load pipeline, the database's disk, and nodes with the topics that they lead. */
 
 import {
   api, badge, banner, button, byId, emptyState, equivalents, facts, format, h, kpi, localTable, openDialog, pageUrl, params, pill, poll,
@@ -76,6 +76,23 @@ const componentTable = localTable(byId("components"), {
   empty: () => emptyState({ icon: "lock", title: "Only superusers can see the components" }),
 });
 
+const QUERIES = { rates: "Segment rates", minutes: "Load history" };
+const SKIPPED = { malformed: "Malformed", late: "Late", future: "Future-dated", missing: "Lost in gaps" };
+
+const pipelineTable = localTable(byId("pipeline"), {
+  label: "Load pipeline",
+  prefix: "pipeline-",
+  key: ({ query }) => query,
+  columns: [
+    { label: "Query", cell: ({ query }) => h("b", { class: "nowrap" }, QUERIES[query]) },
+    { label: "Last batch", cell: ({ reportedAtMs }) => timestamp(reportedAtMs) },
+    { label: "Lag", numeric: true, cell: ({ lagMs }) => format.duration(lagMs) },
+    { label: "Batch duration", numeric: true, cell: ({ batchDurationMs }) => format.duration(batchDurationMs) },
+    ...Object.entries(SKIPPED).map(([name, label]) => ({ label, numeric: true, cell: (row) => format.number(row[name]) })),
+  ],
+  empty: () => emptyState({ icon: "activity", title: "No batches reported", text: "The load reporter takes about a minute to start." }),
+});
+
 poll({
   element: byId("summary"),
   load: loadHealth,
@@ -83,6 +100,7 @@ poll({
     const problems = health.components.filter((component) => !isHealthy(component));
     render(byId("summary"), diagnosis(problems), tiles(health));
     render(byId("disk"), diskState(health.disk));
+    pipelineTable.update(health.pipeline ?? []);
     componentTable.update([...problems, ...health.components.filter(isHealthy)]);
   },
 });

@@ -21,6 +21,7 @@ export const subscriptionColumns = {
   type: { label: "Type", cell: typeLabel },
   status: { label: "Status", cell: status },
   consumers: { label: "Consumers", numeric: true, cell: (row) => format.number(row.consumerCount) },
+  suggested: { label: "Suggested", numeric: true, cell: (row) => h("span", { title: "Consumers needed to keep up" }, format.number(row.suggestedConsumers)) },
   rate: { label: "Acknowledged", sort: "rate", numeric: true, value: (row) => row.msgAckRate, cell: (row) => format.rate(row.msgAckRate) },
   backlog: { label: "Backlog", sort: "backlog", numeric: true, value: (row) => row.msgBacklog, cell: (row) => format.number(row.msgBacklog) },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },

@@ -23,7 +23,7 @@ const table = localTable(byId("subscriptions"), {
   label: "Subscriptions", sort: "name", pageSize: 10, key: (row) => row.name,
   columns: [
     { ...subscriptionColumns.name, cell: selectionLink },
-    ...["type", "status", "consumers", "rate", "backlog", "lag"].map((name) => subscriptionColumns[name]),
+    ...["type", "status", "consumers", "suggested", "rate", "backlog", "lag"].map((name) => subscriptionColumns[name]),
   ],
   empty: () => emptyState({ icon: "users", title: "No subscriptions yet", text: "Create one to keep messages until a consumer has read them." }),
 });
