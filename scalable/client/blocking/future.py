@@ -6,10 +6,9 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-_RLock: Any = _thread.RLock
 
 
-class _OneShotCondition(_RLock):
+class _OneShotCondition(_thread.RLock):  # type: ignore[misc]
     """The part of `threading.Condition` that a future uses. It allocates nothing until a thread waits."""
 
     _event: threading.Event | None = None

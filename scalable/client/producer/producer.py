@@ -516,8 +516,6 @@ class AsyncProducer:
     async def _receive_responses(self, connection: Connection) -> None:
         while True:
             frame = await connection.receive()
-            self._pacer.on_response()
-            self._wake.set()
             if isinstance(frame, Receipts):
                 for receipt in frame.receipts:
                     self._buffer.complete(self._on_receipt(receipt))
@@ -526,6 +524,8 @@ class AsyncProducer:
             elif isinstance(frame, ErrorFrame):
                 # If the error is fatal, the server closes the socket next.
                 logger.warning("producer %s: %s", self.name, error_from_frame(frame))
+            self._pacer.on_response(monotonic())
+            self._wake.set()
 
     def _on_receipt(self, frame: Receipt) -> list[SendResult]:
         return self._accumulator.on_receipt(

@@ -15,9 +15,11 @@ from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.metadata.schema import SQL_FILES
-from scalable.storage.base import SegmentKey
+from scalable.storage.base import AppendRequest, SegmentKey
 from scalable.storage.postgres import queries
+from scalable.storage.postgres.append_group import group_parameters
 from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.validation import validate_batches
 from tests.support.storage import batch, create_store, fresh_key
 
 SECONDS = 30
@@ -85,18 +87,9 @@ class Load:
 
     def _next(self) -> dict[str, Any]:
         sequence, self.sequence = self.sequence, self.sequence + 1
-        return {
-            "producer": "p",
-            "expiry": "idle",
-            "counts": [1],
-            "hash_lows": [0],
-            "hash_highs": [0],
-            "firsts": [sequence],
-            "lasts": [sequence],
-            "sizes": [1],
-            "deliver_ats_ms": [0],
-            "payloads": [b"x"],
-        }
+        batches = validate_batches(self.key.segment_id, [batch(sequence, sequence + 1)])
+        request = AppendRequest(self.key.incarnation, batches, "p")
+        return {**group_parameters([request], awaited=request), "wait": "never"}
 
     def pages(self) -> dict[str, int]:
         names = {"incarnation": self.key.incarnation, "segment_id": self.key.segment_id}

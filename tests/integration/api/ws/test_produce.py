@@ -19,10 +19,14 @@ from scalable.wire.frames import (
     ErrorFrame,
     Publish,
     Receipt,
+    Receipts,
     SegmentFrame,
     SendError,
     Welcome,
     count_parts,
+    decode,
+    decoder,
+    encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 from tests.support.topology import ACTOR, drive, make_topic
@@ -96,6 +100,15 @@ async def test_segments_have_independent_offsets(live_node: LiveNode, topic: Top
             assert [receipt.base_offset for receipt in of_segment] == list(range(10))
 
 
+async def test_frames_span_segments(live_node: LiveNode, topic: TopicRecord) -> None:
+    low, high = (batch(keys_in(hash_range, 1)) for hash_range in (LOW, HIGH))
+    async with socket(live_node, PATH, producer="p") as peer:
+        await peer.expect(Welcome)
+        await peer.send_raw(encode_publish(Publish(7, 1, False, high), Publish(8, 0, False, low)))
+        response = decode(decoder(Receipts), await peer.connection.recv())
+    assert response == Receipts(receipts=[Receipt(7, 1, 0), Receipt(8, 0, 0)])
+
+
 async def test_exceeding_permits_closes(processes: ProcessFactory) -> None:
     node = processes.node(SCALABLE_PRODUCE_PERMITS="4")
     topic = await run_sync(make_topic, "orders", segments=2)
@@ -126,7 +139,7 @@ def lock_log(topic: TopicRecord, held: threading.Event, done: threading.Event) -
             [topic.incarnation],
         )
         held.set()
-        done.wait(20)
+        done.wait(90)
 
 
 async def test_rejected_batch_breaks_stream_until_restart(live_node: LiveNode, topic: TopicRecord) -> None:

@@ -289,7 +289,7 @@ async def test_keyless_messages_reach_every_active_segment(
         message_ids = await asyncio.gather(*futures)
     per_segment = Counter(message_id.segment_id for message_id in message_ids)
     assert set(per_segment) == set(active_ids(admin, topic))
-    assert max(per_segment.values()) - min(per_segment.values()) <= 100
+    assert max(per_segment.values()) - min(per_segment.values()) <= limits.max_records
 
 
 async def test_restarted_producer_resumes_above_last_sequence(

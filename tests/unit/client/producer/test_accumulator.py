@@ -327,3 +327,30 @@ def test_invalid_batch_does_not_fail_later_batches() -> None:
     again = next(sim.accumulator.take(0.0, 8), None)
     assert again is second
     assert again.restart
+
+
+@given(st.lists(st.integers(0, 12), max_size=40))
+def test_keyless_spread_does_not_depend_on_timing(bursts: list[int]) -> None:
+    sim = Simulation(seed=1)
+    for segment_id in range(3):
+        sim.server.change_layout(OperationKind.SPLIT, [segment_id])
+    sim.update_layout()
+    counts = {segment.segmentId: 0 for segment in sim.routes.active}
+    for burst in bursts:
+        sim.accumulator.add([Entry(None, b"", 0) for _ in range(burst)])
+        for batch in list(sim.accumulator.take(0.0, 1_000)):
+            counts[batch.segment_id] += len(batch.entries)
+    assert sum(counts.values()) == sum(bursts)
+    assert max(counts.values()) - min(counts.values()) <= 5
+
+
+def test_partial_batch_grows_while_another_is_in_flight() -> None:
+    accumulator = Simulation(seed=1).accumulator
+    sent: list[Batch] = []
+    for now in range(8):
+        accumulator.add([Entry("k", b"", 0, added_at=now)])
+        sent += accumulator.take(now, 8)
+    assert [len(batch.entries) for batch in sent] == [1, 5]
+    for batch in sent:
+        accumulator.on_receipt(0, batch.request_id, 0)
+    assert [len(batch.entries) for batch in accumulator.take(8, 8)] == [2]

@@ -1,0 +1,109 @@
+"""Group commit: shared statements, independent outcomes, locked logs and bounds."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+
+import psycopg
+import pytest
+from django.db import OperationalError, connection
+
+from scalable.domain.errors import BatchInvalid, SegmentNotFound, TooManyRequests, Unavailable
+from scalable.node.appender import Appender, Outcome, PendingAppend
+from scalable.node.executor import ServiceExecutor
+from scalable.services.quotas import admission
+from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.base import AppendRequest, AppendResult, NewBatch
+from scalable.wire.records.header import check_batch
+from tests.support.storage import HIGH, LOW, batch
+from tests.support.topology import make_topic
+from tests.support.ws.peers import run_sync
+
+pytestmark = pytest.mark.django_db(transaction=True)
+LOW_BATCH, HIGH_BATCH = batch(0, 2, within=LOW), batch(0, 3, within=HIGH)
+LOCK_FIRST_LOG = "SELECT FROM segment_log WHERE segment_id = 0 FOR UPDATE"
+
+
+@pytest.fixture
+def topic() -> TopicRecord:
+    return make_topic(segments=2)
+
+
+@pytest.fixture
+def database(topic: TopicRecord) -> Iterator[psycopg.Connection]:
+    with psycopg.connect(**connection.get_connection_params()) as other:
+        yield other
+
+
+@pytest.fixture
+async def appender(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Appender]:
+    monkeypatch.setattr(admission, "admit_from_memory", lambda *_: True)  # Its cache expires with time.
+    executor = ServiceExecutor(threads=2)
+    appender = Appender(executor.call)
+    yield appender
+    appender.stop()
+    await asyncio.to_thread(executor.close)
+
+
+def submit(
+    appender: Appender, topic: TopicRecord, producer: str, *batches: tuple[int, bytes]
+) -> asyncio.Future[Outcome]:
+    outcome: asyncio.Future[Outcome] = asyncio.Future()
+    checked = [NewBatch(segment_id, data, check_batch(data)) for segment_id, data in batches]
+    request = AppendRequest(topic.incarnation, checked, producer)
+    appender.submit([PendingAppend(topic.name, request, outcome.set_result)])
+    return outcome
+
+
+async def test_requests_share_a_commit_and_fail_separately(
+    appender: Appender, topic: TopicRecord, database: psycopg.Connection
+) -> None:
+    other_topic = await run_sync(make_topic, "other", segments=1)
+    outcomes = await asyncio.gather(
+        submit(appender, other_topic, "a", (0, LOW_BATCH)),
+        submit(appender, topic, "a", (1, HIGH_BATCH), (0, LOW_BATCH)),
+        submit(appender, topic, "b", (0, LOW_BATCH), (1, LOW_BATCH), (1, HIGH_BATCH)),
+        submit(appender, topic, "b", (9, LOW_BATCH)),
+        submit(appender, topic, "b", (0, LOW_BATCH)),
+        submit(appender, topic, "b", (0, LOW_BATCH)),
+    )
+    assert [type(each) if isinstance(each, Exception) else each for each in outcomes] == [
+        [AppendResult(0, False)],
+        [AppendResult(0, False), AppendResult(0, False)],
+        BatchInvalid,
+        SegmentNotFound,
+        [AppendResult(2, False)],
+        [AppendResult(-1, True)],
+    ]
+    rows = database.execute("SELECT payload, xmin FROM segment_batch ORDER BY log_id, base_offset").fetchall()
+    assert [payload for payload, _ in rows] == [LOW_BATCH, LOW_BATCH, HIGH_BATCH, LOW_BATCH]
+    assert len({transaction for _, transaction in rows}) == 1
+
+
+async def test_locked_log_delays_only_its_own_requests(
+    appender: Appender, topic: TopicRecord, database: psycopg.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.node.appender.monotonic", lambda: 0.0)
+    database.execute(LOCK_FIRST_LOG)
+    waiting = submit(appender, topic, "a", (1, HIGH_BATCH), (0, LOW_BATCH))
+    assert await submit(appender, topic, "b", (1, HIGH_BATCH)) == [AppendResult(0, False)]
+    assert await submit(appender, topic, "c", (1, HIGH_BATCH)) == [AppendResult(3, False)]
+    assert not waiting.done()
+    database.rollback()
+    assert await waiting == [AppendResult(6, False), AppendResult(0, False)]
+
+
+async def test_wait_for_a_lock_is_bounded(
+    appender: Appender, topic: TopicRecord, database: psycopg.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.node.appender.monotonic", iter(range(10_000)).__next__)
+    database.execute(LOCK_FIRST_LOG)
+    assert isinstance(await submit(appender, topic, "a", (0, LOW_BATCH)), OperationalError)
+
+
+async def test_full_lane_rejects_and_stop_fails_the_rest(
+    appender: Appender, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.node.appender.MAX_LANE_BYTES", 1)
+    outcomes = [submit(appender, topic, producer, (0, LOW_BATCH)) for producer in "ab"]
+    appender.stop()
+    assert [type(each.result()) for each in outcomes] == [Unavailable, TooManyRequests]
