@@ -1,13 +1,13 @@
 """Coalesce concurrent reads and batch concurrent writes."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 from scalable.domain.errors import SessionSuperseded
 from scalable.metadata.subscriptions.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node.executor import Call
-from scalable.services.controller import assignment
+from scalable.services.controller import assignment, placement
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.assignment import Assignments, Release, ReleaseError
 from scalable.services.controller.sessions import ConsumerSession, Leader
@@ -111,6 +111,8 @@ class CoalescedServices:
         self._owned: ReadCoalescer[int, Owned] = ReadCoalescer()
         self._versions: ReadCoalescer[tuple[Leader, int], AssignmentVersion] = ReadCoalescer()
         self._assignments: ReadCoalescer[tuple[Leader, int], Assignments] = ReadCoalescer()
+        self._node_urls: ReadCoalescer[None, frozenset[str]] = ReadCoalescer()
+        self._placements: ReadCoalescer[tuple[int, frozenset[str]], Mapping[int, str]] = ReadCoalescer()
         self._registrations = WriteBatcher(self._register_all)
         self._releases = WriteBatcher(self._release_all)
 
@@ -140,6 +142,16 @@ class CoalescedServices:
         return await self._assignments.read(
             (leader, subscription_id),
             lambda: self._call(read, leader=leader, subscription_id=subscription_id),
+        )
+
+    async def live_node_urls(self) -> frozenset[str]:
+        return await self._node_urls.read(None, lambda: self._call(placement.live_node_urls))
+
+    async def placement(self, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:
+        """Return the URL of the node that serves each segment's stream reads."""
+        return await self._placements.read(
+            (incarnation, node_urls),
+            lambda: self._call(placement.read_placement, incarnation=incarnation, node_urls=node_urls),
         )
 
     async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:

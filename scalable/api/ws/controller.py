@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -77,7 +77,7 @@ class ControllerSocket(TopicSocket):
         self._lookahead: Frame | None = None
         self._led: LedTopic | None = None
         self._subscription: SubscriptionRecord | None = None
-        self._last_version: tuple[int, int] | None = None
+        self._last_version: tuple[int, int, frozenset[str]] | None = None
         self._last_sent: tuple[object, ...] | None = None
         self._handler: asyncio.Task[None] | None = None
         self._leaving = False
@@ -310,12 +310,15 @@ class ControllerSocket(TopicSocket):
         with notifier.watch(*keys) as watch:
             while node.leader.holds(led, self._key, self):
                 version = await node.coalesced.version(led.leader, subscription.subscription_id)
-                if (version.generation, version.epoch) != self._last_version:
-                    await self._push_assignment(led, subscription)
+                node_urls = await node.coalesced.live_node_urls() | {node.url}
+                if (version.generation, version.epoch, node_urls) != self._last_version:
+                    await self._push_assignment(led, subscription, node_urls)
                 await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS)
 
-    async def _push_assignment(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
-        """Send the consumer's assignment if it has changed."""
+    async def _push_assignment(
+        self, led: LedTopic, subscription: SubscriptionRecord, node_urls: frozenset[str]
+    ) -> None:
+        """Send the consumer's assignment if it has changed, or if a segment has moved to another node."""
         found = await node.coalesced.assignments(led.leader, subscription.subscription_id)
         record = found.for_consumer(self.consumer)
         if not record.registered and node.leader.holds(led, self._key, self):
@@ -324,10 +327,14 @@ class ControllerSocket(TopicSocket):
             register = partial(self._write_registration, led, subscription)
             await node.leader.enter_again(led, self._key, self, register)
             return
-        self._last_version = record.generation, record.epoch
-        if record.fingerprint != self._last_sent:
-            self._last_sent = record.fingerprint
-            self.push(_assignment_frame(record, led.leader, subscription))
+        placement: Mapping[int, str] = {}
+        if record.segments and len(node_urls) > 1:
+            placement = await node.coalesced.placement(led.leader.incarnation, node_urls)
+        urls = [placement.get(owned.name.segment_id, node.url) for owned in record.segments]
+        self._last_version = record.generation, record.epoch, node_urls
+        if (record.fingerprint, urls) != self._last_sent:
+            self._last_sent = record.fingerprint, urls
+            self.push(_assignment_frame(record, led.leader, subscription, urls))
 
     @property
     def _session(self) -> ConsumerSession:
@@ -366,14 +373,14 @@ def _parse_start(frame: Register) -> Start:
 
 
 def _assignment_frame(
-    record: AssignmentRecord, leader: Leader, subscription: SubscriptionRecord
+    record: AssignmentRecord, leader: Leader, subscription: SubscriptionRecord, urls: Sequence[str]
 ) -> Assignment:
     return Assignment(
         term=leader.term,
         generation=record.generation,
         epoch=record.epoch,
         incarnation=leader.incarnation,
-        segments=[_assigned_segment(owned) for owned in record.segments],
+        segments=list(map(_assigned_segment, record.segments, urls)),
         releasing=[(segment_id, bucket) for segment_id, bucket in record.releasing],
         standby=record.standby,
         shared_buckets={
@@ -385,7 +392,7 @@ def _assignment_frame(
     )
 
 
-def _assigned_segment(owned: OwnedSegment) -> AssignedSegment:
+def _assigned_segment(owned: OwnedSegment, url: str) -> AssignedSegment:
     return AssignedSegment(
         segment_id=owned.name.segment_id,
         start=owned.name.hash_range.start,
@@ -394,7 +401,7 @@ def _assigned_segment(owned: OwnedSegment) -> AssignedSegment:
         state=owned.state.value,
         generation=owned.generation,
         position=owned.position,
-        url=node.url,
+        url=url,
         bucket=owned.bucket,
         bucket_start=owned.bucket_range.start,
         bucket_end=owned.bucket_range.end,

@@ -146,6 +146,8 @@ def _show_stats(session: Session, body: results.TopicStats) -> None:
         {key: value for key, value in body.items() if key not in nested}
         | {"connectedProducers": len(body["connectedProducers"])}
     )
+    segments = [{"segment": segment_id, **each} for segment_id, each in body["layout"]["segments"].items()]
+    session.output.rows(segments, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
     loads = [{"segment": segment_id, **rates} for segment_id, rates in body["load"]["segments"].items()]
     rate_columns = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
     session.output.rows(loads, rate_columns, empty="No load data.")

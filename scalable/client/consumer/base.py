@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -343,12 +342,12 @@ class ReceiveWindow:
         self._count_sockets = count_sockets
         self._prefetch = prefetch
         self._received_bytes = 0
-        self.limit_bytes = max(0, math.ceil((prefetch.bytes_per_topic - buffered_bytes) / count_sockets()))
+        self.limit_bytes = max(0, ceil((prefetch.bytes_per_topic - buffered_bytes) / count_sockets()))
 
     def on_delivery(self, batch: bytes) -> None:
         self._received_bytes += peek_uncompressed_bytes(batch)
 
-    def update(self, buffered_bytes: int, *, sockets: int = 1) -> bool:
+    def update(self, buffered_bytes: int) -> bool:
         """Move the limit if it is off by half of this socket's share. Return whether it moved."""
         budget_bytes, sockets = self._prefetch.bytes_per_topic, self._count_sockets()
         target_bytes = max(0, self._received_bytes + ceil((budget_bytes - buffered_bytes) / sockets))

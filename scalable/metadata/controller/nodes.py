@@ -19,6 +19,11 @@ from django.db.models.functions import Coalesce
 
 from scalable.metadata.clock import ClockTimestamp, milliseconds
 from scalable.models import ControllerLease, Node
+from scalable.utils import prepared
+
+_LIVE_URLS = (
+    "SELECT url FROM scalable_node WHERE heartbeat_at >= clock_timestamp() - make_interval(secs => %s)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +62,10 @@ def exists(node_id: uuid.UUID) -> bool:
 
 def is_alive(node_id: uuid.UUID, *, timeout_seconds: float) -> bool:
     return Node.objects.filter(pk=node_id, heartbeat_at__gte=heartbeat_cutoff(timeout_seconds)).exists()
+
+
+def live_urls(*, timeout_seconds: float) -> frozenset[str]:
+    return frozenset(url for (url,) in prepared.execute(_LIVE_URLS, [timeout_seconds]))
 
 
 def page(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:

@@ -9,6 +9,7 @@ from scalable.domain.topics.layout import Segment
 from scalable.metadata.subscriptions import assignments, subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
+from scalable.services.controller.placement import current_placement
 from scalable.services.load.reports import topic_loads
 from scalable.services.subscriptions.backlog import SegmentBacklog, read_backlogs
 from scalable.storage.base import SegmentKey, SegmentStats
@@ -40,6 +41,7 @@ class SegmentDetails:
     load: LoadRecord
     load_known: bool
     subscriptions: tuple[SegmentSubscription, ...]
+    node_url: str | None
 
 
 def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
@@ -60,7 +62,13 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
         if segment_id in backlog.segments
     )
     return SegmentDetails(
-        name, segment, store, loads.loads.get(segment_id, _NO_LOAD), loads.known, subscription_stats
+        name,
+        segment,
+        store,
+        loads.loads.get(segment_id, _NO_LOAD),
+        loads.known,
+        subscription_stats,
+        current_placement(topic).get(segment_id),
     )
 
 

@@ -20,6 +20,7 @@ from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.controller.membership import Membership, membership
+from scalable.services.controller.placement import current_placement
 from scalable.services.load.reports import TopicLoads, loads_for_decision
 from scalable.services.policies.autoscale import resolve
 from scalable.services.subscriptions.backlog import (
@@ -66,6 +67,7 @@ class TopicStats:
     policy: EffectivePolicy
     loads: TopicLoads
     sizes: Mapping[int, int]
+    node_urls: Mapping[int, str]
     last_sequences: Mapping[str, int]
     connected_producers: Sequence[ConnectedClient]
     subscriptions: tuple[SubscriptionStats, ...]
@@ -92,6 +94,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
             now_ms=milliseconds(database_now()),
         ),
         sizes=storage.sizes(incarnation=topic.incarnation),
+        node_urls=current_placement(topic),
         last_sequences={
             producer.name: producer.last_sequence
             for producer in storage.producers(incarnation=topic.incarnation, limit=PRODUCERS_LIMIT)

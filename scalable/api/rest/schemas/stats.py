@@ -30,6 +30,7 @@ class SegmentStatsBody(Body):
     """A segment's hash range, offsets, size in bytes, load and subscriptions.
 
     The rates come from the last load report. `loadKnown` is false if that report is stale.
+    `nodeUrl` is the node that serves the segment's stream reads.
     """
 
     name: str
@@ -49,6 +50,7 @@ class SegmentStatsBody(Body):
     average_msg_size: float
     load_known: bool
     load_modified_at_ms: int
+    node_url: str | None
     subscriptions: dict[str, SegmentSubscriptionStatsBody]
 
 
@@ -60,6 +62,7 @@ def serialize_segment_stats(stats: SegmentDetails) -> dict[str, Any]:
         "segmentId": segment.segment_id,
         "hashRange": {"start": segment.hash_range.start, "end": segment.hash_range.end},
         "state": segment.state.value,
+        "nodeUrl": stats.node_url,
         "terminated": store.terminated,
         "startOffset": store.start_offset,
         "endOffset": store.end_offset,

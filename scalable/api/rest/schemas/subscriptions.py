@@ -163,13 +163,14 @@ class LeaderBody(Body):
 
 
 class LayoutSegmentBody(Body):
-    """A segment in the layout. `storageSize` is in bytes."""
+    """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads."""
 
     name: str
     state: Literal["ACTIVE", "SEALED"]
     parent_ids: list[Identifier]
     child_ids: list[Identifier]
     entry_buckets: int
+    node_url: str | None
     storage_size: int
 
 
@@ -394,6 +395,7 @@ def serialize_topic_stats(
             "parentIds": list(segment.parent_ids),
             "childIds": list(segment.child_ids),
             "entryBuckets": len(segment.entry_bucket_splits) + 1,
+            "nodeUrl": stats.node_urls.get(key),
             "storageSize": stats.sizes.get(key, 0),
         }
         for key, segment in sorted(topic.layout.segments.items())

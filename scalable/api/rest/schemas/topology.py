@@ -64,6 +64,7 @@ class SegmentBacklogSummaryBody(Body):
     segment_id: Identifier
     msg_backlog: int
     storage_size: int
+    node_url: str | None
     blocked: bool
     consumers: list[str]
     consumer_count: int
@@ -118,6 +119,7 @@ def serialize_backlogs(stats: TopicStats, selected_id: int | None) -> dict[str, 
                 "segmentId": key,
                 "msgBacklog": max((counts.get(key, 0) for counts in pending), default=0),
                 "storageSize": stats.sizes.get(key, 0),
+                "nodeUrl": stats.node_urls.get(key),
                 "blocked": any(key in each.backlog.waits for each in stats.subscriptions),
                 "consumers": (owners[key] + queue_consumers)[:MAX_CONSUMER_NAMES],
                 "consumerCount": len(owners[key]) + len(queue_consumers),

@@ -115,8 +115,7 @@ class StreamFetcher:
             self._receive_queue.on_bytes_freed.remove(self._check_window)
 
     def _check_window(self) -> None:
-        sockets = len(self._receive_queue.on_bytes_freed) or 1  # Each running fetcher has one callback.
-        if self._window.update(self._receive_queue.buffered_bytes, sockets=sockets):
+        if self._window.update(self._receive_queue.buffered_bytes):
             self._window_due = True
             self._wake.set()
 

@@ -12,6 +12,7 @@ from scalable.client import AsyncCheckpointConsumer
 from scalable.client.consumer.base import Prefetch
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import GenerationSuperseded
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Skipped
@@ -33,7 +34,7 @@ class OfflineConsumer(AsyncCheckpointConsumer):
     def __init__(self) -> None:
         super().__init__("http://node", TOPIC, "token", group="group")
         self.fetcher = StreamFetcher(
-            self._address,
+            NodeRoute(self._address.url, lambda: self._address),
             self._membership,
             receive_queue=self.receive_queue,
             prefetch=Prefetch(10),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 import pytest
@@ -17,6 +18,7 @@ from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import StreamFetcher
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.route import NodeRoute
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
@@ -68,7 +70,7 @@ async def test_stale_frames_are_ignored(
     caplog.set_level(logging.INFO, "scalable.client")
     receive_queue = StreamReceiveQueue(TOPIC, OWNERS[kind])
     fetcher = StreamFetcher(
-        ServiceAddress("http://node", "token"),
+        NodeRoute("http://node", partial(ServiceAddress, "http://node", "token")),
         Membership("c", TOPIC, "group"),
         receive_queue=receive_queue,
         prefetch=Prefetch(10),

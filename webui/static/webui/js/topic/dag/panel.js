@@ -64,6 +64,7 @@ export function mountPanel(card, view) {
         Created: [formatTime(segment.createdAtMs), origin && [`, ${origin} of `, links(lineage.parents(segment))]],
         ...(!isActive(segment) && { Sealed: [formatTime(segment.sealedAtMs), ", continued in ", links(lineage.children(segment))] }),
         ...(stored && { Storage: [format.bytes(stored.storageSize), " · ", h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages")] }),
+        ...(stored?.nodeUrl && { Node: h("span", { title: `${stored.nodeUrl} serves the stream reads` }, new URL(stored.nodeUrl).host) }),
       }),
       h("div", { class: "stack" }, view.backlogs?.segmentId === segmentId && subscriptions(view.backlogs.subscriptions)),
       h("div", { class: "preview" }, details?.preview && [h("b", {}, "Split preview"), describePreview(details.preview)]),
