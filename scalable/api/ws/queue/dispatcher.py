@@ -107,7 +107,7 @@ class QueueDispatcher:
 
     def _mark_ready(self, fired: frozenset[str]) -> None:
         now = monotonic()
-        changed = [self._segments_by_key[key] for key in fired if key in self._segments_by_key]
+        changed = sorted(self._segments_by_key[key] for key in fired if key in self._segments_by_key)
         changed += [segment_id for segment_id, due_at in self._due_at.items() if due_at <= now]
         changed += self._acknowledged & self._at_end
         self._acknowledged.clear()

@@ -123,8 +123,8 @@ class QueueReader:
             max_messages=max_messages,
             max_bytes=PAGE_BYTES,
         )
-        for segment_id, result in results.items():
-            if result.drained:
+        for segment_id, outcome in results.items():
+            if outcome.drained:
                 queues.publish_drained(subscription=self.socket.subscription, segment_id=segment_id)
         claims = [
             _cut(attachment, result.incarnation, batch)

@@ -343,3 +343,21 @@ def test_blocking_consumer(live_node: LiveNode, topic: str) -> None:
 def test_constructor_rejects_invalid_options(options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"must|requires"):
         AsyncQueueConsumer("http://localhost", "topic://public/default/t", "s", "token", **options)
+
+
+def test_batch_acknowledgement_covers_only_its_messages(live_node: LiveNode) -> None:
+    url, token, topic = live_node.url, live_node.admin_token, "public/default/batches"
+    with Admin(url, token) as admin:
+        admin.create_topic(topic, initial_segments=3)
+        with Producer(url, topic, token) as producer:
+            producer.send_batch((f"key-{number}", str(number)) for number in range(1_000))
+        received: list[QueueMessage] = []
+        with QueueConsumer(url, topic, "tasks", token, **LONG_ACK_TIMEOUT) as worker:
+            while len(received) < 1_000:
+                messages = worker.receive_batch(70, WAIT_SECONDS)
+                assert len(messages) <= 70
+                worker.acknowledge_batch(each for each in messages if int(each.value) % 10)
+                received += messages
+            worker.flush()
+        assert numbers(received) == list(range(1_000))
+        assert admin.get_stats(topic)["subscriptions"]["tasks"]["msgBacklog"] == 100

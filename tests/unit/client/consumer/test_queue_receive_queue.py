@@ -57,7 +57,7 @@ def offsets(messages: list[QueueMessage]) -> list[int]:
 
 
 def outcomes(receive_queue: QueueReceiveQueue, segment_id: int = 0) -> list[Frame]:
-    return receive_queue.take_outcomes(receive_queue.segments[segment_id])
+    return list(receive_queue.take_outcomes(receive_queue.segments[segment_id]))
 
 
 def test_only_claimed_ranges_are_delivered() -> None:

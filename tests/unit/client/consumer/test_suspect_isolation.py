@@ -5,7 +5,6 @@ from functools import partial
 from scalable.client import QueueMessage
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.wire.frames import NegativeAck, Renew
-from tests.support.values import non_null
 from tests.unit.client.consumer.test_queue_receive_queue import delivery, make_queue, offsets, outcomes, take
 
 
@@ -64,7 +63,9 @@ def test_suspect_gets_its_own_batch() -> None:
     next_message = partial(queue.next_message, 0.0)
 
     def take_batch() -> list[QueueMessage]:
-        return [non_null(next_message()), *queue.isolation.fill_batch(next_message, 3)]
+        first = next_message()
+        assert first is not None
+        return [first, *queue.isolation.fill_batch(next_message, 3)]
 
     assert offsets(take_batch()) == [0, 1]
     assert queue.take_attempt(queue.segments[0], 0.0) is None  # A crash now is not the suspect's fault.

@@ -142,11 +142,11 @@ async def test_negative_ack_delays_redelivery(live_node: LiveNode, topic: TopicR
         await a.negative_ack(later, delay_ms=1_500)
         await a.negative_ack(unseen, counted=False)
         await a.negative_ack(at_once)
-        first_two = await a.take(2)
-        assert {(each.offset, each.deliveries) for each in first_two} == {(0, 2), (2, 1)}
-        (redelivered,) = await a.take(1)
-        assert (redelivered.offset, redelivered.deliveries) == (later.offset, 2)
+        assert {(each.offset, each.deliveries) for each in await a.take(3)} == {(0, 2), (1, 2), (2, 1)}
         assert time.monotonic() - started >= 1.4
+        await a.negative_ack(at_once, delay_ms=FOREVER_MS)
+        await a.negative_ack(unseen)
+        assert offsets(await a.take(1)) == [unseen.offset]
 
 
 async def test_detach_and_close_return_claims(live_node: LiveNode, topic: TopicRecord) -> None:
@@ -302,7 +302,8 @@ async def test_burst_is_shared_between_consumers(live_node: LiveNode, topic: Top
     async with queue_peer(live_node, "a") as a, queue_peer(live_node, "b") as b:
         for consumer in (a, b):
             await consumer.attach(permits=10_000, ack_timeout_ms=FOREVER_MS)
-            await consumer.assert_no_delivery(0.2)
+            await consumer.peer.send(QueueDetach(segment_id=99))
+            await consumer.wait_for(Detached)  # The server has now seen the attach.
         await publish(topic, *(some(100, 100 * number) for number in range(10)))
         found = await asyncio.gather(a.take(300), b.take(300))
         assert len({each.offset for taken in found for each in taken}) == 600

@@ -80,7 +80,6 @@ async def test_idle_segments_do_not_delay_disconnect(processes: ProcessFactory, 
     async with queue_peer(node, "b") as b, queue_peer(node, "a") as a:
         for segment_id in idle:
             await a.attach(segment_id, permits=permits, ack_timeout_ms=NEVER_MS)
-        await a.assert_no_delivery()
         await publish(topic, batch(any_keys(1)))
         await a.attach(ack_timeout_ms=NEVER_MS)
         await a.take(1)
@@ -123,6 +122,21 @@ async def test_frames_span_segments_and_errors_stay_separate(live_node: LiveNode
         assert sorted((await a.wait_for(QueueAcked)).acks) == acks
         errors = [await a.wait_for(ErrorFrame) for _ in invalid]
         assert {each.segment_id: each.code for each in errors} == {3: "cursor_reset", 99: "segment_not_found"}
+
+
+async def test_busy_cursor_is_claimed_after_the_others(live_node: LiveNode) -> None:
+    await run_sync(append_everywhere, await run_sync(make_queue, segments=3), "one")
+    locked, done = threading.Event(), threading.Event()
+    async with queue_peer(live_node, "a") as a:
+        holding = asyncio.create_task(run_sync(lock_cursors, [1], locked, done))
+        try:
+            assert await asyncio.to_thread(locked.wait, 30)
+            await a.peer.send(QueueBatch(frames=[QueueAttach(segment_id=n, permits=1) for n in range(3)]))
+            assert [each.segment_id for each in await a.take(2)] == [0, 2]
+        finally:
+            done.set()
+            await holding
+        assert [each.segment_id for each in await a.take(1)] == [1]
 
 
 async def take_from_all(peer: QueuePeer) -> list[ReceivedMessage]:
