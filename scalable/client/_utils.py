@@ -46,14 +46,18 @@ class Yielder:
     """A frame passes through several tasks between the socket and the application, one per iteration."""
 
     def __init__(self) -> None:
-        self._due_at = 0.0
+        self.due_at = 0.0
 
     def make_due(self) -> None:
         """Yield in the next call, because a background task has urgent work."""
-        self._due_at = 0.0
+        self.due_at = 0.0
+
+    def postpone(self) -> None:
+        """Record that the background tasks have just run."""
+        self.due_at = monotonic() + self.INTERVAL_SECONDS
 
     async def yield_if_due(self) -> None:
-        if monotonic() >= self._due_at:
+        if monotonic() >= self.due_at:
             for _ in range(self.LOOP_ITERATIONS):
                 await asyncio.sleep(0)
-            self._due_at = monotonic() + self.INTERVAL_SECONDS
+            self.postpone()

@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable
+from time import monotonic
 from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -23,8 +24,25 @@ def current_process() -> ProcessId:
     return len(_lineage), os.getpid()
 
 
+class _LastCheck:
+    """The result of a recent `current_process`, because `getpid` is too slow to call for each message.
+
+    `os.fork` expires it at once. The lifetime covers C code that forks without running Python's hooks.
+    """
+
+    LIFETIME_SECONDS = 0.000_2
+    process: ProcessId = ()
+    expires_at = 0.0
+
+
+_last_check = _LastCheck()
+
+
 def require_process(owner: ProcessId, client_type: str) -> None:
-    if owner != current_process():
+    if (now := monotonic()) >= _last_check.expires_at:
+        _last_check.process = current_process()
+        _last_check.expires_at = now + _last_check.LIFETIME_SECONDS
+    if owner != _last_check.process:
         raise UsedAfterFork(
             f"This {client_type} was created before fork() and belongs to the parent process. "
             "Create a new one in the child."
@@ -63,6 +81,7 @@ def detach_in_children(owner: object, transport: asyncio.BaseTransport) -> None:
 
 def _after_fork() -> None:
     _lineage.append(os.getpid())
+    _last_check.expires_at = 0.0
     # Closing a descriptor would free its number for reuse while the transport still refers to it.
     null = os.open(os.devnull, os.O_RDWR)
     for transport in list(_transports.values()):

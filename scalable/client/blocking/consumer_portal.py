@@ -56,7 +56,7 @@ class _SharedLoop(asyncio.SelectorEventLoop):
         self._unlocking_selector = _UnlockingSelector(lock)
         super().__init__(self._unlocking_selector)
 
-    def call_soon(self, *args: Any, **kwargs: Any) -> asyncio.Handle:
+    def call_soon(self, *args: Any, **kwargs: Any) -> asyncio.Handle:  # type: ignore[override]
         if self._unlocking_selector.is_sleeping:
             return self.call_soon_threadsafe(*args, **kwargs)
         return super().call_soon(*args, **kwargs)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import islice
 from math import ceil
+from time import monotonic
 from types import TracebackType
 from typing import Generic, Literal, Self, TypeVar
 
@@ -117,7 +118,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """
         self._record_progress()
         # Yield before taking a message, so that a cancellation cannot lose it.
-        await self._yielder.yield_if_due()
+        if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
+            await self._yielder.yield_if_due()
         message = self._take_message()
         if message is not None:
             return message
@@ -126,6 +128,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
                 while (message := self._take_message()) is None:
                     self._raise_failure()
                     await self._changed.wait()
+                    self._yielder.postpone()
         return message
 
     async def receive_batch(

@@ -96,7 +96,12 @@ class OwnedSegment:
     def pop_message(self) -> Message:
         """Remove and return the next message. The buffer must not be empty."""
         message = self.buffer.popleft()
-        self._on_consumed(message, 1)
+        position = message.message_id.offset + 1
+        if position < self._batches[0][0] and self.owed_permits + 1 < self._refill_at:
+            self.consumed = position  # The usual case: neither a batch nor the permits are used up.
+            self.owed_permits += 1
+        else:
+            self._on_consumed(message, 1)
         return message
 
     def pop_messages(self, limit: int) -> list[Message]:
