@@ -15,7 +15,7 @@ from scalable.domain.names import TopicName
 from scalable.metadata.autoscale import evaluations
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services.autoscale import evaluate as autoscaler
-from scalable.services.load import reports as load_reports
+from scalable.services.load.progress import advance_watermark
 from scalable.services.topics import lifecycle as topics
 
 TOPICS = 20_000
@@ -69,7 +69,7 @@ def add_topics(first: int, last: int) -> list[int]:
 
 def mark_changed(keys: Sequence[int]) -> None:
     """Mark the topics' loads as changed so that they are due for evaluation."""
-    load_reports.report_loads(reporter="bench", watermark_ms=milliseconds(database_now()), loads=[])
+    advance_watermark(reporter="bench", watermark_ms=milliseconds(database_now()))
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE scalable_evaluation SET not_before = now() WHERE topic_id = ANY(%s)", [list(keys)]

@@ -154,5 +154,6 @@ def _load_record(row: SegmentLoad) -> LoadRecord:
     rates = SegmentRates(row.msg_rate_in, row.bytes_rate_in, row.msg_rate_out, row.bytes_rate_out)
     trend = None
     if row.trend_rates and row.trend_slopes:
-        trend = Trend(SegmentRates(*row.trend_rates), tuple(row.trend_slopes))
+        msg_in, bytes_in, msg_out, bytes_out = row.trend_slopes
+        trend = Trend(SegmentRates(*row.trend_rates), (msg_in, bytes_in, msg_out, bytes_out))
     return LoadRecord(rates=rates, modified_at_ms=milliseconds(row.modified_at), trend=trend)

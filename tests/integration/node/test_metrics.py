@@ -68,7 +68,7 @@ def test_topic_metrics_use_pip_483_names() -> None:
     assert found["scalable_subscription_consumers", (name, "group", "STREAM")] == 2
     assert found["scalable_subscription_assignable_segments", (name, "group", "STREAM")] == 2
     assert found["scalable_operations_total", ("SPLIT", "SUCCEEDED")] == 1
-    assert found["scalable_segment_seals_total", ()] == 1
+    assert found["scalable_segment_seals_total", ()] == 2  # A migration splits the samples topic.
     assert 0 <= found["scalable_load_watermark_age_seconds", ()] < 60
 
 

@@ -16,6 +16,7 @@ from playwright.async_api import Locator, expect
 
 from scalable.domain.load.rates import METRICS
 from scalable.models import LoadWatermark
+from scalable.services.load.rollups import roll_up_history
 from tests.support.rest.client import drive
 from tests.support.ws.peers import run_sync
 from tests.system.browser.conftest import Console
@@ -250,6 +251,7 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     create_topic(console, segments=2)
     await run_sync(spread_epochs_over_time)
     report_load(console, {0: {"msgRateIn": 100}, 1: {"msgRateIn": 1, "bytesRateIn": 246e6}})
+    await run_sync(roll_up_history, seconds=60)
     coarse = console.call("GET", f"{TOPIC}/loadMap?windowSeconds=604800")["rows"]
     assert [set(row["ratios"]) for row in coarse] == [{None, 0.01}, {None, 4.92}]
     await console.open_topic("orders", "topology")

@@ -16,7 +16,7 @@ def count(query: str) -> int:
 @pytest.mark.parametrize("run", ["first", "second"])
 def test_database_is_reset_to_seeded_rows(run: str) -> None:
     assert count("SELECT count(*) FROM scalable_namespace") == 2
-    assert count("SELECT count(*) FROM segment_log") == 1
+    assert count("SELECT count(*) FROM segment_log") == 9
     with connection.cursor() as cursor:
         cursor.execute("SELECT segment_create(4711, '{0}', '{0}', '{65535}', '{}', '{}')")
-    assert count("SELECT count(*) FROM segment_log") == 2
+    assert count("SELECT count(*) FROM segment_log") == 10

@@ -122,10 +122,10 @@ def test_system_topic_is_protected(db: None) -> None:
     samples = f"{ROOT}/system/load/samples"
     assert Rest("system").error("DELETE", samples) == (412, "segments_protected")
     assert Rest("system").error("DELETE", f"{samples}?force=true") == (412, "segments_protected")
-    sealing = samples.replace("/scalable/", "/segments/") + "/0000-ffff-0/terminate"
+    sealing = samples.replace("/scalable/", "/segments/") + "/0000-1fff-1/terminate"
     assert Rest("system").error("POST", sealing) == (412, "segments_protected")
     assert Rest("system").error("DELETE", f"{ROOT}/system/load/nothing") == (404, "topic_not_found")
-    (segment,) = Rest("system").json(samples)["segments"].values()
+    segment = Rest("system").json(samples)["segments"]["1"]
     assert segment["state"] == "ACTIVE"
 
 

@@ -11,7 +11,7 @@ from django.db.models import F
 
 from scalable.domain.access import Scope
 from scalable.domain.errors import QuotaExceeded
-from scalable.domain.names import TopicName
+from scalable.domain.names import SAMPLES_TOPIC, TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.metadata.topics import namespaces
@@ -88,7 +88,10 @@ def sweep() -> None:
 
 def metric(name: str) -> float:
     return next(
-        sample.value for family in cluster_metrics() for sample in family.samples if sample.name == name
+        sample.value
+        for family in cluster_metrics()
+        for sample in family.samples
+        if sample.name == name and str(SAMPLES_TOPIC) not in sample.labels.values()
     )
 
 

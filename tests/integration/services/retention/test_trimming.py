@@ -142,14 +142,14 @@ def test_load_samples_are_retained_for_one_hour() -> None:
     effective = retention_policies.get_retention(name=SAMPLES_TOPIC).effective
     assert effective == Resolved(HOUR, SettingSource.NAMESPACE)
     for number in range(5):
-        append(samples, 0, f"sample {number}")
+        append(samples, 1, f"sample {number}")
     assert trim(samples) == 0
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE segment_batch SET appended_at = appended_at - interval '61 minutes' WHERE base_offset < 3"
         )
     assert samples.incarnation in retention.sweep_due_topics()
-    assert get_storage().stats(SegmentKey(samples.incarnation, 0)).start_offset == 3
+    assert get_storage().stats(SegmentKey(samples.incarnation, 1)).start_offset == 3
 
 
 def test_infinite_retention_never_trims() -> None:
