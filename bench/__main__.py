@@ -55,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
     options = parse(argv)
     if options.list:
         for name in catalog.names():
-            print(f"{name:20}{catalog.summary(name)}")
+            print(f"{name:22}{catalog.summary(name)}")
         print(f"\n`scaling` runs {', '.join(catalog.SCALING)}. `all` runs everything.")
         return 0
     if options.render:

@@ -35,7 +35,7 @@ def _run(name: str, quick: bool) -> Result:
         os.environ.update(bench.environment)
         sandbox.start()
         django.setup()
-        logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at INFO.
+        logging.disable(logging.INFO)  # A line per request or split would bury the progress.
         call_command("migrate", verbosity=0)
         scenario = importlib.import_module(f"bench.scenarios.{catalog.module_name(name)}")
         gc.freeze()  # The measured clients should not pay for scanning Django's objects.

@@ -20,6 +20,7 @@ from launch.sandbox import LiveNode
 from scalable.domain.load.rates import METRICS
 from scalable.domain.load.rollups import MINUTE_MS
 from scalable.models import Segment
+from scalable.services.load.progress import advance_watermark
 from scalable.services.load.reports import report_load_history
 from scalable.wire.loads import ROLLUP_PARTS
 
@@ -76,17 +77,19 @@ def measure_page(context: BrowserContext, node: LiveNode, topic: Topic, path: st
     page.wait_for_selector(content)
     page.wait_for_selector("#live[data-status=live]")
     for step in range(UPDATES):
+        now_ms = round(time.time() * 1000)
         httpx.post(
             f"{node.url}/admin/v2/scalable-load/reports",
             json={
                 "reporter": "bench",
-                "watermarkMs": round(time.time() * 1000),
+                "watermarkMs": now_ms,
                 "loads": make_loads(topic, step),
             },
             headers={"Authorization": f"Bearer {node.system_token}"},
             timeout=60,
             trust_env=False,
         ).raise_for_status()
+        advance_watermark(reporter="bench", watermark_ms=now_ms)
         page.wait_for_timeout(UPDATE_INTERVAL_MS)
     metrics = {each["name"]: each["value"] for each in session.send("Performance.getMetrics")["metrics"]}
     page.close()

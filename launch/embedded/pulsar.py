@@ -110,7 +110,7 @@ def embedded_pulsar(
 
 
 def _choose_ports(path: Path) -> list[int]:
-    """Prefer the ports of the previous run, because stored ledgers refer to the bookie by its address."""
+    """Prefer the ports of the previous run, so that configured clients find the restarted broker."""
     previous = map(int, path.read_text().split()) if path.exists() else (0, 0, 0)
     reservations = PortReservations(HOST)
     ports = [reservations.reserve_free(port) for port in previous]
