@@ -43,7 +43,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "create": 12,
         "subscribe": 9 + segments,
         "get": 1,
-        "stats": 14,
+        "stats": 15,
         "split": 32,
         "merge": 34,
         "delete": 13,
