@@ -169,6 +169,12 @@ CALLS: dict[str, Call] = {
     "seekSegment": lambda admin: admin.seek_segment(SEGMENT, SUBSCRIPTION, 1),
     "clearSegmentBacklog": lambda admin: admin.clear_segment_backlog(SEGMENT, SUBSCRIPTION),
 }
+SPECIAL_BODIES = {
+    "batches": b"",
+    "backlog": b"0",
+    "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',
+    "checkpoint": b'{"skippedSegmentIds": []}',
+}
 OPERATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
     operation["operationId"]: (method.upper(), path, operation)
     for path, methods in openapi_schema()["paths"].items()
@@ -184,8 +190,7 @@ class _Recorder(BaseHTTPRequestHandler):
     def _respond(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.requests.append((self.command, self.path))
-        batches = self.path.partition("?")[0].endswith("/batches")
-        body = b"" if batches else b"0" if self.path.endswith("/backlog") else BODY
+        body = SPECIAL_BODIES.get(self.path.partition("?")[0].rpartition("/")[2], BODY)
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))

@@ -7,7 +7,7 @@ import pytest
 from playwright.async_api import Page, expect
 
 from scalable.domain.autoscale.decision import BLOCKING_GUARDS, Decision, Guard, GuardCode
-from scalable.domain.autoscale.policy import DEFAULTS
+from scalable.domain.autoscale.policy import DEFAULTS, RECOMMENDED
 from tests.support.rest.client import drive
 from tests.support.scaling import evaluate_at_rate, record_history
 from tests.support.ws.peers import run_sync
@@ -109,7 +109,9 @@ async def test_namespace_policy_form_covers_every_field_and_guard(console: Conso
     await console.check_accessibility()
     await threshold.fill("8,000")
     await click(page, "Review and save")
-    await expect(page.get_by_role("dialog").get_by_role("row", name="Split cooldown")).to_contain_text("150")
+    await expect(page.get_by_role("dialog").get_by_role("row", name="Split cooldown")).to_contain_text(
+        str(RECOMMENDED["splitCooldownSeconds"])
+    )
     await click(page, "Save policy")
     await expect(page.get_by_role("dialog")).to_be_hidden()
     assert console.call("GET", NAMESPACE_POLICY) == {

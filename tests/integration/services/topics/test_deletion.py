@@ -145,6 +145,7 @@ def report(topic: TopicRecord) -> None:
     rates = {"msgRateIn": 1.0, "bytesRateIn": 1.0, "msgRateOut": 1.0, "bytesRateOut": 1.0}
     now_ms = topic.created_at_ms
     assert load_reports.report_loads(reporter="r", watermark_ms=now_ms, loads=[{**identity, **rates}]).written
+    advance_watermark(reporter="r", watermark_ms=now_ms)
     minute = {"minuteMs": now_ms // 60_000 * 60_000, "mean": [1.0] * 32, "max": [1.0] * 32}
     assert load_reports.report_load_history(entries=[{**identity, **minute}]).written
 

@@ -143,6 +143,6 @@ function parseValue(text) {
 }
 
 function fieldMessage(name, { reason, fields: { violations, problem } }) {
-  if (name === "schedules" && !violations) return `Check ${withLabels(problem)}.`;
+  if (name === "schedules" && !violations) return `Check ${problem}.`;
   return withLabels(violations ? `${violations.filter((violation) => violation.includes(name)).join(". ")}.` : reason);
 }
