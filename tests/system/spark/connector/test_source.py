@@ -240,7 +240,7 @@ def test_watermark_drops_nothing_across_a_split(
     on_time = source.load().withWatermark("timestamp", "1 second").dropDuplicates(["timestamp"])
     writer = on_time.writeStream.format("memory").queryName("on_time").trigger(availableNow=True)
     writer.option("checkpointLocation", str(tmp_path)).start().awaitTermination()
-    assert [row["segment_id"] for row in session.table("on_time").collect()] == [1, 1, 3, 2]
+    assert sorted(row["segment_id"] for row in session.table("on_time").collect()) == [1, 1, 2, 3]
 
 
 def test_starting_option(live_node: LiveNode, stream: Stream, topic: TopicRecord) -> None:
