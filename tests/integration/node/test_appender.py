@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 
+import httpx
 import psycopg
 import pytest
 from django.db import OperationalError, connection
@@ -14,6 +15,7 @@ from scalable.services.quotas import admission
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.records.header import check_batch
+from tests.support.processes import LiveNode
 from tests.support.storage import HIGH, LOW, batch
 from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
@@ -107,3 +109,27 @@ async def test_full_lane_rejects_and_stop_fails_the_rest(
     outcomes = [submit(appender, topic, producer, (0, LOW_BATCH)) for producer in "ab"]
     appender.stop()
     assert [type(each.result()) for each in outcomes] == [Unavailable, TooManyRequests]
+
+
+def test_rest_publish_joins_a_group(live_node: LiveNode, topic: TopicRecord) -> None:
+    headers = {"Authorization": f"Bearer {live_node.admin_token}"}
+    with httpx.Client(base_url=live_node.url, headers=headers, timeout=60, trust_env=False) as client:
+
+        def count_batches() -> float:
+            return float(
+                client.get("/metrics").text.split("scalable_append_group_batches_sum ")[1].split()[0]
+            )
+
+        before = count_batches()
+        messages = [{"key": f"key-{number}", "value": ""} for number in range(20)]
+        response = client.post(f"/admin/v2/scalable/{topic.name.path}/messages", json=messages)
+        assert {each["segmentId"] for each in response.json()["messageIds"]} == {0, 1}
+        assert count_batches() >= before + 2
+
+
+def test_measured_topic_is_admitted_from_memory(topic: TopicRecord) -> None:
+    admission.invalidate()
+    assert not admission.admit_from_memory(topic.incarnation, [LOW_BATCH])
+    with admission._quotas.timer:  # Stops the cache's clock.
+        admission.admit(topic.incarnation, [LOW_BATCH])
+        assert admission.admit_from_memory(topic.incarnation, [LOW_BATCH])
