@@ -27,7 +27,8 @@ class History:
     def messages(self, start_ms: Integers, end_ms: Integers) -> Floats:
         """Return the number of messages that the topic received in each period."""
         before, after = (np.interp(at_ms, self._edges_ms, self._messages) for at_ms in (start_ms, end_ms))
-        return np.maximum(after - before, 0)
+        counts: Floats = np.maximum(after - before, 0)
+        return counts
 
     def estimates(self, end_ms: Integers, *, born_ms: int, window_ms: int, interval_ms: int) -> Floats:
         """Return the pipeline's estimate at each time for a segment that carries the topic's whole load.
@@ -53,7 +54,8 @@ class History:
         end_ms = at_ms - at_ms % interval_ms + interval_ms
         start_ms = np.maximum(end_ms - interval_ms, born_ms)
         partial = self.messages(start_ms, end_ms) * (at_ms - start_ms) / (end_ms - start_ms)
-        return np.interp(start_ms, self._edges_ms, self._messages) + partial
+        counts: Floats = np.interp(start_ms, self._edges_ms, self._messages) + partial
+        return counts
 
     def window_rates(self, seconds: float) -> Series:
         """Return the newest unfiltered window rate that has arrived by the end of each step, or NaN."""

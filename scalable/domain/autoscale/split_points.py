@@ -110,7 +110,7 @@ def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
     densities, bins = zip(*filter(None, map(context.heat_density.get, get_ids(run))), strict=True)
     # The last bin of a merged segment also takes the remainder of its range.
     widest = sum(segment.hash_range.size for segment in run) / min(bins) + max(bins)
-    return max(densities) * widest >= dominant
+    return bool(max(densities) * widest >= dominant)
 
 
 def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms: int | None = None) -> bool:

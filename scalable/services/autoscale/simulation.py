@@ -32,7 +32,7 @@ from scalable.services.policies.autoscale import resolve
 from scalable.services.policies.retention import resolve_retention
 
 MAX_CONCURRENT = 2
-MAX_CPU_SECONDS = 5.0
+MAX_CPU_SECONDS = 10.0
 
 _slots = threading.BoundedSemaphore(MAX_CONCURRENT)
 

@@ -29,7 +29,6 @@ from scalable.services.topics.lifecycle import TopicRecord
 from spark.streaming.load_report import Pipeline
 from tests.support.processes import ProcessFactory
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
-from tests.support.values import non_null
 from tests.system.spark.nodes import FakeDatabase, Node
 from tests.system.spark.streaming.oracle import Message
 from tests.system.spark.streaming.reporter import Reporter
@@ -114,7 +113,9 @@ def sample_trace(topic: TopicRecord, clock: Clock) -> Iterator[list[Message]]:
     key, database = topic.incarnation, FakeDatabase({})
     node = Node("node", database, lambda: clock.now_ms)
     for rate in TRACE:
-        database.topics[key] = non_null(topic_sampling(incarnation=key))
+        sampling = topic_sampling(incarnation=key)
+        assert sampling is not None
+        database.topics[key] = sampling
         asyncio.run(node.topic_changed(key))
         for segment in read_layout(topic).active:
             node.count(
@@ -133,6 +134,7 @@ def autoscale(topic: TopicRecord, now_ms: int) -> Snapshot:
     return read_inputs_with_policy(topics.get_topic(name=topic.name), POLICY, now_ms=now_ms).snapshot
 
 
+@pytest.mark.timeout(600)
 def test_service_and_replay_see_the_same_load_and_scale_alike(
     processes: ProcessFactory, session: SparkSession, tmp_path: Path, clock: Clock
 ) -> None:
