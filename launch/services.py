@@ -121,7 +121,7 @@ def reporter_spec(
             *("--directory", str(directory / "spark" / "load-report")),
             *(
                 "--rollup-trigger-ms",
-                "10000",
+                "20000",
             ),  # A local instance is small, and its charts should fill quickly.
         ),
         environment={

@@ -22,9 +22,10 @@ from spark.master import UnusableMaster, check_master, is_local
 ROOT = Path(__file__).resolve().parent.parent
 LOOPBACK = "127.0.0.1"
 
-# Micro-batches are short and small. The optimizing JIT compiler, parallel garbage collection and additional
-# shuffle partitions would cost more CPU than they save.
-_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+# Most jobs are short and small. The optimizing JIT compiler, parallel garbage collection and additional
+# shuffle partitions would cost more CPU than they save. By default, the JVM would interpret the long
+# methods that Spark generates.
+_SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-DontCompileHugeMethods"
 _DEFAULTS = {
     "spark.sql.shuffle.partitions": "1",
     "spark.sql.adaptive.enabled": "false",

@@ -37,7 +37,7 @@ logger = logging.getLogger("spark.streaming.load_report")
 
 SHARDS_PER_PARTITION = 4
 """More shards spread more evenly over the partitions, but each adds a Python call to every micro-batch."""
-HEAD_START_SECONDS = 15.0
+HEAD_START_SECONDS = 60.0
 """How long the minutes query waits for the first rates, so that its start-up does not delay them."""
 POLL_SECONDS = 0.5
 STOP_TIMEOUT_SECONDS = 3.0
@@ -188,6 +188,7 @@ def _locked(path: Path) -> Iterator[None]:
 def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)  # It logs every request at INFO.
+    logging.getLogger("py4j.clientserver").disabled = True  # It logs a traceback when a batch is interrupted.
     try:
         return run(parse_options(sys.argv[1:], os.environ))
     except (ScalableError, UnusableMaster, OSError) as error:

@@ -64,7 +64,9 @@ def summarize(windows: pa.RecordBatch) -> pa.RecordBatch:
     counts = np.column_stack([samples.field(name).to_numpy() for name in COUNTS]).astype(np.float64)
     parts = _to_matrix(samples.field("parts"))
 
-    observed_ms, closed = _observed(periods, counts.any(axis=1), windows["born_ms"].to_numpy() - minute_ms)
+    observed_ms, closed = _observed(
+        periods, counts.sum(axis=1) > 0, windows["born_ms"].to_numpy() - minute_ms
+    )
     inside_ms = np.minimum(periods.end_ms, MINUTE_MS) - np.maximum(periods.start_ms, 0)
     weight = (inside_ms / periods.duration_ms * 1000 / observed_ms[window])[:, None]
     mean = np.add.reduceat(parts * weight, first)

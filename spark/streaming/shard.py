@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 from numpy.typing import NDArray
 
 from scalable import estimation
@@ -66,8 +67,18 @@ class _Stored(msgspec.Struct):
     version: int
     completeness: Completeness
     topics: dict[int, str]
-    segments: bytes
-    samples: bytes
+    segments: tuple[int, bytes]
+    samples: tuple[int, bytes]
+
+
+def _pack(records: NDArray[Any]) -> tuple[int, bytes]:
+    # Spark is slow to pass large state values between the JVM and Python.
+    return records.nbytes, pa.compress(records.tobytes(), "zstd", asbytes=True)
+
+
+def _unpack(packed: tuple[int, bytes], dtype: np.dtype[Any]) -> NDArray[Any]:
+    size, data = packed
+    return np.frombuffer(pa.decompress(data, size, "zstd"), dtype).copy()
 
 
 @dataclass(slots=True)
@@ -87,8 +98,8 @@ class Shard:
     samples: NDArray[Any] = field(default_factory=lambda: np.zeros(0, _SAMPLE))
 
     def encode(self) -> bytes:
-        """Serialize the state as MessagePack, with the arrays as little-endian records."""
-        arrays = self.segments.tobytes(), self.samples.tobytes()
+        """Serialize the state as MessagePack, with the arrays as compressed little-endian records."""
+        arrays = _pack(self.segments), _pack(self.samples)
         return msgspec.msgpack.encode(_Stored(STATE_VERSION, self.completeness, self.topics, *arrays))
 
     @classmethod
@@ -96,8 +107,8 @@ class Shard:
         """Return the encoded state, or None if it is corrupt or has another version."""
         try:
             stored = msgspec.msgpack.decode(data, type=_Stored)
-            arrays = np.frombuffer(stored.segments, _SEGMENT).copy(), np.frombuffer(stored.samples, _SAMPLE)
-        except (msgspec.DecodeError, ValueError):
+            arrays = _unpack(stored.segments, _SEGMENT), _unpack(stored.samples, _SAMPLE)
+        except (msgspec.DecodeError, ValueError, OSError):
             return None
         return cls(stored.completeness, stored.topics, *arrays) if stored.version == STATE_VERSION else None
 

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from scalable.client.admin import results
 from scalable.client.admin.access import AccessAdmin
 from scalable.client.admin.cluster import ClusterAdmin
@@ -622,7 +624,7 @@ class Admin(
         Returns:
             The numbers of written, unchanged and unknown entries.
         """
-        return self._result(results.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", json=dict(report))
+        return self._result(results.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", **_bulk_body(dict(report)))
 
     def report_load_progress(self, progress: Mapping[str, Any]) -> None:
         """Record a completed micro-batch and advance the watermark. Requires the system role.
@@ -638,7 +640,16 @@ class Admin(
         Args:
             rollups: The rollups, in their REST representation.
         """
-        self._call("POST", f"{LOAD_ROOT}/loadHistory", json={"rollups": [dict(rollup) for rollup in rollups]})
+        self._call(
+            "POST",
+            f"{LOAD_ROOT}/loadHistory",
+            **_bulk_body({"rollups": [dict(rollup) for rollup in rollups]}),
+        )
+
+
+def _bulk_body(body: Json) -> Json:
+    """Return the request arguments for a large JSON body. The standard library is slow to encode floats."""
+    return {"content": msgspec.json.encode(body), "headers": {"Content-Type": "application/json"}}
 
 
 def _epoch_params(epoch: int | None) -> dict[str, int]:

@@ -173,7 +173,6 @@ class Oracle:
         slots = (max(at_ms for at_ms, _ in samples) - self.start_ms) // SLOT_MS + MINUTE_MS // SLOT_MS
         self.counts = np.zeros((slots, len(AXES)))
         self.parts = np.zeros((slots, PARTS))
-        self.touched = np.zeros(slots, dtype=bool)
         for at_ms, sample in samples:
             self._spread(at_ms, sample)
 
@@ -183,14 +182,10 @@ class Oracle:
         span = self.counts[self._slot(start_ms) : self._slot(watermark_ms)]
         return SegmentRates(*(span.sum(axis=0) * 1000 / (watermark_ms - start_ms)).tolist())
 
-    def rollup(self, minute_ms: int) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
-        """Return a finished minute's mean and peak rate per part, or None without samples."""
+    def rollup(self, minute_ms: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Return a finished minute's mean and peak rate per part."""
         start_ms, end_ms = max(minute_ms, self.created_ms), minute_ms + MINUTE_MS
-        if minute_ms < self.start_ms:
-            return None
         inside = slice(self._slot(start_ms), self._slot(end_ms))
-        if not self.touched[inside].any():
-            return None
         slots = np.zeros((MINUTE_MS // SLOT_MS, PARTS))
         offset = (start_ms - minute_ms) // SLOT_MS
         slots[offset : offset + inside.stop - inside.start] = self.parts[inside]
@@ -206,7 +201,6 @@ class Oracle:
         span = slice(self._slot(at_ms) - slots, self._slot(at_ms))
         self.counts[span] += np.array([sample[axis] for axis in AXES]) / slots
         self.parts[span] += np.array(sample["parts"]) / slots
-        self.touched[span] = True
 
 
 def _distinct(messages: Iterable[Message]) -> list[Message]:

@@ -27,7 +27,6 @@ from spark.history import read_history
 from spark.streaming.load_report import Pipeline
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
-from tests.support.values import non_null
 from tests.system.spark.cluster import Cluster
 from tests.system.spark.recorded import DAY, minute, record, slow_replay_rows
 from tests.system.spark.streaming.oracle import (
@@ -76,9 +75,7 @@ def check(reporter: Reporter, topic: TopicRecord, messages: list[Message], *, hi
         assert rates[segment_id].values == pytest.approx(oracle.rates(watermark_ms // 1000 * 1000).values)
         for minute_ms in (oracle.start_ms, oracle.start_ms + MINUTE_MS):
             for row in (output[segment_id, minute_ms] for output in outputs):
-                np.testing.assert_allclose(
-                    [row["mean"], row["max"]], non_null(oracle.rollup(minute_ms)), 1e-5
-                )
+                np.testing.assert_allclose([row["mean"], row["max"]], oracle.rollup(minute_ms), 1e-5)
 
 
 @pytest.mark.essential
@@ -164,6 +161,7 @@ def test_job_killed_in_mid_batch_resumes_exactly(
     with connection.copy().cursor() as blocker:
         blocker.execute("BEGIN")
         try:
+            blocker.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
             blocker.execute("LOCK scalable_loadprogress IN EXCLUSIVE MODE")
             with transaction.atomic():
                 reporter.publish(published[150:-4])
@@ -178,7 +176,8 @@ def test_job_killed_in_mid_batch_resumes_exactly(
     reporter.wait_until_committed(job)
     reporter.node.process.stop()
     reporter.publish(published[-4:])
-    port = non_null(urlsplit(reporter.node.url).port)
+    port = urlsplit(reporter.node.url).port
+    assert port is not None
     node = processes.run(web_spec(port=port, environment=service_environment | STORE_EVERY_CHANGE))
     reporter.wait_until_committed(job)
     check(reporter, topic, messages)

@@ -14,7 +14,6 @@ from scalable.domain.load.hot_keys import HotKeys
 from scalable.wire.loads import parse_rollups
 from spark.streaming.rollups import MAX_HOT_KEYS, summarize, to_reports
 from spark.streaming.samples import MAX_COUNT
-from tests.support.values import non_null
 from tests.system.spark.streaming.oracle import (
     IDLE,
     MINUTE_MS,
@@ -36,7 +35,7 @@ def test_rollups_match_oracle(offset_ms: int) -> None:
     finished = [row for row in parse_rollups(rollups(messages)) if row.minute_ms <= MINUTE + MINUTE_MS]
     assert len(finished) == 4
     for row in finished:
-        expected = non_null(Oracle(messages, (7, row.segment_id)).rollup(row.minute_ms))
+        expected = Oracle(messages, (7, row.segment_id)).rollup(row.minute_ms)
         np.testing.assert_allclose([row.mean, row.max], expected, rtol=1e-5)
     windows = minute_windows(messages)
     assert summarize(windows.slice(2, 3)) == summarize(windows).slice(2, 3)

@@ -12,7 +12,6 @@ from scalable.wire.loads import parse_loads
 from spark.streaming.completeness import RETENTION_MS
 from spark.streaming.options import parse_options
 from spark.streaming.shard import STATE_VERSION, Shard, ShardUpdate
-from tests.support.values import non_null
 from tests.system.spark.streaming.oracle import (
     Oracle,
     expected_watermark,
@@ -44,9 +43,11 @@ def test_rates_match_oracle_and_repeated_batches_are_identical(seed: int) -> Non
     messages = make_messages(random, refs=REFS, start_ms=START_MS, seconds=40)
     published = with_repeats(random, messages)
     cuts = sorted(random.sample(range(1, len(published)), 3 * seed))
-    state, reported = Shard(), {}
+    state = Shard()
+    reported: dict[tuple[str, int, int], dict[str, Any]] = {}
     for start, end in pairwise([0, *cuts, len(published)]):
-        rows, restored = shard_rows(published[start:end]), non_null(Shard.decode(state.encode()))
+        rows, restored = shard_rows(published[start:end]), Shard.decode(state.encode())
+        assert restored is not None
         update = state.advance(rows, now_ms=LONG_AFTER_MS, change_threshold=0)
         shuffled = rows.sample(frac=1, random_state=seed)
         repeated = restored.advance(shuffled, now_ms=LONG_AFTER_MS, change_threshold=0)
