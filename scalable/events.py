@@ -72,6 +72,14 @@ class SegmentAppended(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class StableOffsetsAdvanced(Event):
+    """A transaction that wrote to these segments ended, so their readers may be able to continue."""
+
+    incarnation: int
+    segment_ids: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class SegmentTrimmed(Event):
     """A segment's oldest messages were deleted."""
 

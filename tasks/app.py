@@ -22,6 +22,8 @@ CHANGES_TRIM_SECONDS = 60
 AUDIT_SWEEP_SECONDS = 600
 KEYS_SWEEP_SECONDS = 600.0
 PRODUCER_SWEEP_SECONDS = 15.0
+TRANSACTION_ABORT_SECONDS = 2.0
+TRANSACTION_DELETE_SECONDS = 15.0
 STATS_SECONDS = 10.0
 ROLL_UP_SECONDS = 20.0
 SPARK_SWEEP_SECONDS = 15.0
@@ -63,6 +65,8 @@ app.conf.beat_schedule = {
     "delete-expired-audit-events": _every(AUDIT_SWEEP_SECONDS, "delete_expired_audit_events"),
     "delete-expired-idempotency-keys": _every(KEYS_SWEEP_SECONDS, "delete_expired_idempotency_keys"),
     "expire-producers": _every(PRODUCER_SWEEP_SECONDS, "expire_producers"),
+    "abort-failed-transactions": _every(TRANSACTION_ABORT_SECONDS, "abort_failed_transactions"),
+    "delete-expired-transactions": _every(TRANSACTION_DELETE_SECONDS, "delete_expired_transactions"),
     "collect-stats": _every(STATS_SECONDS, "collect_stats"),
     "roll-up-load-history": _every(ROLL_UP_SECONDS, "roll_up_load_history"),
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),

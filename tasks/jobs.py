@@ -19,6 +19,7 @@ from scalable.services.operations import executor, recovery
 from scalable.services.quotas import sweep as quotas
 from scalable.services.stats import collector
 from scalable.services.topics import namespaces, watch
+from scalable.services.transactions import sweep as transactions
 from scalable.utils import log_context
 from tasks import spark_jobs
 from tasks.app import RETENTION_WORK_SECONDS, app
@@ -148,6 +149,26 @@ def trim_topic_changes() -> None:
 def expire_producers() -> None:
     """Delete the deduplication state of idle producers."""
     producers.expire_producers()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
+def abort_failed_transactions() -> None:
+    """Abort transactions that have timed out or can no longer commit."""
+    transactions.abort_failed()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
+def delete_expired_transactions() -> None:
+    """Delete the outcomes of old transactions, and unused labels."""
+    transactions.delete_expired()
 
 
 @shared_task

@@ -20,6 +20,8 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/append.sql",
     _PACKAGE / "storage/postgres/sql/cursors.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
+    _PACKAGE / "storage/postgres/sql/holds.sql",
+    _PACKAGE / "storage/postgres/sql/transactions.sql",
     _PACKAGE / "models/sql/timelines.sql",
 )
 

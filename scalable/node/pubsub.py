@@ -69,6 +69,8 @@ def direct_keys(event: events.Event) -> tuple[str, ...]:
             | events.SegmentTrimmed(incarnation=incarnation, segment_id=segment_id)
         ):
             return (segment_key(incarnation, segment_id),)
+        case events.StableOffsetsAdvanced(incarnation=incarnation, segment_ids=segment_ids):
+            return tuple(segment_key(incarnation, segment_id) for segment_id in segment_ids)
         case events.AssignmentChanged(subscription_id=subscription_id):
             return (subscription_key(subscription_id),)
         case events.QueueChanged(subscription_id=subscription_id, segment_id=segment_id):

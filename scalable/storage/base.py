@@ -17,6 +17,7 @@ import msgspec
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.storage.transactions import TransactionCatalog, TransactionStore
 from scalable.wire.records.header import BatchHeader
 
 MAX_ACKNOWLEDGED_RANGES = 1_000
@@ -595,6 +596,14 @@ class ProducerStore(Protocol):
 
 
 class SegmentStorage(
-    ProducerStore, SegmentLifecycle, SegmentLog, CursorStore, QueueDispatch, StorageStats, Protocol
+    ProducerStore,
+    SegmentLifecycle,
+    SegmentLog,
+    CursorStore,
+    QueueDispatch,
+    StorageStats,
+    TransactionStore,
+    TransactionCatalog,
+    Protocol,
 ):
     """All storage roles combined."""

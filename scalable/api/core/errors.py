@@ -88,6 +88,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "token_not_found": ErrorResponse(404, 4404),
     "user_not_found": ErrorResponse(404, 4404),
     "topic_not_found": ErrorResponse(404, 4404),
+    "transaction_unknown": ErrorResponse(404, 4404),
     "unknown_path": ErrorResponse(404, 4404),
     "topic_deleted": ErrorResponse(404, 4410),
     # Conflicts.
@@ -125,6 +126,11 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "tenant_not_empty": ErrorResponse(409, 4409),
     "term_superseded": ErrorResponse(409, 4409),
     "topic_exists": ErrorResponse(409, 4409),
+    "transaction_aborted": ErrorResponse(409, 4409),
+    "transaction_committed": ErrorResponse(409, 4409),
+    "transaction_conflict": ErrorResponse(409, 4409),
+    "transaction_epoch_committed": ErrorResponse(409, 4409),
+    "transaction_expired": ErrorResponse(409, 4409),
     # Failed preconditions.
     "access_quota_exceeded": ErrorResponse(412, 4412),
     "cluster_not_found": ErrorResponse(412, 4412),
@@ -143,6 +149,8 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "segments_not_adjacent": ErrorResponse(412, 4412),
     "tenant_protected": ErrorResponse(412, 4412),
     "topics_disabled": ErrorResponse(412, 4412),
+    "transaction_limit_exceeded": ErrorResponse(412, 4412),
+    "transaction_too_large": ErrorResponse(412, 4412),
     # Limits.
     "batch_too_large": ErrorResponse(413, 4413),
     "frame_too_large": ErrorResponse(413, 4413),

@@ -12,6 +12,7 @@ from scalable.api.ws.core.handshake import deny
 from scalable.api.ws.produce import ProduceSocket
 from scalable.api.ws.queue.consumer import QueueSocket
 from scalable.api.ws.stream.consumer import ConsumeSocket
+from scalable.api.ws.transactions import TransactionSocket
 from scalable.api.ws.watch import NamespaceWatchConsumer, TopicWatchConsumer
 
 ROOT = "ws/v2/scalable"
@@ -43,5 +44,6 @@ endpoints: list[Any] = [
     endpoint(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
     endpoint(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
     endpoint(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),
+    endpoint("transactions", TransactionSocket),
 ]
 websocket_urlpatterns = [*(endpoints if settings.SCALABLE_TOPICS_ENABLED else ()), _fallback()]

@@ -102,6 +102,16 @@ from scalable.domain.errors.topics import (
     TopicsDisabled,
     UnknownField,
 )
+from scalable.domain.errors.transactions import (
+    TransactionAborted,
+    TransactionCommitted,
+    TransactionConflict,
+    TransactionEpochCommitted,
+    TransactionExpired,
+    TransactionLimitExceeded,
+    TransactionTooLarge,
+    TransactionUnknown,
+)
 from scalable.domain.errors.users import UserExists, UserNotFound, UserProtected, WeakPassword
 
 __all__ = [
@@ -202,6 +212,14 @@ __all__ = [
     "TopicInUse",
     "TopicNotFound",
     "TopicsDisabled",
+    "TransactionAborted",
+    "TransactionCommitted",
+    "TransactionConflict",
+    "TransactionEpochCommitted",
+    "TransactionExpired",
+    "TransactionLimitExceeded",
+    "TransactionTooLarge",
+    "TransactionUnknown",
     "Unauthenticated",
     "Unavailable",
     "UnknownField",

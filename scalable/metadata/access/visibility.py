@@ -58,6 +58,13 @@ def topics(scopes: Collection[Scope] | None, namespace: NamespaceName | None = N
     return rows.filter(Q(by_namespace, *by_topic, _connector=Q.OR))
 
 
+def topic_names(scopes: Collection[Scope] | None, incarnations: Collection[int]) -> dict[int, TopicName]:
+    """Return the names of the topics that exist and lie in the scopes, by incarnation."""
+    rows = topics(scopes).filter(pk__in=incarnations)
+    parts = rows.values_list("pk", "namespace__tenant", "namespace__name", "name")
+    return {key: TopicName(tenant, namespace, name) for key, tenant, namespace, name in parts}
+
+
 def _overlapping(scopes: Collection[Scope]) -> QuerySet[Namespace]:
     tenants = {scope.tenant for scope in scopes if not scope.namespace}
     paths = {f"{scope.tenant}/{scope.namespace}" for scope in scopes if scope.namespace}

@@ -6,6 +6,8 @@ from scalable.storage.postgres.log import PostgresSegmentLog
 from scalable.storage.postgres.producers import PostgresProducerStore
 from scalable.storage.postgres.queue import PostgresQueueDispatch
 from scalable.storage.postgres.stats import PostgresStorageStats
+from scalable.storage.postgres.transaction_catalog import PostgresTransactionCatalog
+from scalable.storage.postgres.transactions import PostgresTransactionStore
 
 
 class PostgresStorage(
@@ -15,5 +17,7 @@ class PostgresStorage(
     PostgresCursorStore,
     PostgresQueueDispatch,
     PostgresStorageStats,
+    PostgresTransactionStore,
+    PostgresTransactionCatalog,
 ):
     """A `SegmentStorage` in the default Django database. It is stateless and thread-safe."""

@@ -15,7 +15,8 @@ from scalable.utils.prepared import PreparedCursor
 
 Row = tuple[Any, ...]
 _DEPENDS_ON_TABLE_SIZE = re.compile(
-    r"JOIN segment_(log|cursor)\b|\bsegment_(batch|pending|position|producer|sequence)\b"
+    r"JOIN segment_(log|cursor)\b|\bsegment_(batch|pending|position|producer|sequence|aborted)\b"
+    r"|\btransaction_(header|participant|hold|label)\b"
 )
 
 

@@ -80,6 +80,7 @@ from scalable.wire.frames.session import (
     TopicDeletedFrame,
     Welcome,
 )
+from scalable.wire.frames.transactions import BeginTransaction, EndTransaction, TransactionStatus
 
 __all__ = [
     "DELIVERY",
@@ -96,6 +97,7 @@ __all__ = [
     "AssignedSegment",
     "Assignment",
     "Attach",
+    "BeginTransaction",
     "CheckpointBody",
     "Close",
     "Commit",
@@ -110,6 +112,7 @@ __all__ = [
     "Detach",
     "Detached",
     "EndOfSegment",
+    "EndTransaction",
     "ErrorFrame",
     "Flow",
     "Frame",
@@ -153,6 +156,8 @@ __all__ = [
     "TopicDetail",
     "TopicsDiff",
     "TopicsSnapshot",
+    "TransactionClientFrame",
+    "TransactionStatus",
     "WatchTopics",
     "Welcome",
     "Window",
@@ -176,6 +181,7 @@ ControllerClientFrame = (
 ProduceClientFrame = Hello | Close
 ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
 QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
+TransactionClientFrame = Hello | BeginTransaction | EndTransaction | Close
 ServerFrame = (
     Welcome
     | ErrorFrame
@@ -197,4 +203,5 @@ ServerFrame = (
     | Renewed
     | SegmentDone
     | SegmentReopened
+    | TransactionStatus
 )

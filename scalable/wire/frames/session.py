@@ -79,7 +79,7 @@ class ErrorFrame(ServerSent, frozen=True, tag="error"):
     """An error from the server, which may close the socket afterwards.
 
     `segment_id`, `bucket` and `generation` limit the error to one ownership of a segment. `request_id`
-    identifies the commit or restore that failed.
+    identifies the request that failed.
     """
 
     code: str

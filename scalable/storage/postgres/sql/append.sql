@@ -131,7 +131,7 @@ BEGIN
                 batch.log_id, base_offsets[batch.ordinality], batch.count, batch.hash_low, batch.hash_high,
                 state.producer_id, batch.first_sequence, batch.last_sequence,
                 batch.end_bytes + added_bytes[batch.log_index], substr(payloads, batch.start, batch.size),
-                batch.appended_at, nullif(batch.deliver_at_ms, 0))::segment_batch;
+                batch.appended_at, nullif(batch.deliver_at_ms, 0), NULL)::segment_batch;
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
             base_offsets[batch.ordinality] := coalesce((

@@ -219,6 +219,7 @@ BEGIN
     END IF;
     PERFORM segment_save_sequences(log.log_id, new_start);
     DELETE FROM segment_batch WHERE log_id = log.log_id AND base_offset < new_start;
+    DELETE FROM segment_aborted WHERE log_id = log.log_id AND end_offset <= new_start;
     UPDATE segment_log SET start_offset = new_start WHERE log_id = log.log_id;
 END
 $$;
@@ -242,6 +243,7 @@ BEGIN
     DELETE FROM segment_cursor WHERE cursor_id = ANY (cursors);
     PERFORM segment_retire_sequences(p_incarnation, logs);
     DELETE FROM segment_batch WHERE log_id = ANY (logs);
+    DELETE FROM segment_aborted WHERE log_id = ANY (logs);
     DELETE FROM segment_log WHERE log_id = ANY (logs);
 END
 $$;

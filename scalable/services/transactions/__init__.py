@@ -1,0 +1,1 @@
+"""Transactions across segments and topics (PIP-473)."""
