@@ -77,6 +77,7 @@ nav:
       - reference/rest.md
       - reference/settings.md
       - reference/autoscaling-policy.md
+      - reference/transactions.md
       - reference/metrics.md
       - reference/spark.md
       - reference/protocol.md
@@ -95,6 +96,7 @@ nav:
       - design/producers.md
       - design/subscriptions.md
       - design/queues.md
+      - design/transactions.md
       - design/controller.md
       - design/websockets.md
       - design/rest-api.md

@@ -20,6 +20,7 @@ SIDEBAR = {
         Page("overview", "Overview", "layout-dashboard", has_time_range=True),
         Page("topics", "Topics", "layers"),
         Page("subscriptions", "Subscriptions", "users"),
+        Page("transactions", "Transactions", "git-commit-horizontal"),
     ),
     "Scaling": (
         Page("autoscaler", "Autoscaler", "gauge", has_time_range=True),

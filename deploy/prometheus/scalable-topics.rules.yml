@@ -33,6 +33,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} topics cannot be evaluated. Check the worker logs."
+      - alert: ScalableTransactionOverdue
+        expr: max(scalable_transaction_overdue_seconds) > 30
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A transaction is still open after its timeout and may block consumers"
+      - alert: ScalableTransactionLongRunning
+        expr: max(scalable_transaction_oldest_open_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction has been open for over 5 minutes"
       - alert: ScalableOperationStuck
         expr: max(scalable_operation_oldest_unfinished_seconds) > 300
         for: 1m

@@ -31,6 +31,7 @@ from scalable.cli.commands import (
     tenants,
     tokens,
     topics,
+    transactions,
     users,
 )
 from scalable.cli.exit_codes import INTERRUPTED
@@ -143,6 +144,7 @@ command.add_command(consume.consume)
 command.add_command(cluster.cluster)
 command.add_command(schedules.schedules)
 command.add_command(jobs.jobs)
+command.add_command(transactions.transactions)
 command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
 command.add_command(nodes.nodes)

@@ -26,7 +26,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import appender, health_metrics, lag_metrics, pubsub, storage_metrics
+from scalable.node import appender, health_metrics, lag_metrics, pubsub, storage_metrics, transaction_metrics
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.node.tail_cache import tail_cache
@@ -136,6 +136,7 @@ class ClusterCollector(Collector):
             self._metrics = [
                 *_metrics(read_metrics()),
                 *storage_metrics.cluster_metrics(),
+                *transaction_metrics.cluster_metrics(),
                 *health_metrics.cluster_metrics(),
                 *lag_metrics.cluster_metrics(),
             ]
@@ -246,6 +247,7 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from _gauges()
         yield from storage_metrics.node_metrics()
+        yield from transaction_metrics.node_metrics()
         for metric in (appender.GROUP_BATCHES, appender.GROUP_SECONDS, appender.LOCK_WAITS):
             yield from metric.collect()
         totals = sampler.totals

@@ -29,6 +29,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "overview": Permission.AUTHENTICATED,
     "topics": Permission.AUTHENTICATED,
     "subscriptions": Permission.AUTHENTICATED,
+    "transactions": Permission.AUTHENTICATED,
     "autoscaler": Permission.AUTHENTICATED,
     "operations": Permission.AUTHENTICATED,
     "tenants": Permission.AUTHENTICATED,

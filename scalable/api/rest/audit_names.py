@@ -49,6 +49,9 @@ _OPERATIONS_BY_ACTION = {
     "topic.quota": ("setQuota", "removeQuota"),
     "topic.retention": ("setRetention", "removeRetention"),
     "topic.session_grace": ("setSessionGrace", "removeSessionGrace"),
+    "transaction.abort": ("abortTransaction",),
+    "transaction.begin": ("beginTransaction",),
+    "transaction.commit": ("commitTransaction",),
     "user.change": ("updateUser",),
     "user.create": ("createUser",),
     "user.delete": ("deleteUser",),
@@ -67,6 +70,8 @@ def audit_target(action: str, path: str, parameters: Mapping[str, str]) -> str:
     scope = "/".join(parameters[part] for part in ("tenant", "namespace", "topic") if part in parameters)
     if "schedule" in parameters:
         return f"schedule://{parameters['schedule']}"
+    if "transaction_id" in parameters:
+        return f"transactions/{parameters['transaction_id']}"
     if "role" in parameters:
         return f"{scope}/permissions/{parameters['role']}"
     if "topic" not in parameters:

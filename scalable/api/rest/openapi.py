@@ -35,6 +35,7 @@ PATH_PARAMETERS = {
     "username": "The name of a console user.",
     "token_id": "The token id (its `jti` claim).",
     "job_id": "The job id.",
+    "transaction_id": "The transaction id.",
     "schedule": "The name of a periodic task.",
     "producer": "The producer name.",
     "file": "A file name from the job's result.",

@@ -26,6 +26,7 @@ from scalable.api.rest.views import (
     tenants,
     topics,
     topology,
+    transactions,
     users,
 )
 from scalable.api.rest.views.base import EndpointView
@@ -36,6 +37,8 @@ SUBSCRIPTION = f"{TOPIC}/subscriptions/<str:subscription>"
 SUMMARIES = "admin/v2/scalable-topics"
 TENANT = "admin/v2/tenants/<str:tenant>"
 NAMESPACE = "admin/v2/namespaces/<str:tenant>/<str:namespace>"
+TRANSACTIONS = "admin/v2/transactions"
+TRANSACTION = f"{TRANSACTIONS}/<str:transaction_id>"
 HEALTH = "admin/v2/scalable-cluster/health"
 SCHEDULE = "admin/v2/schedules/<str:schedule>"
 LOAD = "admin/v2/scalable-load"
@@ -168,6 +171,11 @@ urlpatterns: list[URLPattern] = [
     path(f"{LOAD}/reports", load.LoadReportView.as_view(), name="load-reports"),
     path(f"{LOAD}/loadHistory", load.RollupReportView.as_view(), name="load-history-reports"),
     path(f"{LOAD}/progress", load.LoadProgressView.as_view(), name="load-progress"),
+    # Transactions
+    path(TRANSACTIONS, transactions.TransactionsView.as_view(), name="transactions"),
+    path(TRANSACTION, transactions.TransactionView.as_view(), name="transaction"),
+    path(f"{TRANSACTION}/commit", transactions.CommitTransactionView.as_view(), name="commit-transaction"),
+    path(f"{TRANSACTION}/abort", transactions.AbortTransactionView.as_view(), name="abort-transaction"),
     # Tenants and namespaces
     path("admin/v2/namespaces", discovery.NamespaceSearchView.as_view(), name="namespace-search"),
     path("admin/v2/tenants", tenants.TenantsView.as_view(), name="tenants"),
@@ -210,7 +218,9 @@ urlpatterns: list[URLPattern] = [
 def is_topic_route(entry: URLPattern) -> bool:
     """Return whether SCALABLE_TOPICS_ENABLED=false disables this route."""
     route = str(entry.pattern)
-    has_topic_prefix = route != HEALTH and route.startswith((TOPICS, SUMMARIES, LOAD, "admin/v2/segments"))
+    has_topic_prefix = route != HEALTH and route.startswith(
+        (TOPICS, SUMMARIES, LOAD, TRANSACTIONS, "admin/v2/segments")
+    )
     return (
         has_topic_prefix
         or "scalableTopic" in route

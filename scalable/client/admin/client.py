@@ -23,6 +23,7 @@ from scalable.client.admin.stats import StatsAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.topology import TopologyAdmin
+from scalable.client.admin.transactions import TransactionAdmin
 from scalable.client.admin.users import UserAdmin
 from scalable.domain.errors import OperationWaitLimit
 from scalable.domain.names import TopicName
@@ -69,6 +70,7 @@ class Admin(
     SegmentAdmin,
     MessageAdmin,
     JobAdmin,
+    TransactionAdmin,
     ClusterAdmin,
 ):
     """A thread-safe, blocking client for the REST API.

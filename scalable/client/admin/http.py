@@ -21,6 +21,7 @@ from scalable.domain.strict_json import load_json, load_shallow_json
 
 ROOT = "/admin/v2/scalable"
 LOAD_ROOT = "/admin/v2/scalable-load"
+TRANSACTIONS_PATH = "/admin/v2/transactions"
 TOKENS_PATH = "/admin/v2/tokens"
 CHECKPOINT_PATH = re.compile(
     r"/admin/v2/scalable(/[^/]+){3}/(alignCheckpoint|subscriptions/[^/]+/checkpoint)"
@@ -185,13 +186,13 @@ def _is_idempotent(method: str, path: str) -> bool:
     """Return whether a request is safe to repeat without a key.
 
     Load reports and checkpoints carry absolute values. Creating a subscription leaves an existing one
-    unchanged.
+    unchanged. A transaction's outcome is final.
     """
     if method == "PUT" and SUBSCRIPTION_PATH.fullmatch(path):
         return True
     if method in {"PUT", "POST"} and CHECKPOINT_PATH.fullmatch(path):
         return True
-    return method == "GET" or path.startswith(LOAD_ROOT)
+    return method == "GET" or path.startswith((LOAD_ROOT, f"{TRANSACTIONS_PATH}/"))
 
 
 def _idempotency_header(method: str, path: str) -> dict[str, str]:

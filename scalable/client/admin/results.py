@@ -1037,3 +1037,29 @@ class Schedule(TypedDict):
     consecutiveFailures: int
     lastFailureAtMs: int | None
     lastError: str
+
+
+class TransactionTopic(TypedDict):
+    """A topic that a transaction uses. The lists are empty once the transaction has ended."""
+
+    topic: str
+    writtenSegmentIds: list[int]
+    blockedSubscriptions: list[str]
+    acknowledgedSubscriptions: list[str]
+
+
+class TransactionInfo(TypedDict):
+    """A transaction. `ageMs` stops growing when it ends."""
+
+    transactionId: str
+    owner: str
+    state: Literal["OPEN", "COMMITTED", "ABORTED"]
+    abortReason: Literal["client", "admin", "timeout", "fenced", "conflict"] | None
+    label: str | None
+    epoch: int | None
+    attempt: int | None
+    startedAtMs: int
+    expiresAtMs: int
+    endedAtMs: int | None
+    ageMs: int
+    topics: list[TransactionTopic]

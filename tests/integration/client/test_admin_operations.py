@@ -21,7 +21,7 @@ NODE = "00000000-0000-4000-8000-000000000001"
 TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
-    b'"users": [], "grants": [], '
+    b'"users": [], "grants": [], "transactions": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -154,6 +154,11 @@ CALLS: dict[str, Call] = {
     "getJob": lambda admin: admin.get_job(NODE),
     "cancelJob": lambda admin: admin.cancel_job(NODE),
     "getJobFile": lambda admin: admin.get_job_file(NODE, "report.html"),
+    "beginTransaction": lambda admin: admin.begin_transaction(label="job", epoch=1),
+    "listTransactions": lambda admin: admin.list_transactions(state="ABORTED"),
+    "getTransaction": lambda admin: admin.get_transaction(NODE),
+    "commitTransaction": lambda admin: admin.commit_transaction(NODE),
+    "abortTransaction": lambda admin: admin.abort_transaction(NODE),
     "getMetrics": lambda admin: admin.get_metrics(),
     "reportLoads": lambda admin: admin.report_loads({}),
     "reportLoadProgress": lambda admin: admin.report_load_progress({}),

@@ -29,6 +29,8 @@ SKIPPED_IF_READ_ONLY = [
     "daily_load_report",
     "evaluate",
     "expire_producers",
+    "abort_failed_transactions",
+    "delete_expired_transactions",
     "finish_namespace_deletions",
     "sweep_retention",
     "sweep_quotas",

@@ -69,6 +69,8 @@ def test_beat_schedules_only_registered_tasks() -> None:
                 "collect_stats",
                 "roll_up_load_history",
                 "expire_producers",
+                "abort_failed_transactions",
+                "delete_expired_transactions",
             ),
         )
     }

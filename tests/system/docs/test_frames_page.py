@@ -31,6 +31,7 @@ FRAMES: dict[str, set[type[Frame]]] = {
     "lookup": {frames.Snapshot, frames.Delta},
     "topics": {frames.WatchTopics, frames.TopicsSnapshot, frames.TopicsDiff},
     "produce": {frames.Receipts, frames.SendError},
+    "transactions": {frames.BeginTransaction, frames.EndTransaction, frames.TransactionStatus},
     "controller": {
         *set(get_args(frames.ControllerClientFrame)) - EVERY_SOCKET,
         *get_args(controller_frames.ControllerServerFrame),
@@ -96,6 +97,7 @@ def test_every_frame_has_a_section() -> None:
     unions: list[Any] = [
         *(frames.LookupClientFrame, frames.NamespaceClientFrame, frames.ControllerClientFrame),
         *(frames.ProduceClientFrame, frames.ConsumeClientFrame, frames.QueueClientFrame, frames.ServerFrame),
+        frames.TransactionClientFrame,
     ]
     assert set().union(*FRAMES.values()) == {kind for union in unions for kind in get_args(union)}
 

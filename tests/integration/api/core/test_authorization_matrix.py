@@ -40,6 +40,7 @@ PARTS = {
     "role": "anyone",
     "username": "anyone",
     "job_id": "00000000-0000-4000-8000-000000000003",
+    "transaction_id": "00000000-0000-4000-8000-000000000004",
     "schedule": "autoscale-tick",
     "file": "report.html",
     "token_id": "00000000-0000-4000-8000-000000000002",
@@ -307,6 +308,8 @@ async def test_websocket_authorization(threads: None, path: str, socket: type[So
         expected = (True, None) if caller in AUTHORIZED[socket.permission] else (False, 4403)
         assert await _handshake(path, "scalable.v1", f"bearer.{callers[caller]}") == expected, caller
         assert await _handshake(path, authorization=f"Bearer {callers[caller]}") == expected, caller
+        if socket.permission not in GRANTABLE:  # The path names no tenant.
+            continue
         within = path.replace("/public", "/system")
         expected = (True, None) if caller in system_callers else (False, 4403)
         assert await _handshake(within, authorization=f"Bearer {callers[caller]}") == expected, caller
