@@ -11,6 +11,7 @@ from scalable.client.blocking.consumers import (
     StreamConsumer,
 )
 from scalable.client.blocking.producer import Producer
+from scalable.client.blocking.transactions import Transaction, TransactionClient
 from scalable.client.connection import ConnectionLost, FrameOverLimit, ServiceAddress
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
@@ -25,12 +26,20 @@ from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.credentials import TokenFile
-from scalable.client.errors import DeserializationError, SendTimeout, SerializationError, UsedAfterFork
+from scalable.client.errors import (
+    DeserializationError,
+    SendTimeout,
+    SerializationError,
+    TransactionOutcomeUnknown,
+    UsedAfterFork,
+)
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
 from scalable.client.producer.shutdown import install_sigterm_handler
 from scalable.client.producer.validation import OutgoingMessage
 from scalable.client.serializers import JSON, TEXT, Serializer
+from scalable.client.transactions.client import AsyncTransactionClient
+from scalable.client.transactions.transaction import AsyncTransaction
 from scalable.client.watch.namespace import AsyncNamespaceWatch, TopicsChange
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import (
@@ -137,6 +146,8 @@ __all__ = [
     "AsyncQueueConsumer",
     "AsyncStreamConsumer",
     "AsyncTopologyWatch",
+    "AsyncTransaction",
+    "AsyncTransactionClient",
     "BatchInvalid",
     "BatchLimits",
     "BatchPage",
@@ -235,12 +246,15 @@ __all__ = [
     "TopicsChange",
     "TopicsDisabled",
     "Topology",
+    "Transaction",
     "TransactionAborted",
+    "TransactionClient",
     "TransactionCommitted",
     "TransactionConflict",
     "TransactionEpochCommitted",
     "TransactionExpired",
     "TransactionLimitExceeded",
+    "TransactionOutcomeUnknown",
     "TransactionTooLarge",
     "TransactionUnknown",
     "Unauthenticated",

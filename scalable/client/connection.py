@@ -173,10 +173,10 @@ class ServiceAddress:
         address.credentials = self.credentials
         return address
 
-    def socket_url(self, kind: str, resource: TopicName | NamespaceName, *suffix: str) -> str:
+    def socket_url(self, kind: str, resource: TopicName | NamespaceName | None, *suffix: str) -> str:
         """Build a URL such as `ws://host/ws/v2/scalable/lookup/tenant/namespace/topic`."""
         parts = urlsplit(self.url)
-        names = (kind, *resource.path.split("/"), *suffix)
+        names = (kind, *(resource.path.split("/") if resource else ()), *suffix)
         path = "/".join(quote(part, safe="") for part in names)
         scheme = "wss" if parts.scheme == "https" else "ws"
         return urlunsplit((scheme, parts.netloc, f"{parts.path.rstrip('/')}{SOCKET_ROOT}/{path}", "", ""))
@@ -228,7 +228,7 @@ class Connection:
     def __init__(
         self,
         socket: ClientConnection,
-        resource: TopicName | NamespaceName,
+        resource: TopicName | NamespaceName | None,
         *,
         on_lost: Callable[[], None],
         history: ObservedHistory | None = None,
@@ -349,7 +349,7 @@ def error_from_frame(frame: ErrorFrame) -> ScalableError:
 async def open_connection(
     address: ServiceAddress,
     kind: str,
-    resource: TopicName | NamespaceName,
+    resource: TopicName | NamespaceName | None,
     *suffix: str,
     hello: Hello,
     history: ObservedHistory | None = None,

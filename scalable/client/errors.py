@@ -43,3 +43,17 @@ class UsedAfterFork(RuntimeError):
     """A child process used a client whose session belongs to the parent process."""
 
     code = "used_after_fork"
+
+
+class TransactionOutcomeUnknown(ConnectionError):
+    """No node answered a commit or an abort. The request may still have taken effect.
+
+    Attributes:
+        transaction_id: The id to pass to `Admin.get_transaction`.
+    """
+
+    code = "transaction_outcome_unknown"
+
+    def __init__(self, reason: str, transaction_id: str = "") -> None:
+        super().__init__(reason)
+        self.transaction_id = transaction_id

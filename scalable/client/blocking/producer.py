@@ -31,6 +31,7 @@ from scalable.client.producer.validation import (
     require_no_inherited_sequence,
 )
 from scalable.client.serializers import Serializer, validate_serializer
+from scalable.client.transactions.work import BaseTransaction
 from scalable.client.watch.topology import Topology
 from scalable.domain.errors import DiskFull, QuotaExceeded
 from scalable.domain.names import TopicName
@@ -162,6 +163,7 @@ class Producer:
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        transaction: BaseTransaction | None = None,
     ) -> MessageId:
         """Publish a message and wait until it is stored durably.
 
@@ -177,6 +179,8 @@ class Producer:
             deliver_at: Withhold the message from QUEUE subscriptions until this aware `datetime`. Other
                 subscriptions receive it immediately.
             deliver_after: The same as a delay from now. Cannot be combined with `deliver_at`.
+            transaction: Hide the message until this transaction commits. An abort does not free the
+                message's `sequence`, so it must be greater than `last_sequence`.
 
         Returns:
             The segment and offset of the stored message.
@@ -202,6 +206,7 @@ class Producer:
             sequence=sequence,
             deliver_at=deliver_at,
             deliver_after=deliver_after,
+            transaction=transaction,
         )
         return self._wait(future)
 
@@ -215,6 +220,7 @@ class Producer:
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        transaction: BaseTransaction | None = None,
     ) -> Future[MessageId]:
         """Queue a message without waiting for it to be stored.
 
@@ -239,26 +245,31 @@ class Producer:
         if sequence is not None and self._process != current_process():
             require_no_inherited_sequence(self._name, [entry])
         future: Future[MessageId] = LightFuture()
-        submitter.add((entry,), future)
+        submitter.add((entry,), future, transaction)
         return future
 
-    def send_batch(self, messages: OutgoingMessages) -> list[MessageId]:
+    def send_batch(
+        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+    ) -> list[MessageId]:
         """Publish messages and wait until all are stored durably.
 
-        If a message is invalid, none is sent. Storing is not atomic: after an error from the server, some
-        of the messages may be stored. The exceptions are those of `send`.
+        If a message is invalid, none is sent. Without a transaction, some of the messages may be stored
+        after an error from the server. The exceptions are those of `send`.
 
         Args:
             messages: `(key, value)` pairs or `OutgoingMessage` objects. The call holds all of them in memory.
+            transaction: Hide the messages until this transaction commits.
 
         Returns:
             The message ids, in the order of `messages`.
         """
-        future = self.submit_batch(messages)
+        future = self.submit_batch(messages, transaction=transaction)
         self._submitter.send_now()
         return self._wait(future)
 
-    def submit_batch(self, messages: OutgoingMessages) -> Future[list[MessageId]]:
+    def submit_batch(
+        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+    ) -> Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored.
 
         The call waits until the buffer has space for all of them, or is empty. The argument and exceptions
@@ -274,7 +285,7 @@ class Producer:
         future: Future[list[MessageId]] = Future()
         results = BatchResults(entries, future)
         if entries:
-            submitter.add(entries, results)
+            submitter.add(entries, results, transaction)
         return future
 
     def flush(self, timeout_seconds: float | None = None) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import StreamBroken
 from scalable.domain.keyspace import HashRange
 from scalable.wire.records.batch import NO_SEQUENCE
@@ -86,11 +87,13 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     explicit_sequence: bool = False
     maybe_stored: bool = False
     deliver_at_ms: int = 0
+    transaction: TransactionWork | None = None
 
     @property
     def is_new(self) -> bool:
-        """Whether the server cannot have stored this entry before."""
-        return not (self.maybe_stored or self.explicit_sequence)
+        """Whether a stored message with this entry's sequence id cannot stand in for it."""
+        may_repeat = self.explicit_sequence and (self.transaction is None or self.transaction.is_joined)
+        return not (self.maybe_stored or may_repeat)
 
     @property
     def keyless(self) -> bool:
@@ -175,6 +178,7 @@ def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
         if length and (
             size > limits.max_bytes
             or entry.deliver_at_ms != first.deliver_at_ms
+            or entry.transaction is not first.transaction
             or (entry.explicit_sequence and not _can_share_batch(first, entry))
         ):
             break
@@ -238,6 +242,8 @@ def _widen(span: HashRange, entry: Entry) -> HashRange:
 
 def _can_share_batch(first: Entry, entry: Entry) -> bool:
     if first.deliver_at_ms != entry.deliver_at_ms or entry.sequence - first.sequence > MAX_SPAN:
+        return False
+    if first.transaction is not entry.transaction:
         return False
     if first.keyless or entry.keyless:
         return first.keyless and entry.keyless and first.hash16 == entry.hash16

@@ -182,7 +182,8 @@ class SendBuffer:
                     entry.handle.set_result(result)
             except _ALREADY_DONE:
                 pass
-            entry.handle = None  # An error's traceback can refer to the entry, which would be a cycle.
+            # An error's traceback can refer to the entry, which would be a cycle.
+            entry.handle = entry.transaction = None
             del self._pending[entry]
         self._progress.set()
         self._progress.clear()

@@ -44,4 +44,8 @@ def _encode(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> P
     else:
         per_part, remainder = divmod(len(entries), PARTS)
         parts = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
+    if (work := entries[0].transaction) is not None:
+        return Publish(
+            batch.request_id, batch.segment_id, batch.restart, data, parts, transaction_id=work.id_bytes
+        )
     return Publish(batch.request_id, batch.segment_id, batch.restart, data, parts)

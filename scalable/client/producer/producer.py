@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from math import inf
 from time import monotonic
@@ -45,8 +45,10 @@ from scalable.client.producer.validation import (
     make_entry,
     parse_codec,
     require_no_inherited_sequence,
+    require_unused_sequence,
 )
 from scalable.client.serializers import Serializer, validate_serializer
+from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology, with_successors
 from scalable.domain.errors import (
     DiskFull,
@@ -275,6 +277,7 @@ class AsyncProducer:
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        transaction: BaseTransaction | None = None,
     ) -> MessageId:
         """Publish a message and wait until it is stored durably. See `Producer.send`."""
         if not self._is_open():
@@ -291,7 +294,7 @@ class AsyncProducer:
             deliver_after,
         )
         delivered: asyncio.Future[MessageId] = self._loop.create_future()
-        await self._add((entry,), delivered)
+        await self._add((entry,), delivered, transaction)
         try:
             return await delivered
         except (QuotaExceeded, DiskFull):
@@ -308,6 +311,7 @@ class AsyncProducer:
         sequence: int | None = None,
         deliver_at: datetime | None = None,
         deliver_after: timedelta | None = None,
+        transaction: BaseTransaction | None = None,
     ) -> asyncio.Future[MessageId]:
         """Queue a message without waiting for it to be stored. See `Producer.submit`."""
         if not self._is_open():
@@ -324,13 +328,15 @@ class AsyncProducer:
             deliver_after,
         )
         future: asyncio.Future[MessageId] = asyncio.Future(loop=self._loop)
-        await self._add((entry,), future)
+        await self._add((entry,), future, transaction)
         await self._yielder.yield_if_due()
         return future
 
-    async def send_batch(self, messages: OutgoingMessages) -> list[MessageId]:
+    async def send_batch(
+        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+    ) -> list[MessageId]:
         """Publish messages and wait until all are stored durably. See `Producer.send_batch`."""
-        delivered = await self.submit_batch(messages)
+        delivered = await self.submit_batch(messages, transaction=transaction)
         self._send_now()
         try:
             return await delivered
@@ -338,24 +344,51 @@ class AsyncProducer:
             self._buffer.mark_rejection_reported()
             raise
 
-    async def submit_batch(self, messages: OutgoingMessages) -> asyncio.Future[list[MessageId]]:
+    async def submit_batch(
+        self, messages: OutgoingMessages, *, transaction: BaseTransaction | None = None
+    ) -> asyncio.Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
         await self._ensure_open()
         entries = make_entries(self._buffer.limits, self._serializer, messages)
         future: asyncio.Future[list[MessageId]] = self._loop.create_future()
         results = BatchResults(entries, future)
         if entries:
-            await self._add(entries, results)
+            await self._add(entries, results, transaction)
         await self._yielder.yield_if_due()
         return future
 
-    async def _add(self, entries: Sequence[Entry], handle: object) -> None:
+    async def _add(
+        self, entries: Sequence[Entry], handle: object, transaction: BaseTransaction | None = None
+    ) -> None:
+        if transaction is not None:
+            with self._enlist(entries, handle, transaction):
+                await self._add(entries, handle)
+            return
         if self._inherited:
             require_no_inherited_sequence(self._configured_name, entries)
         if not self._buffer.try_add(entries, handle, self._loop.call_soon):
             await self._add_when_ready(entries, handle, monotonic())
         if self._exit_flusher.exiting:
             await self.flush(FLUSH_SECONDS)
+
+    @contextmanager
+    def _enlist(self, entries: Sequence[Entry], handle: Any, transaction: BaseTransaction) -> Iterator[None]:
+        """Make a transaction depend on the entries that the block adds. Any thread may call this."""
+        work = work_of(transaction)
+        future = handle.future if isinstance(handle, BatchResults) else handle
+        work.track(future)
+        try:
+            work.on_flush(self._send_soon)
+            if not work.is_joined:
+                require_unused_sequence(entries[0], self._last_sequence)
+            for entry in entries:
+                entry.transaction = work
+            yield
+        except BaseException as error:
+            if isinstance(error, Exception):
+                work.failure = work.failure or error
+            future.cancel()
+            raise
 
     async def _add_when_ready(self, entries: Sequence[Entry], handle: object, started_at: float) -> None:
         timeout_seconds = self._send_timeout_seconds
@@ -387,6 +420,10 @@ class AsyncProducer:
         self._accumulator.flush(monotonic())
         self._pacer.on_flush()
         self._wake.set()
+
+    def _send_soon(self) -> None:
+        with suppress(RuntimeError):  # The loop is closed, so the futures have failed.
+            self._loop.call_soon_threadsafe(self._send_now)
 
     @property
     def _label(self) -> str:
@@ -590,7 +627,13 @@ class ThreadSubmitter:
         self._loop_thread = threading.get_ident()
         self._lock = threading.RLock()
 
-    def add(self, entries: Sequence[Entry], handle: object) -> None:
+    def add(
+        self, entries: Sequence[Entry], handle: object, transaction: BaseTransaction | None = None
+    ) -> None:
+        if transaction is not None:
+            with self._producer._enlist(entries, handle, transaction):
+                self.add(entries, handle)
+            return
         producer, started_at = self._producer, monotonic()
         if threading.get_ident() == self._loop_thread:
             raise RuntimeError("A blocking client cannot be called from one of its own callbacks.")
@@ -603,5 +646,4 @@ class ThreadSubmitter:
             self._run(producer.flush, FLUSH_SECONDS)
 
     def send_now(self) -> None:
-        with suppress(RuntimeError):  # The loop is closed, so the futures have failed.
-            self._call_soon(self._producer._send_now)
+        self._producer._send_soon()

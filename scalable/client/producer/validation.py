@@ -90,6 +90,15 @@ def require_no_inherited_sequence(name: str | None, entries: Sequence[Entry]) ->
         )
 
 
+def require_unused_sequence(entry: Entry, last_sequence: int) -> None:
+    """Reject an id that an aborted transaction may have used, because the server would drop the message."""
+    if entry.explicit_sequence and entry.sequence <= last_sequence:
+        raise BatchInvalid(
+            problem=f"sequence must be greater than {last_sequence} in a transaction, got {entry.sequence}; "
+            "to repeat work safely, begin the transaction with a label and an epoch instead"
+        )
+
+
 def make_entries(
     limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages
 ) -> list[Entry]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 
 import pytest
@@ -24,14 +25,16 @@ def public_members(cls: type) -> dict[str, Callable[..., object]]:
 
 
 def signature(function: Callable[..., object]) -> str:
-    """Format a signature, ignoring the future's type and the internal `Prefetch` argument type."""
-    return str(inspect.signature(function)).replace("asyncio.Future", "Future").replace(" | Prefetch", "")
+    """Format a signature, ignoring the asyncio variants of types and the internal `Prefetch` type."""
+    return re.sub(r"asyncio\.|Async| \| Prefetch", "", str(inspect.signature(function)))
 
 
 @pytest.mark.parametrize("name", CLIENTS)
 def test_blocking_and_async_signatures_agree(name: str) -> None:
     blocking_class, async_class = getattr(client, name), getattr(client, f"Async{name}")
     blocking, asynchronous = public_members(blocking_class), public_members(async_class)
+    if name == "Transaction":  # Only a transaction client calls the constructors.
+        del blocking["__init__"], asynchronous["__init__"]
     assert blocking.keys() - ASYNC_INSTANCE_ATTRIBUTES == asynchronous.keys() - ASYNC_ONLY
     assert ("skipped" in blocking) == (name == "CheckpointConsumer")
     for member in blocking.keys() & asynchronous.keys():

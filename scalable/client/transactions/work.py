@@ -1,0 +1,151 @@
+"""Track the sends and acknowledgements that a transaction must wait for."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, Literal
+
+from scalable.client.connection import logger
+from scalable.client.fork import current_process, require_process
+from scalable.domain.errors import TransactionAborted, TransactionCommitted, TransactionConflict
+from scalable.domain.transactions import parse_transaction_id
+
+KnownState = Literal["OPEN", "COMMITTED", "ABORTED", "UNKNOWN"]
+AnyFuture = asyncio.Future[Any] | Future[Any]
+
+
+class TransactionWork:
+    """One process's part of a transaction. It is thread-safe, because each blocking client has its own loop.
+
+    Attributes:
+        is_joined: Whether the transaction began elsewhere, so that other processes may have sent in it.
+        failure: Why the transaction cannot commit, if that is known.
+    """
+
+    def __init__(self, transaction_id: str, *, attempt: int | None = None, is_joined: bool = False) -> None:
+        self.transaction_id, self.attempt, self.is_joined = transaction_id, attempt, is_joined
+        self.id_bytes = parse_transaction_id(transaction_id).bytes
+        self.state: KnownState = "OPEN"
+        self.failure: BaseException | None = None
+        self._process = current_process()
+        self._lock = threading.RLock()
+        self._is_ending = False
+        self._pending = 0
+        self._waiters: set[Callable[[], object]] = set()
+        self._flush_callbacks: dict[Callable[[], object], None] = {}
+        self._end_callbacks: dict[Callable[[bool], object], None] = {}
+
+    def require_open(self) -> None:
+        """Raise the reason why the transaction accepts no more work, if there is one."""
+        require_process(self._process, "transaction")
+        if self.state == "COMMITTED":
+            raise TransactionCommitted(transaction_id=self.transaction_id)
+        if self.state == "ABORTED":
+            problem = "it accepts no more work"
+            raise TransactionAborted(transaction_id=self.transaction_id, problem=problem) from self.failure
+        if self._is_ending:
+            problem = "its commit or abort has started"
+            raise TransactionConflict(transaction_id=self.transaction_id, problem=problem)
+
+    def track(self, future: AnyFuture) -> None:
+        """Make the commit wait for a future, and abort if the future fails or is cancelled."""
+        with self._lock:
+            self.require_open()
+            self._pending += 1
+        future.add_done_callback(self._record_result)
+
+    def on_flush(self, callback: Callable[[], object]) -> None:
+        """Register a thread-safe function that sends buffered work at once."""
+        self._flush_callbacks[callback] = None
+
+    def on_end(self, callback: Callable[[bool], object]) -> None:
+        """Register a function that learns whether the transaction is known to have committed."""
+        self._end_callbacks[callback] = None
+
+    def _record_result(self, future: AnyFuture) -> None:
+        error: BaseException | None
+        if future.cancelled():
+            problem = "a send or an acknowledgement was cancelled"
+            error = TransactionAborted(transaction_id=self.transaction_id, problem=problem)
+        else:
+            error = future.exception()
+        with self._lock:
+            self._pending -= 1
+            self.failure = self.failure or error
+            if self._is_settled():
+                for wake in self._waiters:
+                    with suppress(RuntimeError):  # The waiter's loop is closed.
+                        wake()
+
+    def _is_settled(self) -> bool:
+        return not self._pending or self.failure is not None
+
+    async def settle(self) -> None:
+        """Wait until all tracked futures have succeeded or one has failed."""
+        loop, settled = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            loop.call_soon_threadsafe(settled.set)
+
+        with self._lock:
+            if self._is_settled():
+                return
+            self._waiters.add(wake)
+        try:
+            for flush in list(self._flush_callbacks):
+                flush()
+            await settled.wait()
+        finally:
+            with self._lock:
+                self._waiters.remove(wake)
+
+    def stop_accepting(self) -> None:
+        require_process(self._process, "transaction")
+        with self._lock:
+            self._is_ending = True
+
+    def notify_end(self) -> None:
+        callbacks, self._end_callbacks, self._flush_callbacks = self._end_callbacks, {}, {}
+        for callback in callbacks:
+            try:
+                callback(self.state == "COMMITTED")
+            except Exception:  # A closed consumer must not hide the outcome.
+                logger.exception("A consumer could not handle the end of transaction %s", self.transaction_id)
+
+
+class BaseTransaction:
+    """What `Transaction` and `AsyncTransaction` share. Producers and consumers accept either."""
+
+    _work: TransactionWork
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.transaction_id} {self.state}>"
+
+    @property
+    def transaction_id(self) -> str:
+        """The random id that the server assigned."""
+        return self._work.transaction_id
+
+    @property
+    def state(self) -> KnownState:
+        """What this object has learned: `OPEN`, `COMMITTED`, `ABORTED`, or `UNKNOWN` without a response."""
+        return self._work.state
+
+    @property
+    def attempt(self) -> int | None:
+        """A number that rises with every `begin` that passes an epoch. Otherwise None."""
+        return self._work.attempt
+
+
+def work_of(transaction: object) -> TransactionWork:
+    """Return the work of a `transaction=` argument, or raise TypeError."""
+    if not isinstance(transaction, BaseTransaction):
+        raise TypeError(
+            f"transaction must be a Transaction or an AsyncTransaction, got {type(transaction).__name__}. "
+            "To use a transaction id, pass it to TransactionClient.join()."
+        )
+    return transaction._work
