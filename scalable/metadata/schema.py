@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 _PACKAGE = Path(__file__).parents[1]
 SQL_FILES = (
     _PACKAGE / "models/sql/triggers.sql",
+    _PACKAGE / "storage/postgres/sql/visibility.sql",
     _PACKAGE / "storage/postgres/sql/log.sql",
     _PACKAGE / "storage/postgres/sql/deduplication.sql",
     _PACKAGE / "storage/postgres/sql/append.sql",

@@ -43,6 +43,8 @@ CREATE TABLE transaction_hold (
     cursor_incarnation bigint NOT NULL,
     subscription_id    bigint NOT NULL,
     offsets            int8multirange NOT NULL CHECK (NOT isempty(offsets)),
+    position           bigint NOT NULL DEFAULT 0,  -- The commit also acknowledges everything below it.
+    generation         bigint NOT NULL DEFAULT 0,  -- The owners of later generations wait for the hold.
     CONSTRAINT transaction_hold_pkey PRIMARY KEY (transaction_id, cursor_id)
 );
 CREATE INDEX transaction_hold_cursor ON transaction_hold (cursor_id, upper(offsets));
@@ -66,8 +68,12 @@ CREATE TABLE segment_aborted (
 );
 
 ALTER TABLE segment_batch ADD transaction_id uuid;
+
+-- The last sequence in the aborted batches that were deleted from the log or its ancestors, or -1.
+ALTER TABLE segment_sequence ADD aborted_sequence bigint NOT NULL DEFAULT -1;
 """
 DROP_TRANSACTIONS = """
+ALTER TABLE segment_sequence DROP aborted_sequence;
 ALTER TABLE segment_batch DROP transaction_id;
 DROP TABLE segment_aborted, transaction_label, transaction_hold, transaction_participant, transaction_header
 CASCADE;

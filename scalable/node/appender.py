@@ -210,10 +210,11 @@ class Appender:
 
 
 def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
+    """Leave out transactional batches. Their gap in the cache makes readers ask the database."""
     stored = [
         (pending.request.incarnation, batch, result.base_offset)
         for pending, outcome in zip(group, outcomes, strict=True)
-        if isinstance(outcome, list)
+        if isinstance(outcome, list) and pending.request.transaction is None
         for batch, result in zip(pending.request.batches, outcome, strict=True)
         if not result.duplicate
     ]

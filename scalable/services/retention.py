@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 from django.conf import settings
 from django.db import transaction
@@ -20,6 +21,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics.layout import Layout, Segment
 from scalable.domain.topics.pruning import MAX_PAUSE_INTERVALS, Pruning, pause_seconds, prune_oldest
 from scalable.domain.topics.retention import is_past_retention
@@ -50,11 +52,12 @@ def _no_probe() -> None:
     pass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Constraints:
     """The retention period, cursors and unfinished operations that protect a topic's messages.
 
     `expired_offsets` maps each segment to the offset below which messages are past retention.
+    `pinned` has the segments that an open transaction has written to.
     """
 
     retention_seconds: int
@@ -63,13 +66,16 @@ class Constraints:
     cursors: Mapping[tuple[int, str], CursorBacklog]
     expired_offsets: Mapping[int, int]
     claimed: frozenset[int]
+    pinned: frozenset[int]
 
     def may_prune(self, segment: Segment) -> bool:
-        """Return whether a sealed segment is past retention, drained and not claimed by an operation."""
+        """Return whether a sealed segment is past retention, drained, and neither claimed nor pinned."""
         old = is_past_retention(self.retention_seconds, since_ms=segment.sealed_at_ms, now_ms=self.now_ms)
-        if not old or segment.segment_id in self.claimed:
+        if not old or segment.segment_id in self.claimed or segment.segment_id in self.pinned:
             return False
-        return all(cursor and cursor.position >= cursor.end_offset for cursor in self._cursors(segment))
+        return all(
+            cursor and self._needed_from(cursor) >= cursor.end_offset for cursor in self._cursors(segment)
+        )
 
     def trim_point(self, segment: Segment) -> int:
         """Return the offset below which messages can be deleted.
@@ -78,7 +84,7 @@ class Constraints:
         """
         if self.retention_seconds < 0:
             return 0
-        points = [cursor.position if cursor else 0 for cursor in self._cursors(segment)]
+        points = [self._needed_from(cursor) if cursor else 0 for cursor in self._cursors(segment)]
         if self.retention_seconds > 0:
             points.append(self.expired_offsets.get(segment.segment_id, 0))
         return min(points, default=0)
@@ -87,6 +93,14 @@ class Constraints:
         """Return whether the trim point is past the segment's known start offset."""
         starts = [cursor.start_offset for cursor in self._cursors(segment) if cursor]
         return self.trim_point(segment) > max(starts, default=0)
+
+    def _needed_from(self, cursor: CursorBacklog) -> int:
+        # A checkpoint's reader would report deleted messages as lost even if they were aborted.
+        return cursor.position if cursor.cursor in self._checkpoint_groups else cursor.next_offset
+
+    @cached_property
+    def _checkpoint_groups(self) -> frozenset[str]:
+        return frozenset(holder.name for holder in self.holders if holder.type is SubscriptionType.CHECKPOINT)
 
     def _cursors(self, segment: Segment) -> list[CursorBacklog | None]:
         """Return the cursors that block deletion. A missing cursor (None) protects the whole segment."""
@@ -203,7 +217,7 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
         if not force and not read_constraints(incarnation).may_prune(segment):
             raise SegmentNotPrunable(
                 segment_id=segment_id,
-                problem="it has unacknowledged messages or is within its retention period",
+                problem="it has unacknowledged messages or an open transaction, or is within its retention period",
             )
         _remove_segments(topic, Pruning(layout, (segment,)))
         name = SegmentName(topic.name, segment.hash_range, segment_id)
@@ -311,4 +325,7 @@ def read_constraints(incarnation: int) -> Constraints:
         if retention_seconds > 0
         else {},
         claimed=frozenset(key for operation in running for key in operation.plan.parent_ids),
+        pinned=frozenset(
+            key for key, stats in storage.segment_stats(incarnation=incarnation).items() if stats.is_pinned
+        ),
     )

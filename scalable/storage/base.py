@@ -11,12 +11,14 @@ transaction usable.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, Protocol
+from uuid import UUID
 
 import msgspec
 
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.storage.holds import HoldStore
 from scalable.storage.transactions import TransactionCatalog, TransactionStore
 from scalable.wire.records.header import BatchHeader
 
@@ -78,6 +80,13 @@ class NewBatch(msgspec.Struct, frozen=True):
     header: BatchHeader
 
 
+class TransactionRef(NamedTuple):
+    """A transaction to write in, and the role that must own it. An owner of None matches every role."""
+
+    transaction_id: UUID
+    owner: str | None
+
+
 class AppendRequest(msgspec.Struct, frozen=True):
     """One or more batches for the segments of one topic, to be stored atomically and in order."""
 
@@ -85,6 +94,7 @@ class AppendRequest(msgspec.Struct, frozen=True):
     batches: Sequence[NewBatch]
     producer: str | None = None
     expiry: DeduplicationExpiry = "idle"
+    transaction: TransactionRef | None = None
 
 
 class AppendResult(msgspec.Struct, frozen=True):
@@ -99,7 +109,7 @@ class AppendResult(msgspec.Struct, frozen=True):
 
 
 class LogLocked(Exception):
-    """A request was skipped, because another transaction has locked one of its logs."""
+    """A request was skipped, because one of its logs or the header of its transaction is locked."""
 
 
 AppendOutcome = list[AppendResult] | ScalableError | LogLocked
@@ -142,16 +152,22 @@ class BatchSummary(NamedTuple):
     hash_min: int
     hash_max: int
     stored_at_us: int
+    aborted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """A page of batches and the offset at which the next page starts."""
+    """A page of batches and the offset at which the next page starts.
+
+    The page omits aborted batches and stops at `stable_offset`. It is empty only if it has reached that offset.
+    """
 
     batches: tuple[StoredBatch, ...]
     next_offset: int
     end_offset: int
     terminated: bool
+    start_offset: int
+    stable_offset: int
 
     @property
     def at_end(self) -> bool:
@@ -177,7 +193,11 @@ class CursorState:
 
 @dataclass(frozen=True, slots=True)
 class CursorBacklog:
-    """The offsets that determine a backlog. `acknowledged` counts messages above `position`."""
+    """The offsets that determine a backlog.
+
+    `acknowledged` counts the offsets above `position` that the cursor has dealt with, and `aborted` the other
+    aborted ones below `stable_offset`. `next_offset` is the position moved past trimmed and aborted messages.
+    """
 
     segment_id: int
     cursor: str
@@ -186,11 +206,15 @@ class CursorBacklog:
     start_offset: int
     end_offset: int
     terminated: bool
+    stable_offset: int
+    aborted: int
+    next_offset: int
 
     @property
     def backlog(self) -> int:
-        """The number of retained messages that are not acknowledged."""
-        return max(0, self.end_offset - max(self.position, self.start_offset) - self.acknowledged)
+        """The number of deliverable messages that are not acknowledged."""
+        ahead = self.stable_offset - max(self.position, self.start_offset)
+        return max(0, ahead - self.acknowledged - self.aborted)
 
 
 class CursorUsage(NamedTuple):
@@ -215,7 +239,7 @@ class SegmentLag(NamedTuple):
     incarnation: int
     subscription: str
     segment_id: int
-    end_offset: int
+    stable_offset: int
     backlog: int
     oldest_at_ms: int | None
 
@@ -279,7 +303,10 @@ class ClaimResult:
 
 @dataclass(frozen=True, slots=True)
 class SegmentStats:
-    """The offsets, size and state of a store. Offsets count messages and have no gaps."""
+    """The offsets, size and state of a store. Offsets count messages and have no gaps.
+
+    Readers stop at `stable_offset`, the first offset of the oldest open transaction or else the end offset.
+    """
 
     start_offset: int
     end_offset: int
@@ -287,6 +314,12 @@ class SegmentStats:
     bytes_stored: int
     created_at_ms: int
     terminated_at_ms: int | None
+    stable_offset: int
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether an open transaction has written to the store."""
+        return self.stable_offset < self.end_offset
 
 
 class SegmentLifecycle(Protocol):
@@ -301,7 +334,7 @@ class SegmentLifecycle(Protocol):
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Delete up to `max_batches` complete batches below an offset and return the new start offset.
 
-        Deduplication state is preserved. `MAX_TRIM_BYTES` also limits the call.
+        Deduplication state is preserved. `MAX_TRIM_BYTES` and the stable offset also limit the call.
         """
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
@@ -334,7 +367,8 @@ class SegmentLog(Protocol):
     def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
         """Store independent requests with one statement. The errors of `append` are returned, not raised.
 
-        `wait` applies to the logs of the first request. The other requests never wait for a log.
+        A request also fails if its transaction is unusable, or with TransactionSequenceUsed. `wait` applies
+        to the transaction and the logs of the first request. The other requests never wait for either.
         """
 
     def read(self, key: SegmentKey, *, offset: int, max_bytes: int, max_batches: int) -> ReadResult:
@@ -352,8 +386,14 @@ class SegmentLog(Protocol):
     def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
         """Return the ids of the terminated segments whose given position is at their end."""
 
-    def retained_offsets(self, *, incarnation: int) -> Mapping[int, range]:
-        """Map each segment id to the offsets of its retained messages."""
+    def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
+        """Return the aborted parts of the retained offsets [first, end). A missing store has none."""
+
+    def count_visible(self, key: SegmentKey, *, first: int, end: int) -> int:
+        """Count the messages in [first, end) that are not aborted. `end` is at most the stable offset."""
+        if first >= end:
+            return 0
+        return end - first - sum(high - low for low, high in self.aborted_ranges(key, first=first, end=end))
 
     def list_batches(
         self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int
@@ -364,7 +404,7 @@ class SegmentLog(Protocol):
         """
 
     def offsets_at(self, *, incarnation: int, time_ms: int) -> Mapping[int, int]:
-        """Map each segment id to the first offset appended at or after `time_ms`, or to its end offset.
+        """Map each segment id to the first offset appended at or after `time_ms`, up to its stable offset.
 
         `time_ms` is Unix time on the database clock.
         """
@@ -432,11 +472,12 @@ class CursorStore(Protocol):
         last claimed or acknowledged message.
         """
 
-    def discard_trimmed(self, key: SegmentKey, *, count_from: int) -> Mapping[str, int]:
+    def discard_trimmed(self, key: SegmentKey, *, count_from: int, aborted: Ranges) -> Mapping[str, int]:
         """Move all cursors past the deleted messages. Unlike `skip`, this does not interrupt consumers.
 
         Return, for each subscription, how many deleted messages from offset `count_from` onward it had not
         acknowledged. A key-shared subscription reports the count of its slowest entry bucket.
+        The `aborted` ranges, which the caller reads before the trim, do not count.
         """
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
@@ -549,6 +590,9 @@ class StorageStats(Protocol):
     def stats(self, key: SegmentKey) -> SegmentStats:
         """Return the offsets and size of one store."""
 
+    def segment_stats(self, *, incarnation: int) -> Mapping[int, SegmentStats]:
+        """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
+
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         """Return the stored bytes of each of a topic's segments."""
 
@@ -561,7 +605,7 @@ class StorageStats(Protocol):
         """Select a topic's oldest batches until they total `size_bytes`.
 
         Return the offset after the last selected batch, by segment id. A batch qualifies only if its last
-        message is within the offsets [first, end) that `ranges` lists for its segment.
+        message is within the offsets [first, end) that `ranges` lists for its segment, and is stable.
         """
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
@@ -604,6 +648,7 @@ class SegmentStorage(
     StorageStats,
     TransactionStore,
     TransactionCatalog,
+    HoldStore,
     Protocol,
 ):
     """All storage roles combined."""

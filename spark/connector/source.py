@@ -139,13 +139,15 @@ class TopicReader(DataSourceReader):
         slices = [
             SegmentSlice(extents.incarnation, segment_id, first, after[segment_id], extents.timeline)
             for segment_id, first in sorted(before.items())
-            if first < after[segment_id]
+            if first < after.get(segment_id, 0)
         ]
         return slices or [EMPTY_SLICE]
 
     def _end(self, extents: TopicExtents) -> Mapping[int, int]:
         if self._options.ending is None:
-            return {segment_id: extent.end_offset for segment_id, extent in extents.segments.items()}
+            # An open transaction in a sealed segment holds back the later messages in its descendants.
+            latest = Checkpoint.latest(extents.incarnation, extents.segments)
+            return {key: latest.positions[key] for key in latest.readable(extents.segments)}
         _require_same_history(self._options, self._options.ending, extents)
         return resume(self._options.ending, extents.segments, {}).positions
 
@@ -267,7 +269,7 @@ def read_slice(options: SourceOptions, part: SegmentSlice) -> Iterator[pa.Record
         _verify(options, planned, timeline=page.timeline)
         if page.next_offset <= offset:
             raise RuntimeError(f"Segment {part.segment_id} returned no messages at offset {offset}.")
-        if not page.batches or page.batches[0][0] > offset:
+        if page.start_offset > offset:
             _report_gap(options, part.segment_id, offset)
         yield _arrow_batch(part, page.batches)
         offset = page.next_offset
@@ -298,8 +300,8 @@ def _fetch_extents(options: SourceOptions) -> TopicExtents:
     segments = {
         int(segment_id): SegmentExtent(
             start_offset=segment["startOffset"],
-            end_offset=segment["endOffset"],
-            terminated=segment["terminated"],
+            end_offset=segment["stableOffset"],
+            terminated=segment["terminated"] and segment["stableOffset"] == segment["endOffset"],
             parent_ids=tuple(segment["parentIds"]),
         )
         for segment_id, segment in positions["segments"].items()

@@ -150,6 +150,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "tenant_protected": ErrorResponse(412, 4412),
     "topics_disabled": ErrorResponse(412, 4412),
     "transaction_limit_exceeded": ErrorResponse(412, 4412),
+    "transaction_sequence_used": ErrorResponse(409, 4409),
     "transaction_too_large": ErrorResponse(412, 4412),
     # Limits.
     "batch_too_large": ErrorResponse(413, 4413),

@@ -27,6 +27,7 @@ from scalable.domain.errors import (
     ScalableError,
     StreamBroken,
     TopicDeleted,
+    TransactionSequenceUsed,
 )
 from scalable.domain.names import validate_part
 from scalable.domain.producers import DeduplicationExpiry
@@ -34,6 +35,7 @@ from scalable.node.appender import Outcome, PendingAppend
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import producers, streams
+from scalable.services.transactions import writes
 from scalable.storage.base import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import (
     Close,
@@ -52,7 +54,7 @@ MAX_QUEUED_BYTES = 32 * 1024 * 1024
 MAX_STREAMS = 4_096
 BATCH_OVERHEAD_BYTES = 1024 * 1024
 """Space for keys, properties and small messages in a batch that holds a message of the maximum size."""
-BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull)
+BATCH_ERRORS = (BatchInvalid, BatchPartlyDuplicate, TransactionSequenceUsed, QuotaExceeded, DiskFull)
 """Errors that may apply to only some batches of a request."""
 
 
@@ -83,11 +85,12 @@ class SegmentStream:
     retry_singly: int = 0
 
     def start_request(self) -> None:
-        """Move the leading valid batches to `storing`."""
+        """Move the leading valid batches to `storing`, as long as they have the same transaction."""
         limit, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0
+        transaction_id = self.pending[0].publish.transaction_id
         while self.pending and len(self.storing) < limit and size_bytes < MAX_REQUEST_BYTES:
             first = self.pending[0]
-            if isinstance(first, Invalid):
+            if isinstance(first, Invalid) or first.publish.transaction_id != transaction_id:
                 break
             self.pending.popleft()
             self.storing.append(first)
@@ -179,14 +182,19 @@ class ProduceSocket(TopicSocket):
             self._reject_leading(stream)
             if stream.pending:
                 stream.start_request()
-                batches = [accepted.batch for accepted in stream.storing]
-                request = AppendRequest(self.incarnation, batches, self.producer, self.expiry)
+                request = self._build_request(stream.storing)
                 requests.append(PendingAppend(self.topic, request, partial(self._on_outcome, stream)))
             elif stream.broken_by is None:
                 del self._streams[stream.segment_id]
         if requests and not self._is_torn_down:
             node.appender.submit(requests)
         self._capacity_freed.set()
+
+    def _build_request(self, storing: list[Accepted]) -> AppendRequest:
+        batches, transaction = [accepted.batch for accepted in storing], None
+        if transaction_id := storing[0].publish.transaction_id:
+            transaction = writes.reference(self.subject, uuid.UUID(bytes=transaction_id))
+        return AppendRequest(self.incarnation, batches, self.producer, self.expiry, transaction)
 
     def _reject_leading(self, stream: SegmentStream) -> None:
         """Reject batches until the first one can be stored."""

@@ -38,8 +38,10 @@ class BatchPage:
     """A page of batches returned by `Admin.read_batches`.
 
     Attributes:
-        batches: Pairs of base offset and encoded batch.
+        batches: Pairs of base offset and encoded batch. Aborted transactions leave gaps between them.
         next_offset: The offset at which to request the next page.
+        start_offset: The offset of the segment's first retained message.
+        stable_offset: The offset at which reads stop. It is below the end while a transaction is open.
         end_offset: The offset after the segment's last message.
         terminated: Whether the segment has stopped accepting messages.
         timeline: The database timeline on which the page was read.
@@ -47,6 +49,8 @@ class BatchPage:
 
     batches: tuple[tuple[int, bytes], ...]
     next_offset: int
+    start_offset: int
+    stable_offset: int
     end_offset: int
     terminated: bool
     timeline: int = 0
@@ -557,6 +561,8 @@ class Admin(
         return BatchPage(
             batches=tuple(_split_batches(response.content)),
             next_offset=int(headers["X-Scalable-Next-Offset"]),
+            start_offset=int(headers["X-Scalable-Start-Offset"]),
+            stable_offset=int(headers["X-Scalable-Stable-Offset"]),
             end_offset=int(headers["X-Scalable-End-Offset"]),
             terminated=headers["X-Scalable-Terminated"] == "true",
             timeline=int(headers.get("X-Scalable-Timeline", 0)),

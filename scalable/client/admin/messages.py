@@ -14,7 +14,11 @@ class MessageAdmin(RestClient):
     """Message methods of `Admin`."""
 
     def publish_messages(
-        self, topic: TopicName | str, messages: Sequence[Mapping[str, Any]]
+        self,
+        topic: TopicName | str,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        transaction_id: str | None = None,
     ) -> results.Published:
         """Store all messages or none, in one HTTP request. Use a `Producer` for sustained traffic.
 
@@ -22,14 +26,19 @@ class MessageAdmin(RestClient):
             topic: The topic name.
             messages: 1 to 1,000 objects. Each has `value` (text, None or other JSON) or `valueBase64`, and
                 optionally `key`, `properties`, `eventTimeMs` and `deliverAtMs`.
+            transaction_id: An open transaction. Readers see the messages only after it commits.
 
         Raises:
             MalformedBody: A message does not have this form.
             QuotaExceeded: The topic or its namespace has reached a quota.
             MessageTooLarge: A message or the request exceeds the server's limit.
+            TransactionUnknown: The transaction does not exist or belongs to another role.
         """
         body = [dict(message) for message in messages]
-        return self._result(results.Published, "POST", topic_path(topic, "messages"), json=body)
+        params = {} if transaction_id is None else {"transactionId": transaction_id}
+        return self._result(
+            results.Published, "POST", topic_path(topic, "messages"), json=body, params=params
+        )
 
     def browse_messages(
         self,

@@ -173,6 +173,7 @@ class SegmentPosition(TypedDict):
     """A segment's offsets, state, parents and children."""
 
     startOffset: int
+    stableOffset: int
     endOffset: int
     state: Literal["ACTIVE", "SEALED"]
     terminated: bool
@@ -371,6 +372,7 @@ class SegmentStats(TypedDict):
     state: Literal["ACTIVE", "SEALED"]
     terminated: bool
     startOffset: int
+    stableOffset: int
     endOffset: int
     topicCreationTimeMs: int
     storageSize: int

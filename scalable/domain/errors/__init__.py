@@ -109,6 +109,7 @@ from scalable.domain.errors.transactions import (
     TransactionEpochCommitted,
     TransactionExpired,
     TransactionLimitExceeded,
+    TransactionSequenceUsed,
     TransactionTooLarge,
     TransactionUnknown,
 )
@@ -218,6 +219,7 @@ __all__ = [
     "TransactionEpochCommitted",
     "TransactionExpired",
     "TransactionLimitExceeded",
+    "TransactionSequenceUsed",
     "TransactionTooLarge",
     "TransactionUnknown",
     "Unauthenticated",

@@ -50,6 +50,15 @@ class TransactionConflict(ScalableError):
     problem: str
 
 
+class TransactionSequenceUsed(ScalableError):
+    """Producer {producer} has used sequence {sequence} or higher in an open or aborted transaction."""
+
+    code = "transaction_sequence_used"
+    hint_template = "An abort does not free sequence ids. Send the messages again with higher ones."
+    producer: str
+    sequence: int
+
+
 class TransactionTooLarge(ScalableError):
     """Transaction {transaction_id} would use more than {limit} segments and cursors."""
 

@@ -15,7 +15,10 @@ TEXT_VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class SegmentExtent:
-    """A segment's retained offsets, whether it is sealed, and its unpruned parents."""
+    """A segment's readable offsets, whether their end is final, and its unpruned parents.
+
+    While a transaction is open, the extent ends at the stable offset and is not terminated.
+    """
 
     start_offset: int
     end_offset: int

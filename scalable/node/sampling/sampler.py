@@ -172,7 +172,8 @@ class Sampler:
             counts = self._get_counts(incarnation, publish.segment_id)
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
-            counts.add_keys(self._key_sampler.keys(publish.batch, header))
+            if publish.transaction_id is None:  # Hot keys are shown to users, and these may be aborted.
+                counts.add_keys(self._key_sampler.keys(publish.batch, header))
 
     def count_out(
         self, topic: TopicName, incarnation: int, segment_id: int, *, messages: int, size: int

@@ -277,7 +277,10 @@ def _extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
     for segment_id, segment in layout.segments.items():
         stats = get_storage().stats(SegmentKey(incarnation, segment_id))
         extents[segment_id] = SegmentExtent(
-            stats.start_offset, stats.end_offset, stats.terminated, segment.parent_ids
+            stats.start_offset,
+            stats.stable_offset,
+            stats.terminated and not stats.is_pinned,
+            segment.parent_ids,
         )
     return extents
 

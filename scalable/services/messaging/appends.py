@@ -23,7 +23,7 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
     """Store one request in the caller's transaction, and notify the readers after the commit.
 
     `admitted` skips the quotas. Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing,
-    TopicDeleted, BatchInvalid, BatchPartlyDuplicate, QuotaExceeded or DiskFull.
+    TopicDeleted, BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull or a transaction error.
     """
     store = append_group if admitted else admit_and_append_group
     (outcome,) = store([request], names={request.incarnation: name}, wait="fully")

@@ -79,8 +79,8 @@ def browse(
     """
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
-    retained = get_storage().retained_offsets(incarnation=topic.incarnation)
-    scan = _Scan(topic, filters, _select(topic, filters, retained), backward)
+    retained, growing = _read_visible(topic, filters)
+    scan = _Scan(topic, filters, growing, _select(topic, filters, retained), backward)
     ends = {segment_id: range(span.stop, span.stop) for segment_id, span in scan.unread.items()}
     if cursor is not None:
         scan.resume(cursor, retained)
@@ -88,10 +88,25 @@ def browse(
     return MessagePage(
         messages=scan.messages,
         cursor=scan.cursor(),
-        tail_cursor=_Scan(topic, filters, ends, backward=False).cursor(),
+        tail_cursor=_Scan(topic, filters, growing, ends, backward=False).cursor(),
         has_more=any(scan.unread.values()),
         skipped=scan.skipped,
     )
+
+
+def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range], set[int]]:
+    """Return the readable offsets by segment id, and the segments in which more can become readable.
+
+    To keep each key in order, an open transaction in a sealed segment holds back its descendants.
+    """
+    layout, stores = topic.layout, get_storage().segment_stats(incarnation=topic.incarnation)
+    pinned = {key for key, stats in stores.items() if stats.is_pinned and key in layout.segments}
+    held_back = {child for key in pinned if filters.segment_id is None for child in layout.descendants(key)}
+    readable = {
+        key: range(stats.start_offset, stats.start_offset if key in held_back else stats.stable_offset)
+        for key, stats in stores.items()
+    }
+    return readable, pinned | held_back | {segment.segment_id for segment in layout.active}
 
 
 def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
@@ -116,6 +131,7 @@ class _Scan:
 
     topic: TopicRecord
     filters: Filters
+    growing: set[int]
     unread: dict[int, range]
     backward: bool
     messages: list[BrowsedMessage] = field(default_factory=list)
@@ -128,7 +144,7 @@ class _Scan:
         positions = {
             segment_id: self._position(segment_id)
             for segment_id, span in self.unread.items()
-            if span or (not self.backward and topic.layout.get(segment_id).is_active)
+            if span or (not self.backward and segment_id in self.growing)
         }
         checksum = self.filters.checksum
         return BrowseCursor(
@@ -236,7 +252,7 @@ class _Scan:
         return queues
 
     def _read(self, batch: BatchSummary, offsets: range) -> Iterator[BrowsedMessage]:
-        if not self.filters.may_match(batch.hash_min, batch.hash_max):
+        if batch.aborted or not self.filters.may_match(batch.hash_min, batch.hash_max):
             return
         decoded = self._decode(batch)
         if decoded is None:

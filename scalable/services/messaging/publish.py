@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from django.conf import settings
-from django.db import transaction
+from django.db.transaction import atomic
 
 from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
 from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
@@ -18,7 +18,7 @@ from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import idempotency
 from scalable.services.messaging import appends
 from scalable.services.quotas import admission
-from scalable.storage.base import AppendRequest, AppendResult, NewBatch
+from scalable.storage.base import AppendRequest, AppendResult, NewBatch, TransactionRef
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.header import check_batch
@@ -54,14 +54,18 @@ def append_in_transaction(name: TopicName, request: AppendRequest) -> list[Appen
     """Append on this thread's connection, and mark the request's idempotency key in the same commit."""
     # Admission comes first, because it cannot evict messages inside a transaction.
     admission.admit(request.incarnation, [batch.payload for batch in request.batches])
-    with transaction.atomic():
+    with atomic():
         results = appends.append(name, request, admitted=True)
         idempotency.mark_done()
     return results
 
 
 def publish(
-    *, name: TopicName, messages: Sequence[NewMessage], append: Append = append_in_transaction
+    *,
+    name: TopicName,
+    messages: Sequence[NewMessage],
+    append: Append = append_in_transaction,
+    transaction: TransactionRef | None = None,
 ) -> Published:
     """Store all messages or none, preserving the order of each key.
 
@@ -74,24 +78,26 @@ def publish(
     topic = topics.read(name)
     for _ in range(MAX_ATTEMPTS - 1):
         try:
-            return _store(topic, messages, append)
+            return _store(topic, messages, append, transaction)
         except (SegmentTerminated, SegmentNotFound):
             # A segment is sealed in the transaction that creates its children, so they are visible now.
             stale, topic = topic, topics.read(name)
             if topic.epoch == stale.epoch:
                 raise
-    return _store(topic, messages, append)
+    return _store(topic, messages, append, transaction)
 
 
-def _store(topic: TopicRecord, messages: Sequence[NewMessage], append: Append) -> Published:
+def _store(
+    topic: TopicRecord, messages: Sequence[NewMessage], append: Append, transaction: TransactionRef | None
+) -> Published:
     routes = _route(topic, messages)
     encoded = [
-        _encode(topic.layout.get(segment_id), group)
+        _encode(topic.layout.get(segment_id), group, transaction)
         for segment_id, indexes in routes.items()
         for group in _group([messages[index] for index in indexes])
     ]
     batches = [NewBatch(each.segment_id, each.batch, check_batch(each.batch)) for each in encoded]
-    results = append(topic.name, AppendRequest(topic.incarnation, batches))
+    results = append(topic.name, AppendRequest(topic.incarnation, batches, transaction=transaction))
     stored = [
         (batch.segment_id, result.base_offset + position)
         for batch, result in zip(batches, results, strict=True)
@@ -129,7 +135,7 @@ def _kind(message: NewMessage) -> tuple[bool, int]:
     return message.record.key is None, message.deliver_at_ms
 
 
-def _encode(segment: Segment, group: Sequence[NewMessage]) -> Publish:
+def _encode(segment: Segment, group: Sequence[NewMessage], transaction: TransactionRef | None) -> Publish:
     records = [message.record for message in group]
     batch = encode_batch(
         records,
@@ -139,4 +145,12 @@ def _encode(segment: Segment, group: Sequence[NewMessage]) -> Publish:
     )
     hashes = [segment_hash(key_hash(record.key)) for record in records if record.key is not None]
     parts = count_parts(segment.hash_range, hashes) if hashes else None
-    return Publish(request_id=0, segment_id=segment.segment_id, restart=False, batch=batch, parts=parts)
+    transaction_id = transaction.transaction_id.bytes if transaction else None
+    return Publish(
+        request_id=0,
+        segment_id=segment.segment_id,
+        restart=False,
+        batch=batch,
+        parts=parts,
+        transaction_id=transaction_id,
+    )

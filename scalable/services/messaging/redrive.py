@@ -59,6 +59,12 @@ def redrive(
     with transaction.atomic():
         progress = _lock_progress(name, subscription, dead_letter_topic)
         unread = _find_unread(progress, before_ms)
+        total = sum(
+            get_storage().count_visible(
+                SegmentKey(progress.incarnation, key), first=span.start, end=span.stop
+            )
+            for key, span in unread.items()
+        )
         records, positions = _read_page(progress.incarnation, unread, max_messages)
         messages = [
             _restore(record)
@@ -76,7 +82,7 @@ def redrive(
             f"{name}/subscriptions/{subscription}",
             after={"deadLetterTopic": str(dead_letter_topic), "redriven": len(messages), "skipped": skipped},
         )
-    return RedriveResult(len(messages), skipped, sum(map(len, unread.values())) - len(records), before_ms)
+    return RedriveResult(len(messages), skipped, total - len(records), before_ms)
 
 
 def _lock_progress(name: TopicName, subscription: str, dead_letter_topic: TopicName) -> SubscriptionRecord:
@@ -102,7 +108,7 @@ def _find_unread(progress: SubscriptionRecord, before_ms: int) -> dict[int, rang
     return {
         cursor.segment_id: offsets
         for cursor in get_storage().backlogs(incarnation=progress.incarnation, subscription=progress.name)
-        if (offsets := range(max(cursor.position, cursor.start_offset), ends.get(cursor.segment_id, 0)))
+        if (offsets := range(cursor.next_offset, ends.get(cursor.segment_id, 0)))
     }
 
 

@@ -27,6 +27,7 @@ from scalable.storage.base import (
     ReadResult,
     SegmentKey,
     SegmentStats,
+    TransactionRef,
 )
 from scalable.storage.registry import get_storage
 from scalable.storage.validation import validate_batches
@@ -72,13 +73,14 @@ def append(
     producer: str | None,
     expiry: DeduplicationExpiry = "idle",
     admitted: bool = False,
+    transaction: TransactionRef | None = None,
 ) -> list[AppendResult]:
     """Append encoded batches atomically and in order. `admitted` means that the caller checked the quotas.
 
     Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid,
-    BatchPartlyDuplicate, QuotaExceeded or DiskFull.
+    BatchPartlyDuplicate, QuotaExceeded, DiskFull or a transaction error.
     """
-    request = AppendRequest(incarnation, validate_batches(segment_id, batches), producer, expiry)
+    request = AppendRequest(incarnation, validate_batches(segment_id, batches), producer, expiry, transaction)
     return appends.append(name, request, admitted=admitted)
 
 
@@ -195,20 +197,19 @@ def producer_state(*, name: TopicName, producer: str | None) -> ProducerState:
 def positions(*, name: TopicName) -> Positions:
     """Return the start and end offsets of a topic's segments. Raises TopicNotFound."""
     timeline = current_timeline()
-    topic, storage = topics.read(name), get_storage()
-    segments = []
-    for segment_id in sorted(topic.layout.segments):
-        try:
-            stats = storage.stats(SegmentKey(topic.incarnation, segment_id))
-        except SegmentStoreMissing:  # Pruned since the layout was read.
-            continue
-        segments.append((topic.layout.segments[segment_id], stats))
+    topic = topics.read(name)
+    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+    # A segment has no store if it was pruned since the layout was read.
+    segments = [
+        (topic.layout.get(key), stores[key]) for key in sorted(topic.layout.segments) if key in stores
+    ]
     return Positions(topic.incarnation, topic.epoch, tuple(segments), timeline)
 
 
 def _position(segment: Segment, stats: SegmentStats) -> dict[str, Any]:
     return {
         "startOffset": stats.start_offset,
+        "stableOffset": stats.stable_offset,
         "endOffset": stats.end_offset,
         "state": segment.state.value,
         "terminated": stats.terminated,

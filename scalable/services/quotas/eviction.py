@@ -129,15 +129,18 @@ def _delete(incarnation: int, offsets: Offsets, counter: str) -> int:
     for segment_id, offset in sorted(offsets.items()):  # Lock every log before any cursor.
         key = SegmentKey(incarnation, segment_id)
         start = storage.stats(key).start_offset
-        trimmed[key] = start, storage.trim(key, before_offset=offset, max_batches=BATCHES_PER_ROUND)
+        aborted = storage.aborted_ranges(key, first=start, end=offset)
+        end = storage.trim(key, before_offset=offset, max_batches=BATCHES_PER_ROUND)
+        trimmed[key] = start, end, [(low, min(high, end)) for low, high in aborted if low < end]
         events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))
     missed: Counter[str] = Counter()
     unacknowledged = 0
-    for key, (start, end) in trimmed.items():
-        in_segment = storage.discard_trimmed(key, count_from=start)
+    for key, (start, end, aborted) in trimmed.items():
+        in_segment = storage.discard_trimmed(key, count_from=start, aborted=aborted)
         missed += Counter(in_segment)
-        unacknowledged += max(in_segment.values(), default=end - start)
-    deleted = sum(end - start for start, end in trimmed.values())
+        visible = end - start - sum(high - low for low, high in aborted)
+        unacknowledged += max(in_segment.values(), default=visible)
+    deleted = sum(end - start for start, end, _ in trimmed.values())
     metadata.add_missed(incarnation, missed)
     metadata.increment(incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged})
     return unacknowledged

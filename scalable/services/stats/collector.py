@@ -87,5 +87,5 @@ def _progress(record: SubscriptionRecord, segments: Sequence[SegmentLag], now_ms
     ages_ms = [
         now_ms - each.oldest_at_ms for each in segments if each.oldest_at_ms and pending[each.segment_id]
     ]
-    acknowledged = {str(each.segment_id): each.end_offset - pending[each.segment_id] for each in segments}
+    acknowledged = {str(each.segment_id): each.stable_offset - pending[each.segment_id] for each in segments}
     return Progress(sum(pending.values()), max([0, *ages_ms]), acknowledged)

@@ -34,7 +34,7 @@ Usages = Mapping[tuple[int, str], CursorUsage]
 
 
 class AckState(NamedTuple):
-    """A cursor's position, clamped to the segment start, and the ranges acknowledged beyond it."""
+    """A cursor's position, past trimmed and aborted messages, and the ranges acknowledged beyond it."""
 
     position: int
     acknowledged: tuple[tuple[int, int], ...] = ()
@@ -65,8 +65,8 @@ class SegmentBacklog:
 
     @property
     def position(self) -> int:
-        """The lowest position of any entry bucket, clamped to the segment start."""
-        return min(_positions(self.cursors))
+        """The lowest position of any entry bucket, past trimmed and aborted messages."""
+        return min(cursor.next_offset for cursor in self.cursors)
 
     @property
     def start_offset(self) -> int:
@@ -76,13 +76,21 @@ class SegmentBacklog:
     def end_offset(self) -> int:
         return self.cursors[0].end_offset
 
+    @property
+    def stable_offset(self) -> int:
+        return self.cursors[0].stable_offset
+
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """A subscription's backlog by segment id. `waits` lists the ancestors that block each segment."""
+    """A subscription's backlog by segment id. `waits` lists the ancestors that block each segment.
+
+    `held_back` has the segments that wait for an open transaction in an ancestor.
+    """
 
     segments: Mapping[int, SegmentBacklog]
     waits: Mapping[int, tuple[BlockingAncestor, ...]]
+    held_back: frozenset[int] = frozenset()
 
     @property
     def messages(self) -> int:
@@ -96,6 +104,11 @@ class Backlog:
     def pending(self) -> dict[int, int]:
         """The unacknowledged message count by segment id."""
         return {key: segment.messages for key, segment in self.segments.items()}
+
+    @property
+    def reachable(self) -> dict[int, int]:
+        """The part of `pending` that consumers can receive before any open transaction ends."""
+        return {key: count for key, count in self.pending.items() if key not in self.held_back}
 
 
 def read_backlog(subscription: SubscriptionRecord, layout: Layout) -> Backlog:
@@ -139,12 +152,15 @@ def _backlog(
         if len(cursors) == len(names):  # A concurrent deletion may have removed cursors.
             segments[segment_id] = _segment_backlog(subscription.incarnation, segment, cursors, scanner)
     pending = {key: segment.messages for key, segment in segments.items()}
-    drained = drained_segments(layout, pending)
+    pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
+    drained = drained_segments(layout, pending) - pinned
     if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
         drained = ended.get(subscription.subscription_id, frozenset())
     ordered = subscription.type is not SubscriptionType.QUEUE
     waiting = blocking_ancestors(layout, pending, drained, limit=WAITS_LIMIT) if ordered else {}
-    return Backlog(segments, {key: waiting[key] for key in waiting if key in pending and key not in drained})
+    waits = {key: waiting[key] for key in waiting if key in pending and key not in drained}
+    held_back = frozenset(child for key in pinned if ordered for child in layout.descendants(key))
+    return Backlog(segments, waits, held_back)
 
 
 def _segment_backlog(
@@ -154,25 +170,21 @@ def _segment_backlog(
         return SegmentBacklog(segment, cursors, cursors[0].backlog)
     key = SegmentKey(incarnation, segment.segment_id)
     ack_states = tuple(_read_ack_state(key, cursor) for cursor in cursors)
-    low, high = min(_positions(cursors)), max(state.frontier for state in ack_states)
-    count, scanned_to = max(0, cursors[0].end_offset - high), low
+    low, high = min(state.position for state in ack_states), max(state.frontier for state in ack_states)
+    storage, stable_offset = get_storage(), cursors[0].stable_offset
+    count, scanned_to = max(0, stable_offset - high), low
+    if any(cursor.aborted for cursor in cursors):
+        count = storage.count_visible(key, first=high, end=stable_offset)
     for batch in scanner.batches(key, low, before=high):
         count += sum(offset < high for offset, _ in pending_in(batch, segment, ack_states))
         scanned_to = batch.base_offset + batch.count
-    return SegmentBacklog(
-        segment, cursors, count + max(0, high - scanned_to), ack_states, exact=scanned_to >= high
-    )
+    unscanned = storage.count_visible(key, first=scanned_to, end=high)
+    return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)
 
 
 def _read_ack_state(key: SegmentKey, cursor: CursorBacklog) -> AckState:
-    (position,) = _positions([cursor])
     state = get_storage().cursor(key, subscription=cursor.cursor) if cursor.acknowledged else None
-    return AckState(position, () if state is None else state.acknowledged)
-
-
-def _positions(cursors: Sequence[CursorBacklog]) -> list[int]:
-    """Return the cursor positions, clamped to the segment start."""
-    return [max(cursor.position, cursor.start_offset) for cursor in cursors]
+    return AckState(cursor.next_offset, () if state is None else state.acknowledged)
 
 
 def pending_in(

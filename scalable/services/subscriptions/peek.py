@@ -72,7 +72,7 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
     backlog = read_backlog(found, topic.layout)
-    counts = next_messages(topic.layout, backlog.pending, count)
+    counts = next_messages(topic.layout, backlog.reachable, count)
     scanner = BatchScanner(
         MAX_SCAN_BYTES, page_bytes=PAGE_BYTES, page_batches=max(counts.values(), default=1)
     )
@@ -116,4 +116,4 @@ def _gaps(
         if first > begin:
             gaps.append((begin, first))
         begin = max(begin, end)
-    return [*gaps, (begin, backlog.end_offset)]
+    return [*gaps, (begin, backlog.stable_offset)]

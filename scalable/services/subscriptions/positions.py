@@ -8,7 +8,6 @@ from scalable.domain.errors import (
     InvalidParameter,
     PositionInvalid,
     SegmentNotFound,
-    SegmentStoreMissing,
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
@@ -45,7 +44,7 @@ Start = Edge | AtTime | AtPositions
 
 
 class Extent(NamedTuple):
-    """The retained offsets [start_offset, end_offset) of a segment."""
+    """The readable offsets [start_offset, end_offset) of a segment."""
 
     start_offset: int
     end_offset: int
@@ -69,26 +68,25 @@ def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent
 
 
 def read_extents(topic: TopicRecord) -> dict[int, Extent]:
-    extents = {}
-    for segment_id in sorted(topic.layout.segments):
-        try:
-            stats = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
-        except SegmentStoreMissing:  # The segment was deleted concurrently.
-            continue
-        extents[segment_id] = Extent(stats.start_offset, stats.end_offset)
-    return extents
+    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+    return {
+        key: Extent(stores[key].start_offset, stores[key].stable_offset)
+        for key in sorted(topic.layout.segments)
+        if key in stores  # The segment may have been deleted concurrently.
+    }
 
 
 def validate_position(key: SegmentKey, position: int) -> SegmentStats:
-    """Check that a position is not past the end of a segment, and return the segment's stats.
+    """Check that a position is not past the stable offset of a segment, and return the segment's stats.
 
     A trimmed position is valid, because reading resumes at the first retained message.
 
     Raises PositionInvalid or SegmentStoreMissing.
     """
     stats = get_storage().stats(key)
-    if position > stats.end_offset:
-        problem = f"the segment ends at {stats.end_offset}"
+    if position > stats.stable_offset:
+        limit = "an open transaction starts" if stats.is_pinned else "the segment ends"
+        problem = f"{limit} at {stats.stable_offset}"
         raise PositionInvalid(segment_id=key.segment_id, position=position, problem=problem)
     return stats
 

@@ -158,6 +158,19 @@ def reconcile_after_seek(
     )
 
 
+def reconcile_after_abort(subscription: SubscriptionRecord, *, cursors: Collection[tuple[int, str]]) -> None:
+    """Restart delivery from the cursors, given by segment id and name. The subscription must be locked."""
+    state = _TopicState([subscription])
+    current = state.current(subscription)
+    owned = dict(current.owned)
+    for segment_id in {segment_id for segment_id, _ in cursors} & state.layout.segments.keys():
+        for bucket, name in enumerate(list_cursor_names(subscription, state.layout.get(segment_id))):
+            if (segment_id, name) in cursors:
+                key = BucketKey(segment_id, bucket)
+                owned[key] = owned[key].after_abort()
+    apply_plans([_plan_assignment(state, subscription, current, owned, current.drained)])
+
+
 def unowned(subscription: SubscriptionRecord) -> Ownership:
     """Return the initial ownership, at the start of the subscription's generation range."""
     return Ownership(generation=subscription.subscription_id * GENERATIONS_PER_SUBSCRIPTION)
@@ -205,7 +218,7 @@ class _TopicState:
         return frozenset(
             (cursor.segment_id, cursor.cursor)
             for cursor in rows
-            if cursor.terminated and cursor.position >= cursor.end_offset
+            if cursor.terminated and cursor.next_offset >= cursor.end_offset
         )
 
 

@@ -32,7 +32,7 @@ from scalable.services.subscriptions.backlog import (
 from scalable.services.subscriptions.cursors import Cursor, Move, cursors_in, move_cursors
 from scalable.services.subscriptions.positions import AtTime, Extent, Start, resolve_start
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
-from scalable.storage.base import SegmentKey
+from scalable.storage.base import Ranges, SegmentKey
 from scalable.storage.registry import get_storage
 
 SKIP_BYTES = 64 * 1024 * 1024
@@ -91,7 +91,7 @@ def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = Fa
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
         extents = {
-            key: Extent(entry.start_offset, entry.end_offset) for key, entry in backlog.segments.items()
+            key: Extent(entry.start_offset, entry.stable_offset) for key, entry in backlog.segments.items()
         }
         return _plan_seek(record, backlog, resolve_start(topic, start, extents), forward_only=_is_end(start))
 
@@ -99,10 +99,10 @@ def seek(*, name: TopicName, subscription: str, start: Start, preview: bool = Fa
 
 
 def clear_backlog(*, name: TopicName, subscription: str, preview: bool = False) -> SeekResult:
-    """Skip all stored messages. Raises the same errors as `seek`."""
+    """Skip all messages below the stable offsets. Raises the same errors as `seek`."""
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        ends = {key: entry.end_offset for key, entry in backlog.segments.items()}
+        ends = {key: entry.stable_offset for key, entry in backlog.segments.items()}
         return _plan_seek(record, backlog, ends, forward_only=True)
 
     return _move(name, subscription, plan, verb="clear_backlog", preview=preview)
@@ -115,7 +115,7 @@ def skip(*, name: TopicName, subscription: str, count: int, preview: bool = Fals
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        return _plan_skip(record, backlog, next_messages(topic.layout, backlog.pending, count))
+        return _plan_skip(record, backlog, next_messages(topic.layout, backlog.reachable, count))
 
     return _move(name, subscription, plan, verb="skip", preview=preview)
 
@@ -127,7 +127,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         entry = backlog.segments.get(segment_id)
         if entry is None:
             raise SegmentStoreMissing(segment_id=segment_id)
-        extents = {segment_id: Extent(entry.start_offset, entry.end_offset)}
+        extents = {segment_id: Extent(entry.start_offset, entry.stable_offset)}
         single_segment = replace(backlog, segments={segment_id: entry})
         moved = _plan_seek(
             record, single_segment, resolve_start(topic, start, extents), forward_only=_is_end(start)
@@ -191,8 +191,9 @@ def _plan_seek(
     remaining = {}
     for segment_id, entry in backlog.segments.items():
         # Clamp to the backlog that was read, so that messages appended since then are not skipped.
-        position = min(max(positions[segment_id], entry.start_offset), entry.end_offset)
-        remaining[segment_id] = entry.end_offset - position
+        position = min(max(positions[segment_id], entry.start_offset), entry.stable_offset)
+        key = SegmentKey(subscription.incarnation, segment_id)
+        remaining[segment_id] = get_storage().count_visible(key, first=position, end=entry.stable_offset)
         # A sealed segment that is drained before and after the seek needs no move.
         if entry.messages or remaining[segment_id] or entry.segment.is_active:
             moves |= dict.fromkeys(cursors_in(subscription, entry.segment), Move(position, forward_only))
@@ -205,7 +206,7 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mappi
         entry = backlog.segments[segment_id]
         cursors = cursors_in(subscription, entry.segment)
         if count >= entry.messages:
-            moves |= dict.fromkeys(cursors, Move(entry.end_offset, forward_only=True))
+            moves |= dict.fromkeys(cursors, Move(entry.stable_offset, forward_only=True))
         elif len(cursors) == 1:
             moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), skip_count=count)
         else:
@@ -215,10 +216,17 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mappi
 
 
 def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> int:
-    if not entry.cursors[0].acknowledged:
-        return entry.position + count
-    state = get_storage().cursor(cursor.key, subscription=cursor.name)
-    return position_after(entry.position, () if state is None else state.acknowledged, count)
+    state = (
+        get_storage().cursor(cursor.key, subscription=cursor.name) if entry.cursors[0].acknowledged else None
+    )
+    acknowledged = () if state is None else state.acknowledged
+    return position_after(entry.position, [*acknowledged, *_aborted_ahead(cursor.key, entry)], count)
+
+
+def _aborted_ahead(key: SegmentKey, entry: SegmentBacklog) -> Ranges:
+    if not any(cursor.aborted for cursor in entry.cursors):
+        return ()
+    return get_storage().aborted_ranges(key, first=entry.position, end=entry.stable_offset)
 
 
 def _skip_in_buckets(cursors: list[Cursor], entry: SegmentBacklog, count: int) -> dict[Cursor, Move]:
@@ -242,7 +250,9 @@ def _offset_after_skip(key: SegmentKey, entry: SegmentBacklog, count: int) -> in
             if not count:
                 return offset + 1
         scanned_to = batch.base_offset + batch.count
-    return min(high + count, entry.end_offset) if scanned_to >= high else scanned_to
+    if get_storage().count_visible(key, first=scanned_to, end=high):  # The scan reached its limit.
+        return scanned_to
+    return min(position_after(high, _aborted_ahead(key, entry), count), entry.stable_offset)
 
 
 def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:

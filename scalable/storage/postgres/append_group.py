@@ -3,11 +3,12 @@
 The rows are sent as JSON, which takes far less time to encode than an array for each column.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from uuid import UUID
 
 import msgspec
 
-from scalable.storage.base import AppendRequest
+from scalable.storage.base import AppendRequest, TransactionRef
 from scalable.wire.records.header import NO_SEQUENCE
 
 
@@ -17,7 +18,15 @@ class LogRow(msgspec.Struct):
     awaited: bool
 
 
-class BatchRow(msgspec.Struct):
+class TransactionRow(msgspec.Struct):
+    index: int
+    transaction_id: UUID
+    owner: str | None
+    awaited: bool
+    log_indexes: set[int] = msgspec.field(default_factory=set)
+
+
+class BatchRow(msgspec.Struct, omit_defaults=True):
     """A batch without its payload. Indexes and `start` count from 1, as in SQL.
 
     `stream_index` numbers the pairs of a log and a producer. Hashes of None stand for the segment's whole
@@ -37,6 +46,7 @@ class BatchRow(msgspec.Struct):
     deliver_at_ms: int
     start: int
     size: int
+    transaction_index: int | None = None
 
 
 def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendRequest) -> dict[str, object]:
@@ -44,9 +54,11 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
     keys = sorted({(each.incarnation, batch.segment_id) for each in requests for batch in each.batches})
     awaited_keys = {(awaited.incarnation, batch.segment_id) for batch in awaited.batches}
     log_indexes = {key: index for index, key in enumerate(keys, start=1)}
+    transactions = _transaction_rows(requests, log_indexes, awaited.transaction)
     stream_indexes: dict[tuple[int, str | None], int] = {}
     rows, payloads, start = [], [], 1
     for request in requests:
+        transaction_index = transactions[request.transaction].index if request.transaction else None
         for position, batch in enumerate(request.batches):
             header, log_index = batch.header, log_indexes[request.incarnation, batch.segment_id]
             producer = None if header.first_sequence == NO_SEQUENCE else request.producer
@@ -66,12 +78,31 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     deliver_at_ms=header.deliver_at_ms,
                     start=start,
                     size=len(batch.payload),
+                    transaction_index=transaction_index,
                 )
             )
             payloads.append(batch.payload)
             start += len(batch.payload)
     return {
         "logs": msgspec.json.encode([LogRow(*key, key in awaited_keys) for key in keys]).decode(),
+        "transactions": msgspec.json.encode([*transactions.values()]).decode() if transactions else None,
         "batches": msgspec.json.encode(rows).decode(),
         "payloads": b"".join(payloads),
     }
+
+
+def _transaction_rows(
+    requests: Sequence[AppendRequest],
+    log_indexes: Mapping[tuple[int, int], int],
+    awaited: TransactionRef | None,
+) -> dict[TransactionRef, TransactionRow]:
+    rows: dict[TransactionRef, TransactionRow] = {}
+    for request in requests:
+        if transaction := request.transaction:
+            row = rows.setdefault(
+                transaction, TransactionRow(len(rows) + 1, *transaction, transaction == awaited)
+            )
+            row.log_indexes.update(
+                log_indexes[request.incarnation, batch.segment_id] for batch in request.batches
+            )
+    return rows

@@ -81,6 +81,10 @@ def range_parameters(ranges: Ranges | None) -> dict[str, object]:
     return {"firsts": [first for first, _ in ranges], "ends": [end for _, end in ranges]}
 
 
+def multirange(ranges: Ranges) -> str:
+    return "{" + ",".join(f"[{first},{end})" for first, end in ranges) + "}"
+
+
 def raise_for_error(error: str | None, key: SegmentKey) -> None:
     if error == "missing":
         raise SegmentStoreMissing(segment_id=key.segment_id)

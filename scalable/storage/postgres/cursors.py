@@ -9,6 +9,7 @@ from scalable.storage.postgres.base import (
     PostgresBase,
     concurrent_change_error,
     key_parameters,
+    multirange,
     range_parameters,
 )
 from scalable.storage.validation import (
@@ -104,8 +105,8 @@ class PostgresCursorStore(PostgresBase, CursorStore):
             raise too_far_ahead_error(key, too_far_offset)
         return CursorState(subscription, *state)
 
-    def discard_trimmed(self, key: SegmentKey, *, count_from: int) -> Mapping[str, int]:
-        parameters = {**key_parameters(key), "count_from": count_from}
+    def discard_trimmed(self, key: SegmentKey, *, count_from: int, aborted: Ranges) -> Mapping[str, int]:
+        parameters = {**key_parameters(key), "count_from": count_from, "aborted": multirange(aborted)}
         return dict(self._execute(queries.DISCARD_TRIMMED, parameters).fetchall())
 
     def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:

@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 
-from scalable.domain.errors import ScalableError, SegmentStoreMissing
+from scalable.domain.errors import ScalableError, SegmentStoreMissing, TransactionSequenceUsed
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.transactions import rejection_error
 from scalable.storage.base import (
     AppendOutcome,
     AppendRequest,
@@ -14,6 +15,7 @@ from scalable.storage.base import (
     LogLocked,
     NewBatch,
     ProducerSequence,
+    Ranges,
     ReadRequest,
     ReadResult,
     SegmentKey,
@@ -25,6 +27,8 @@ from scalable.storage.postgres.append_group import group_parameters
 from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error
 from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
 from scalable.wire.records.deduplication import SequenceRange, flatten
+
+_LOG_ERRORS = frozenset({"missing", "terminated", "outside_range", "partly_duplicate"})
 
 
 class PostgresSegmentLog(PostgresBase, SegmentLog):
@@ -81,13 +85,12 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         }
         pages: list[ReadResult | None] = []
         batches = []
-        for offset, end_offset, terminated, payload in self._execute(queries.READ, parameters).fetchall():
+        for row in self._execute(queries.READ, parameters).fetchall():
+            payload, offset, end_offset = row[:3]
             if payload is not None:
                 batches.append(StoredBatch(offset, end_offset - offset, payload))
             else:
-                pages.append(
-                    None if offset is None else ReadResult(tuple(batches), offset, end_offset, terminated)
-                )
+                pages.append(None if offset is None else ReadResult(tuple(batches), *row[1:]))
                 batches = []
         return pages
 
@@ -96,9 +99,9 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         rows = self._execute(queries.FINAL_OFFSETS, parameters).fetchall()
         return [segment_id for segment_id, end_offset in rows if positions[segment_id] >= end_offset]
 
-    def retained_offsets(self, *, incarnation: int) -> Mapping[int, range]:
-        rows = self._execute(queries.RETAINED_OFFSETS, {"incarnation": incarnation}).fetchall()
-        return {segment_id: range(start, end) for segment_id, start, end in rows}
+    def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
+        parameters = {**key_parameters(key), "first": first, "end": end}
+        return self._execute(queries.ABORTED_RANGES, parameters).fetchall()
 
     def list_batches(
         self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int
@@ -127,6 +130,12 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError | LogLocked:
         if error == "locked":
             return LogLocked()
+        if error == "sequence_used":
+            return TransactionSequenceUsed(
+                producer=request.producer or "", sequence=batch.header.first_sequence
+            )
+        if request.transaction is not None and error not in _LOG_ERRORS:
+            return rejection_error(request.transaction.transaction_id, error)
         key = SegmentKey(request.incarnation, batch.segment_id)
         try:
             raise_for_error(error, key)

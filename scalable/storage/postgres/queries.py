@@ -27,10 +27,10 @@ WHERE incarnation = coalesce(%(incarnation)s::bigint, incarnation) ORDER BY inca
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
 SELECT errors, base_offsets, duplicates FROM segment_append(
-    %(logs)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
+    %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
 """
 READ = """
-SELECT at_offset, end_offset, terminated, payload FROM segment_read(
+SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset FROM segment_read(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
     %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
@@ -39,13 +39,14 @@ SELECT segment_id, end_offset FROM segment_log
 WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])
   AND end_offset IS NOT NULL
 """
-RETAINED_OFFSETS = """
-SELECT l.segment_id, l.start_offset, segment_end_offset(l)
-FROM segment_log l WHERE l.incarnation = %(incarnation)s
+ABORTED_RANGES = """
+SELECT lower(part), upper(part)
+FROM segment_log l, unnest(segment_aborted_offsets(l.log_id, %(first)s::bigint, %(end)s::bigint)) AS part
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
 LIST_BATCHES = """
 SELECT l.segment_id, b.base_offset, b.end_offset, b.hash_min, b.hash_max,
-       (extract(epoch FROM b.appended_at) * 1000000)::bigint
+       (extract(epoch FROM b.appended_at) * 1000000)::bigint, b.outcome IS NOT DISTINCT FROM 'aborted'
 FROM unnest(%(segment_ids)s::bigint[], %(positions)s::bigint[]) AS requested (segment_id, position)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
 CROSS JOIN segment_list_batches(l.log_id, requested.position, %(backward)s, %(limit)s::integer) b
@@ -109,19 +110,23 @@ WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
 """
 CURSORS = """
 SELECT c.subscription, at.position, c.incarnation, c.generation,
-       segment_acknowledged_ranges(at, %(max_ranges)s::integer), segment_end_offset(l), l.start_offset
+       segment_acknowledged_ranges(at, %(max_ranges)s::integer), segment_stable_offset(l), l.start_offset
 FROM segment_log l LEFT JOIN segment_cursor c
   ON c.log_id = l.log_id AND c.subscription = coalesce(%(subscription)s::text, c.subscription)
 LEFT JOIN LATERAL segment_current_position(c.cursor_id) AS at ON true
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 ORDER BY c.subscription
 """
+# Lock the cursors by id, as a transaction with holds does.
 ADVANCE_GENERATIONS = """
-UPDATE segment_cursor c SET generation = requested.generation
-FROM unnest(%(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[])
-     AS requested (segment_id, subscription, generation)
-JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
-WHERE c.log_id = l.log_id AND c.subscription = requested.subscription AND c.generation < requested.generation
+UPDATE segment_cursor target SET generation = locked.generation FROM (
+    SELECT c.cursor_id, requested.generation
+    FROM unnest(%(segment_ids)s::bigint[], %(cursors)s::text[], %(generations)s::bigint[])
+         AS requested (segment_id, subscription, generation)
+    JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+    JOIN segment_cursor c ON c.log_id = l.log_id AND c.subscription = requested.subscription
+    WHERE c.generation < requested.generation ORDER BY c.cursor_id FOR NO KEY UPDATE OF c
+) locked WHERE target.cursor_id = locked.cursor_id
 """
 ACKNOWLEDGE = """
 SELECT rejected, cursor_position, cursor_incarnation FROM segment_acknowledge(
@@ -141,7 +146,8 @@ FROM segment_acknowledge_ranges(
 """
 DISCARD_TRIMMED = """
 SELECT split_part(cursor_name, '/', 1), max(missed) FROM segment_advance_cursors(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(count_from)s::bigint) GROUP BY 1
+    %(incarnation)s::bigint, %(segment_id)s::bigint, %(count_from)s::bigint,
+    %(aborted)s::int8multirange) GROUP BY 1
 """
 SEEK = """
 SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
@@ -178,16 +184,17 @@ SELECT rejected, messages FROM segment_update_claims(
 
 # Statistics
 
-STATS = """
-SELECT l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL,
+SEGMENT_STATS = """
+SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL,
        coalesce((SELECT b.end_bytes FROM segment_batch b
                  WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
               - (SELECT b.end_bytes - octet_length(b.payload) FROM segment_batch b
                  WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1), 0),
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
-       floor(extract(epoch FROM l.terminated_at) * 1000)::bigint
-FROM segment_log l WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
+       floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l)
+FROM segment_log l WHERE l.incarnation = %(incarnation)s
 """
+STATS = SEGMENT_STATS + "AND l.segment_id = %(segment_id)s"
 SIZES = """
 SELECT l.segment_id, coalesce((SELECT b.end_bytes FROM segment_batch b
                                WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
@@ -214,7 +221,8 @@ SELECT segment_id, max(end_offset) FROM (
         SELECT base_offset + count AS end_offset, appended_at, octet_length(payload) AS size
         FROM segment_batch
         WHERE log_id = l.log_id AND base_offset >= greatest(l.start_offset, segment_batch_at(l.log_id, low))
-          AND base_offset < high AND base_offset + count > low AND base_offset + count <= high
+          AND base_offset < (SELECT least(high, segment_stable_offset(l)))
+          AND base_offset + count > low AND base_offset + count <= high
         ORDER BY base_offset LIMIT %(max_batches)s
     ) b
     ORDER BY b.appended_at, l.segment_id, b.end_offset LIMIT %(max_batches)s
@@ -224,17 +232,20 @@ BACKLOGS = "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscripti
 LAGS = """
 SELECT l.incarnation, split_part(c.subscription, '/', 1), l.segment_id, max(log_end),
        max(greatest(0, log_end - greatest(at.frontier, l.start_offset))
+           - segment_count_offsets(
+               segment_aborted_offsets(l.log_id, greatest(at.frontier, l.start_offset), log_end))
            + CASE WHEN at.position >= l.start_offset THEN at.pending ELSE coalesce((
                SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
                WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0) END)::bigint,
        min((SELECT greatest((extract(epoch FROM b.appended_at) * 1000)::bigint, b.deliver_at_ms)
             FROM segment_batch b
             WHERE at.position < log_end AND b.log_id = l.log_id
-              AND b.base_offset <= greatest(at.position, l.start_offset)
+              AND b.base_offset <= (
+                  SELECT segment_pass_aborted(l.log_id, greatest(at.position, l.start_offset)))
             ORDER BY b.base_offset DESC LIMIT 1))
 FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
 CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
-CROSS JOIN LATERAL segment_end_offset(l) AS log_end
+CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
 """
 # The byte count includes all of the batch that contains the position.

@@ -20,7 +20,11 @@ class PostgresStorageStats(PostgresBase, StorageStats):
         row = self._execute(queries.STATS, key_parameters(key)).fetchone()
         if row is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
-        return SegmentStats(*row)
+        return SegmentStats(*row[1:])
+
+    def segment_stats(self, *, incarnation: int) -> Mapping[int, SegmentStats]:
+        rows = self._execute(queries.SEGMENT_STATS, {"incarnation": incarnation}).fetchall()
+        return {row[0]: SegmentStats(*row[1:]) for row in rows}
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         return dict(self._execute(queries.SIZES, {"incarnation": incarnation}).fetchall())

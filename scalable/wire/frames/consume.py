@@ -103,12 +103,16 @@ class Confirmations(ServerSent, frozen=True, tag="confirmations"):
 
 
 class Skipped(ServerSent, frozen=True, tag="skipped"):
-    """Notification that this entry bucket has no undelivered messages below `position`."""
+    """Notification that this segment or entry bucket has no undelivered messages below `position`.
+
+    The last `aborted` offsets below it belong to aborted transactions.
+    """
 
     segment_id: int
     bucket: int
     position: int
     generation: int = 0
+    aborted: int = 0
 
 
 class EndOfSegment(ServerSent, frozen=True, tag="end_of_segment"):

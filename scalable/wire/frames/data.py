@@ -13,11 +13,13 @@ PUBLISH = 0x01
 DELIVERY = 0x02
 FLAG_RESTART = 0x01
 FLAG_PARTS = 0x02
+FLAG_TRANSACTION = 0x04
+TRANSACTION_ID_BYTES = 16
 PARTS = 32
 MAX_PUBLISH_BATCHES = 1_024
 _PUBLISH = struct.Struct(">BIQI")
 _PARTS = struct.Struct(f">{PARTS}H")
-PUBLISH_OVERHEAD_BYTES = 1 + _PUBLISH.size + _PARTS.size
+PUBLISH_OVERHEAD_BYTES = 1 + _PUBLISH.size + _PARTS.size + TRANSACTION_ID_BYTES
 """The most that a publish frame adds to the size of each batch."""
 _DELIVERY = struct.Struct(">BHQQQQI")
 
@@ -27,6 +29,7 @@ class Publish(msgspec.Struct, frozen=True):
 
     `parts` is a histogram of the records over 32 equal parts of the segment's range, used for load
     metrics. Without it, the server assumes an even spread between the batch's minimum and maximum hash.
+    `transaction_id` holds the 16 bytes of the transaction's UUID.
     """
 
     request_id: int
@@ -34,13 +37,14 @@ class Publish(msgspec.Struct, frozen=True):
     restart: bool
     batch: bytes
     parts: tuple[int, ...] | None = None
+    transaction_id: bytes | None = None
 
 
 class Delivery(msgspec.Struct, frozen=True):
     """An encoded batch that the server delivers to a consumer.
 
     The client skips records below `first_offset` and, on a key-shared subscription, records outside
-    `bucket`.
+    `bucket`. If `first_offset` is below `base_offset`, the offsets between them were aborted.
     """
 
     segment_id: int
@@ -68,13 +72,20 @@ def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[i
 def encode_publish(*batches: Publish) -> bytes:
     """Encode a publish frame: the kind (u8), then the batches.
 
-    Each has flags (u8), request ID (u32), segment ID (u64), length (u32), optional parts (32 u16) and data.
+    Each has flags (u8), request ID (u32), segment ID (u64), length (u32), optional parts (32 u16), an optional
+    transaction ID (16 bytes) and data.
     """
     pieces = [bytes([PUBLISH])]
     for each in batches:
         flags = (FLAG_RESTART if each.restart else 0) | (FLAG_PARTS if each.parts else 0)
+        flags |= FLAG_TRANSACTION if each.transaction_id else 0
         header = _PUBLISH.pack(flags, each.request_id, each.segment_id, len(each.batch))
-        pieces += (header, _PARTS.pack(*each.parts) if each.parts else b"", each.batch)
+        pieces += (
+            header,
+            _PARTS.pack(*each.parts) if each.parts else b"",
+            each.transaction_id or b"",
+            each.batch,
+        )
     return b"".join(pieces)
 
 
@@ -92,14 +103,16 @@ def decode_publish(data: bytes) -> list[Publish]:
         if len(data) < end + _PUBLISH.size:
             raise FrameInvalid(problem="the publish frame is truncated")
         flags, request_id, segment_id, length = _PUBLISH.unpack_from(data, end)
-        if flags & ~(FLAG_RESTART | FLAG_PARTS) or segment_id > MAX_BIGINT:
+        if flags & ~(FLAG_RESTART | FLAG_PARTS | FLAG_TRANSACTION) or segment_id > MAX_BIGINT:
             raise FrameInvalid(problem=f"invalid flags ({flags:#04x}) or segment ID ({segment_id})")
-        start = end + _PUBLISH.size + (_PARTS.size if flags & FLAG_PARTS else 0)
+        parts_end = end + _PUBLISH.size + (_PARTS.size if flags & FLAG_PARTS else 0)
+        start = parts_end + (TRANSACTION_ID_BYTES if flags & FLAG_TRANSACTION else 0)
         end = start + length
         if len(data) < end:
             raise FrameInvalid(problem="the publish frame is truncated")
-        parts = _PARTS.unpack_from(data, start - _PARTS.size) if flags & FLAG_PARTS else None
-        batches.append(Publish(request_id, segment_id, bool(flags & FLAG_RESTART), data[start:end], parts))
+        parts = _PARTS.unpack_from(data, parts_end - _PARTS.size) if flags & FLAG_PARTS else None
+        restart, transaction_id = bool(flags & FLAG_RESTART), data[parts_end:start] or None
+        batches.append(Publish(request_id, segment_id, restart, data[start:end], parts, transaction_id))
     return batches
 
 

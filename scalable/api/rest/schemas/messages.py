@@ -14,6 +14,12 @@ MESSAGES_PER_REQUEST = Meta(min_length=1, max_length=1_000)
 PublishBody = JsonMessage | Annotated[list[JsonMessage], MESSAGES_PER_REQUEST]
 
 
+class PublishQuery(Query):
+    """With `transactionId`, readers see the messages only after that transaction commits."""
+
+    transaction_id: str | UnsetType = UNSET
+
+
 class BrowseQuery(Query):
     """To continue, repeat the filters and add `cursor`."""
 

@@ -27,6 +27,7 @@ class PositionBody(Body):
     """A segment's offsets, state, parents and children."""
 
     start_offset: int
+    stable_offset: int
     end_offset: int
     state: Literal["ACTIVE", "SEALED"]
     terminated: bool

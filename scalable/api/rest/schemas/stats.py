@@ -39,6 +39,7 @@ class SegmentStatsBody(Body):
     state: Literal["ACTIVE", "SEALED"]
     terminated: bool
     start_offset: int
+    stable_offset: int
     end_offset: int
     topic_creation_time_ms: int
     storage_size: int
@@ -65,6 +66,7 @@ def serialize_segment_stats(stats: SegmentDetails) -> dict[str, Any]:
         "nodeUrl": stats.node_url,
         "terminated": store.terminated,
         "startOffset": store.start_offset,
+        "stableOffset": store.stable_offset,
         "endOffset": store.end_offset,
         "topicCreationTimeMs": store.created_at_ms,
         "storageSize": store.bytes_stored,

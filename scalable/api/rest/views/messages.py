@@ -7,6 +7,7 @@ from msgspec import UNSET, Raw
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from scalable.api.core.authentication import get_subject
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import read_body
 from scalable.api.rest.schemas.messages import (
@@ -15,6 +16,7 @@ from scalable.api.rest.schemas.messages import (
     MessagePageBody,
     PublishBody,
     PublishedBody,
+    PublishQuery,
     serialize_page,
 )
 from scalable.api.rest.views.base import EndpointView, parse_topic, require_json
@@ -31,12 +33,20 @@ from scalable.domain.errors import (
     SegmentTerminated,
     TopicDeleted,
     TopicNotFound,
+    TransactionAborted,
+    TransactionCommitted,
+    TransactionConflict,
+    TransactionExpired,
+    TransactionTooLarge,
+    TransactionUnknown,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.transactions import parse_transaction_id
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging.browse import Filters, browse
 from scalable.services.messaging.publish import NewMessage, Published, append_in_transaction, publish
+from scalable.services.transactions import writes
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.header import decode_header
 
@@ -56,6 +66,7 @@ class MessagesView(EndpointView):
             operation_id="publishMessages",
             summary="Publish one message, or an array of messages atomically",
             permission=Permission.PRODUCE,
+            query=PublishQuery,
             body=PublishBody,
             responses={200: PublishedBody},
             errors=(
@@ -66,6 +77,12 @@ class MessagesView(EndpointView):
                 SegmentStoreMissing,
                 QuotaExceeded,
                 DiskFull,
+                TransactionAborted,
+                TransactionCommitted,
+                TransactionConflict,
+                TransactionExpired,
+                TransactionTooLarge,
+                TransactionUnknown,
             ),
         ),
     }
@@ -87,10 +104,14 @@ class MessagesView(EndpointView):
     def post(self, request: Request, **path: str) -> Response:
         name = parse_topic(path)
         require_json(request)
+        transaction = None
+        if (transaction_id := self.query(PublishQuery).transaction_id) is not UNSET:
+            transaction = writes.reference(get_subject(request), parse_transaction_id(transaction_id))
         # An idempotency key must commit with its messages, so such a request cannot join a group.
         can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
         append = node.appender.append_from_thread if can_join else append_in_transaction
-        published = publish(name=name, messages=_parse_messages(request._request.body), append=append)
+        messages = _parse_messages(request._request.body)
+        published = publish(name=name, messages=messages, append=append, transaction=transaction)
         async_to_sync(_count_load)(name, published)
         ids = [{"segmentId": segment_id, "offset": offset} for segment_id, offset in published.message_ids]
         return Response({"messageIds": ids})

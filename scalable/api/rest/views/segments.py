@@ -53,6 +53,8 @@ SubscriptionNames = Annotated[list[str], Meta(max_length=MAX_SUBSCRIPTIONS)]
 LOOKUP_ERRORS = (InvalidRange, TopicNotFound, SegmentNotFound)
 MAX_BATCHES = 1_000
 NEXT_OFFSET_HEADER = "X-Scalable-Next-Offset"
+START_OFFSET_HEADER = "X-Scalable-Start-Offset"
+STABLE_OFFSET_HEADER = "X-Scalable-Stable-Offset"
 END_OFFSET_HEADER = "X-Scalable-End-Offset"
 TERMINATED_HEADER = "X-Scalable-Terminated"
 TIMELINE_HEADER = "X-Scalable-Timeline"
@@ -286,6 +288,8 @@ class BatchesView(EndpointView):
             errors=(TopicNotFound, TopicDeleted, SegmentNotFound, SegmentStoreMissing),
             headers={
                 NEXT_OFFSET_HEADER: "The offset for the next request.",
+                START_OFFSET_HEADER: "The offset of the segment's first retained message.",
+                STABLE_OFFSET_HEADER: "The offset at which reads stop while a transaction is open.",
                 END_OFFSET_HEADER: "The offset after the segment's last message.",
                 TERMINATED_HEADER: "`true` if the segment no longer accepts messages.",
                 TIMELINE_HEADER: "The database timeline on which the batches were read.",
@@ -305,6 +309,8 @@ class BatchesView(EndpointView):
         )
         headers = {
             NEXT_OFFSET_HEADER: str(page.next_offset),
+            START_OFFSET_HEADER: str(page.start_offset),
+            STABLE_OFFSET_HEADER: str(page.stable_offset),
             END_OFFSET_HEADER: str(page.end_offset),
             TERMINATED_HEADER: str(page.terminated).lower(),
             TIMELINE_HEADER: str(current_timeline()),

@@ -81,6 +81,9 @@ class Dispatcher:
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
         self._skipping: set[SegmentReader] = set()
+        self._held: set[SegmentReader] = set()
+        """The readers that wait for the transaction of an earlier owner."""
+        self._retries = 0
         self._has_starting = asyncio.Event()
         self._has_ready = asyncio.Event()
         self._has_skipping = asyncio.Event()
@@ -103,6 +106,7 @@ class Dispatcher:
             self._starting.pop(reader, None)
             self._ready.pop(reader, None)
             self._skipping.discard(reader)
+            self._held.discard(reader)
             tail_cache.unfollow(self._incarnation, key.segment_id, reader)
         return reader
 
@@ -110,6 +114,13 @@ class Dispatcher:
         """Make every reader check the database, in case a notification was lost."""
         for reader in self.readers.values():
             reader.on_changed()
+
+    def retry_held(self) -> None:
+        """Try again to start the readers that wait for a transaction."""
+        self._retries += 1
+        self._starting.update(dict.fromkeys(self._held))
+        self._held.clear()
+        self._has_starting.set()
 
     def close(self) -> None:
         for key in list(self.readers):
@@ -147,8 +158,7 @@ class Dispatcher:
             for reader in readers:
                 await self._send_queue.wait_until_ready()
                 if reader.active and reader.offset > reader.reported_offset:
-                    reader.reported_offset = reader.offset
-                    self._send(reader, Skipped, position=reader.offset)
+                    self._send_skipped(reader)
             await asyncio.sleep(SKIPPED_SECONDS)
 
     def _on_ready(self, reader: SegmentReader) -> None:
@@ -157,16 +167,21 @@ class Dispatcher:
 
     async def _start(self, readers: Sequence[SegmentReader]) -> None:
         claims = [OwnershipClaim(each.key, each.generation, each.requested_offset) for each in readers]
+        retries = self._retries
         for reader, outcome in zip(readers, await self._ownership.verify(claims), strict=True):
             if reader not in self._starting:
                 continue
             del self._starting[reader]
             if isinstance(outcome, ScalableError):
                 self._on_error(reader, outcome)
-                continue
-            reader.start(outcome)
-            if outcome.bucket_range is not None:
-                self._send(reader, Acked, position=outcome.position, ranges=list(outcome.acknowledged))
+            elif outcome.is_held:
+                self._held.add(reader)
+            else:
+                reader.start(outcome)
+                if outcome.bucket_range is not None:
+                    self._send(reader, Acked, position=outcome.position, ranges=list(outcome.acknowledged))
+        if retries != self._retries:  # A transaction may have ended during the query.
+            self.retry_held()
 
     def _is_cached(self, reader: SegmentReader) -> bool:
         return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset) is not None
@@ -248,13 +263,21 @@ class Dispatcher:
 
     def _end_turn(self, reader: SegmentReader) -> None:
         del self._ready[reader]
+        if reader.aborted:
+            self._send_skipped(reader)
         if reader.at_end:
             reader.active = False
             self._send(reader, EndOfSegment, end_offset=reader.end_offset)
-        elif reader.bucket_range is not None and reader.reported_offset < reader.end_offset <= reader.offset:
+        elif (
+            reader.bucket_range is not None and reader.reported_offset < reader.offset and reader.is_caught_up
+        ):
             self._skipping.add(reader)
             self._has_skipping.set()
         reader.check_ready()
+
+    def _send_skipped(self, reader: SegmentReader) -> None:
+        self._send(reader, Skipped, position=reader.offset, aborted=reader.aborted)
+        reader.reported_offset, reader.aborted = reader.offset, 0
 
     def _send(self, reader: SegmentReader, frame_type: Callable[..., Frame], **fields: object) -> None:
         segment_id, bucket = reader.key

@@ -27,16 +27,24 @@ class SegmentReader:
         self.offset = self.end_offset = 0
         self.reported_offset = 0
         """The offset that the consumer knows this reader has reached."""
+        self.aborted = 0
+        """The number of aborted offsets just below `offset` that the consumer has not been told about."""
         self.active = False
         """True from the ownership check until the reader is detached or has reached the end."""
         self.stale = True
         """Whether the log may have changed in a way that only the database knows."""
+        self._pinned_at: int | None = None
         self._terminated = False
         self._on_ready = on_ready
 
     @property
     def at_end(self) -> bool:
         return self._terminated and self.offset >= self.end_offset
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether the reader must wait for an append, or for the end of a transaction."""
+        return self.offset >= (self.end_offset if self._pinned_at is None else self._pinned_at)
 
     def start(self, ownership: ReadPosition) -> None:
         self.bucket_range, self.active = ownership.bucket_range, True
@@ -57,18 +65,23 @@ class SegmentReader:
         self.check_ready()
 
     def on_page(self, page: ReadResult) -> None:
-        """Record the bounds of the log, and move past any trimmed messages."""
-        self.offset = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
+        """Record the bounds of the log, and move past any trimmed or aborted messages."""
+        if self.offset < page.start_offset:
+            self.offset, self.aborted = page.start_offset, 0
+        visible = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
+        self.offset, self.aborted = visible, self.aborted + visible - self.offset
+        self._pinned_at = page.stable_offset if page.stable_offset < page.end_offset else None
         self.end_offset, self._terminated = max(self.end_offset, page.end_offset), page.terminated
 
     def check_ready(self) -> None:
-        if self.active and self.permits > 0 and (self.stale or self.offset < self.end_offset):
+        if self.active and self.permits > 0 and (self.stale or not self.is_caught_up):
             self._on_ready(self)
 
     def take(self, batch: StoredBatch) -> tuple[Delivery, int] | None:
         """Move past the next batch. Return its delivery and record count, unless it has none to deliver."""
-        first, self.offset = self.offset, batch.base_offset + batch.count
-        payload, count = batch.payload, self.offset - first
+        first = self.offset - self.aborted
+        self.offset, self.aborted = batch.base_offset + batch.count, 0
+        payload, count = batch.payload, min(batch.count, self.offset - first)
         if self.bucket_range is not None:
             payload, count = _filter_batch(batch, self.bucket_range)
         if not count:

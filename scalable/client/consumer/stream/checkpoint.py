@@ -64,6 +64,21 @@ class CheckpointSegment(OwnedSegment):
         self._record_gap(delivery.first_offset)
         super().deliver(delivery, topic)
 
+    def skip_to(self, position: int, *, aborted: int = 0) -> None:
+        """Move the checkpoint past aborted messages, and record any gap that trimming left before them."""
+        self._record_gap(position - aborted)
+        if not self.has_gap:
+            self.received = max(self.received, position)
+            self._pass_aborted()
+
+    def _on_consumed(self, last: Message, count: int) -> None:
+        super()._on_consumed(last, count)
+        self._pass_aborted()
+
+    def _pass_aborted(self) -> None:
+        if not self.buffer:
+            self.consumed = self.received
+
     def end_at(self, end_offset: int) -> None:
         """Record the end offset and any gap left by trimming."""
         self._record_gap(end_offset)

@@ -286,7 +286,7 @@ class StreamFetcher:
             case Detached() if accepted:
                 segment.end_attachment()
             case Skipped() if accepted:
-                segment.skip_to(frame.position)
+                segment.skip_to(frame.position, aborted=frame.aborted)
             case EndOfSegment() if accepted:
                 segment.end_at(frame.end_offset)
         self._receive_queue.check_releasable(segment)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import repeat
 from sys import maxsize
 from typing import Protocol, cast
@@ -50,6 +50,11 @@ class OwnedSegment:
         """The end offset and size in bytes of each batch that has buffered messages."""
         self.attached = self.detaching = self.suspended = False
         self.releasing = False
+        self.held_from = maxsize
+        """The first offset that a transaction holds. Ordinary acknowledgements wait there for its commit."""
+        self._deferred = 0
+        self.rewound = False
+        """Set after an abort. The segment then only waits to be replaced by a new generation."""
         self.has_gap = False
         """Set after buffered messages were dropped. Deliveries are ignored until the segment is
         reattached.
@@ -75,10 +80,15 @@ class OwnedSegment:
         """Whether any acknowledgement is not yet confirmed by the server."""
         return self.durable < self.acknowledged
 
+    @property
+    def unacknowledged(self) -> Collection[int]:
+        """The offsets that the application has consumed but not acknowledged."""
+        return range(self.acknowledged, self.consumed)
+
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer the messages that have not been received before."""
         header = decode_header(delivery.batch)
-        start = max(delivery.first_offset, self.received)
+        start = max(delivery.first_offset, delivery.base_offset, self.received)
         end = delivery.base_offset + header.count
         kept = 0 if self.has_gap else max(0, end - start)
         # Discarded messages must free their permits too, or delivery would stall.
@@ -141,11 +151,14 @@ class OwnedSegment:
         self._plan_refill(prefetch)
         return permits
 
-    def skip_to(self, position: int) -> None:
-        """Advance past offsets of other buckets. This does not apply to a whole segment."""
+    def skip_to(self, position: int, *, aborted: int = 0) -> None:
+        """Advance past offsets without messages, of which the last `aborted` were aborted.
+
+        A whole segment needs no acknowledgement for them, because the server counts them as consumed.
+        """
 
     def end_at(self, end_offset: int) -> None:
-        """Record the end offset. Earlier messages that never arrived were trimmed."""
+        """Record the end offset. Earlier messages that never arrived were trimmed or aborted."""
         if not self.has_gap:
             self.received = max(self.received, end_offset)
             self.end_offset = end_offset
@@ -169,6 +182,8 @@ class OwnedSegment:
     def acknowledge(self, position: int) -> None:
         """Acknowledge the consumed messages before `position`."""
         position = position if position < self.consumed else self.consumed  # Faster than `min`.
+        if position > self.held_from:
+            position = self._defer(position)
         if position > self.acknowledged:
             is_requested = self.acknowledged > self.sent
             self.acknowledged = position
@@ -176,6 +191,16 @@ class OwnedSegment:
                 self._request_ack()
         if self.end_offset is not None:
             self._pass_end()
+
+    def _defer(self, position: int) -> int:
+        self._deferred = max(self._deferred, position)
+        return self.held_from
+
+    def on_committed(self, position: int, offsets: Iterable[int]) -> None:
+        """Record that a transaction has acknowledged the offsets and everything before `position`."""
+        self.sent = max(self.sent, position)
+        self.on_acked(Acked(segment_id=self.segment_id, position=position))
+        self.acknowledge(max(position, self._deferred))
 
     def next_ack(self) -> Ack | None:
         """Return the next acknowledgement frame, if any, and mark it as sent."""
@@ -191,6 +216,9 @@ class OwnedSegment:
         """Start a handover. Buffered messages are dropped and go to the next owner."""
         self.releasing = True
         self.has_gap = self.attached
+        self.clear_buffer()
+
+    def clear_buffer(self) -> None:
         self.buffer.clear()
         self._batches.clear()
         self.buffered_bytes = 0
@@ -315,6 +343,17 @@ class StreamReceiveQueue:
             self._drop_buffered(segment)
             self._releasable.pop(key, None)
 
+    def find(self, segment_id: int, bucket: int, generation: int) -> OwnedSegment | None:
+        """Return a segment or bucket if the messages of this generation can still be acknowledged."""
+        segment = self._by_pair.get((segment_id, bucket))
+        return None if segment is None or segment.generation != generation or segment.rewound else segment
+
+    def rewind(self, segment: OwnedSegment) -> None:
+        """Drop the buffered messages and ignore later ones, so that none overtakes the redelivery."""
+        self._drop_buffered(segment)
+        segment.clear_buffer()
+        segment.rewound = True
+
     def _drop_buffered(self, segment: OwnedSegment) -> None:
         if segment.buffer:
             self._rotation.remove(segment)
@@ -351,8 +390,8 @@ class StreamReceiveQueue:
 
     def deliver(self, delivery: Delivery) -> None:
         """Buffer a delivery, unless it belongs to an earlier generation."""
-        segment = self._by_pair.get((delivery.segment_id, delivery.bucket))
-        if segment is not None and segment.generation == delivery.generation:
+        segment = self.find(delivery.segment_id, delivery.bucket, delivery.generation)
+        if segment is not None:
             was_empty, before_bytes = not segment.buffer, segment.buffered_bytes
             with locate_batch_errors(delivery.segment_id, delivery.base_offset):
                 segment.deliver(delivery, self._topic)
@@ -406,7 +445,11 @@ class StreamReceiveQueue:
     ) -> bool:
         """Acknowledge up to `position`. Return False if the segment has been reassigned."""
         segment = self._by_pair.get((segment_id, bucket))
-        if segment is None or (generation is not None and segment.generation != generation):
+        if (
+            segment is None
+            or segment.rewound
+            or (generation is not None and segment.generation != generation)
+        ):
             return False
         segment.acknowledge(position)
         return True
@@ -456,6 +499,10 @@ class OwnedBucket(OwnedSegment):
     def unconfirmed(self) -> bool:
         return super().unconfirmed or bool(self._individual_acks)
 
+    @property
+    def unacknowledged(self) -> Collection[int]:
+        return self._outstanding
+
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer this bucket's records, except those already received or acknowledged."""
         batch = decode_slice(delivery.batch, self._range, base_offset=delivery.base_offset)
@@ -483,7 +530,7 @@ class OwnedBucket(OwnedSegment):
     def _is_acked(self, offset: int) -> bool:
         return bool(self._acked_ranges) and _within(offset, self._acked_ranges)
 
-    def skip_to(self, position: int) -> None:
+    def skip_to(self, position: int, *, aborted: int = 0) -> None:
         """Record that the bucket has no further messages before `position`."""
         if not self.has_gap:
             self.received = max(self.received, position)
@@ -505,8 +552,8 @@ class OwnedBucket(OwnedSegment):
             self._outstanding[message.message_id.offset] = self._covers.popleft()
         return messages
 
-    def release(self) -> None:
-        super().release()
+    def clear_buffer(self) -> None:
+        super().clear_buffer()
         self._covers.clear()
         self._reached = self.consumed
 
@@ -514,6 +561,8 @@ class OwnedBucket(OwnedSegment):
 
     def acknowledge(self, position: int) -> None:
         """Acknowledge the consumed messages before `position`."""
+        if position > self.held_from:
+            position = self._defer(position)
         while self._outstanding and (offset := next(iter(self._outstanding))) < position:
             del self._outstanding[offset]
         self._advance_position()
@@ -525,7 +574,14 @@ class OwnedBucket(OwnedSegment):
             self._individual_acks[offset] = self._unsent[offset] = covers
             self._advance_position()
 
+    def on_committed(self, position: int, offsets: Iterable[int]) -> None:
+        for offset in offsets:
+            self._outstanding.pop(offset, None)
+        super().on_committed(position, offsets)
+
     def _advance_position(self) -> None:
+        if self.rewound:
+            return
         if self._outstanding:
             floor = next(iter(self._outstanding.values()))
         elif self._covers:

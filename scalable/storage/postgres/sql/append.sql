@@ -1,22 +1,40 @@
 -- Append a group of requests to any number of logs. See docs/design/group-commit.md.
 
--- Wait for the locks of the logs that are marked as awaited.
-CREATE FUNCTION segment_await_logs(logs jsonb) RETURNS void
+-- Wait for the locks of the transactions and logs that are marked as awaited.
+CREATE FUNCTION segment_await_logs(logs jsonb, transactions jsonb) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
+    PERFORM transaction_use(t.transaction_id, t.owner, true)
+    FROM jsonb_to_recordset(transactions) AS t (transaction_id uuid, owner text, awaited boolean) WHERE t.awaited;
     PERFORM segment_lock(k.incarnation, k.segment_id)
     FROM jsonb_to_recordset(logs) AS k (incarnation bigint, segment_id bigint, awaited boolean) WHERE k.awaited;
 END
 $$;
 
 -- The same, but release the locks and return if one of them is not available soon.
-CREATE FUNCTION segment_await_logs_briefly(logs jsonb) RETURNS void
+CREATE FUNCTION segment_await_logs_briefly(logs jsonb, transactions jsonb) RETURNS void
 LANGUAGE plpgsql
 SET lock_timeout = '50ms' AS $$
 BEGIN
-    PERFORM segment_await_logs(logs);
+    PERFORM segment_await_logs(logs, transactions);
 EXCEPTION WHEN lock_not_available OR query_canceled THEN  -- A timeout between two waits appears as a cancellation.
     RETURN;
+END
+$$;
+
+-- Keep a transaction open for an append, without waiting. Return NULL, or why it cannot write to these logs.
+CREATE FUNCTION segment_admit_transaction(p_id uuid, p_owner text, log_ids bigint[]) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+    cause    text := transaction_use(p_id, p_owner, false);
+    new_logs bigint;
+BEGIN
+    IF cause IS NOT NULL THEN
+        RETURN cause;
+    END IF;
+    SELECT count(*) INTO new_logs FROM unnest(log_ids) AS id
+    WHERE (SELECT p.log_id FROM transaction_participant p WHERE p.transaction_id = p_id AND p.log_id = id) IS NULL;
+    RETURN CASE WHEN new_logs = 0 THEN NULL WHEN new_logs > transaction_capacity(p_id) THEN 'too_large' END;
 END
 $$;
 
@@ -24,12 +42,13 @@ $$;
 -- its last batch.
 --
 -- `logs` is in lock order. `batches` is sorted by producer, to lock those in order too, and then by request.
--- scalable/storage/postgres/append_group.py describes their fields.
+-- scalable/storage/postgres/append_group.py describes their fields. `transactions` is NULL if no request has one.
 --
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
--- locked, outside_range or partly_duplicate. The other results of that request have no meaning.
+-- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction.
+-- The other results of that request have no meaning.
 CREATE FUNCTION segment_append(
-    logs jsonb, batches jsonb, payloads bytea, p_wait text,
+    logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
     OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[]
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -41,6 +60,8 @@ DECLARE
     verdict         text;
     last_stored     bigint;
     locked          bigint[];
+    transaction_ids uuid[];
+    rejections      text[];
     new_rows        segment_batch[] := '{}';
     -- What the accepted batches add: messages and bytes by log_index, and the last sequence by stream_index.
     added_messages  bigint[] := array_fill(0, ARRAY[jsonb_array_length(logs)]);
@@ -54,14 +75,20 @@ DECLARE
     row_count       integer := 0;
 BEGIN
     IF p_wait = 'fully' THEN
-        PERFORM segment_await_logs(logs);
+        PERFORM segment_await_logs(logs, transactions);
     ELSIF p_wait = 'briefly' THEN
-        PERFORM segment_await_logs_briefly(logs);
+        PERFORM segment_await_logs_briefly(logs, transactions);
     END IF;
     locked := ARRAY(
         SELECT (SELECT l.log_id FROM segment_log l WHERE l.incarnation = k.incarnation AND l.segment_id = k.segment_id
                 FOR NO KEY UPDATE SKIP LOCKED)
         FROM jsonb_to_recordset(logs) AS k (incarnation bigint, segment_id bigint));
+    IF transactions IS NOT NULL THEN
+        SELECT array_agg(t.transaction_id), array_agg(segment_admit_transaction(
+            t.transaction_id, t.owner, ARRAY(SELECT locked[i] FROM unnest(t.log_indexes) AS i)))
+        INTO transaction_ids, rejections
+        FROM jsonb_to_recordset(transactions) AS t (transaction_id uuid, owner text, log_indexes integer[]);
+    END IF;
 
     -- Each LIMIT keeps its subquery an index lookup per batch.
     FOR batch IN
@@ -72,7 +99,7 @@ BEGIN
         FROM ROWS FROM (jsonb_to_recordset(batches) AS (
             starts_request boolean, log_index integer, stream_index integer, producer text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
-            deliver_at_ms bigint, start integer, size integer)) WITH ORDINALITY AS r
+            deliver_at_ms bigint, start integer, size integer, transaction_index integer)) WITH ORDINALITY AS r
         LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
         LEFT JOIN LATERAL (
             SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.appended_at FROM segment_batch b
@@ -100,7 +127,9 @@ BEGIN
         CONTINUE WHEN error IS NOT NULL;
 
         state := batch.state;
-        IF batch.log_id IS NULL THEN
+        IF rejections[batch.transaction_index] IS NOT NULL THEN
+            verdict := rejections[batch.transaction_index];
+        ELSIF batch.log_id IS NULL THEN
             PERFORM FROM jsonb_to_record(logs[batch.log_index - 1]) AS k (incarnation bigint, segment_id bigint, awaited boolean)
             JOIN segment_log USING (incarnation, segment_id) WHERE NOT (k.awaited AND p_wait = 'fully');
             verdict := CASE WHEN FOUND THEN 'locked' ELSE 'missing' END;
@@ -119,6 +148,20 @@ BEGIN
             verdict := segment_classify_batch(
                 state, greatest(last_stored, added_sequences[batch.stream_index]),
                 batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence);
+            IF verdict <> 'new' THEN
+                IF segment_repeats_hidden(
+                    state, transaction_ids[batch.transaction_index],
+                    batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence
+                ) OR transactions IS NOT NULL AND EXISTS (  -- The original can be part of this group.
+                    SELECT FROM generate_series(1, kept_rows) AS i
+                    WHERE new_rows[i].log_id = batch.log_id AND new_rows[i].producer_id = state.producer_id
+                      AND new_rows[i].last_sequence >= batch.first_sequence
+                      AND batch.last_sequence > last_stored
+                      AND nullif(new_rows[i].transaction_id, transaction_ids[batch.transaction_index]) IS NOT NULL)
+                THEN
+                    verdict := 'sequence_used';
+                END IF;
+            END IF;
         END IF;
 
         IF verdict = 'new' THEN
@@ -131,7 +174,8 @@ BEGIN
                 batch.log_id, base_offsets[batch.ordinality], batch.count, batch.hash_low, batch.hash_high,
                 state.producer_id, batch.first_sequence, batch.last_sequence,
                 batch.end_bytes + added_bytes[batch.log_index], substr(payloads, batch.start, batch.size),
-                batch.appended_at, nullif(batch.deliver_at_ms, 0), NULL)::segment_batch;
+                batch.appended_at, nullif(batch.deliver_at_ms, 0),
+                transaction_ids[batch.transaction_index])::segment_batch;
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
             base_offsets[batch.ordinality] := coalesce((
@@ -149,5 +193,11 @@ BEGIN
     END LOOP;
     -- Use subscripts, because unnest would copy every payload.
     INSERT INTO segment_batch SELECT (new_rows[i]).* FROM generate_series(1, row_count) AS i;
+    IF transactions IS NOT NULL THEN
+        INSERT INTO transaction_participant (transaction_id, log_id, first_offset)
+        SELECT new_rows[i].transaction_id, new_rows[i].log_id, min(new_rows[i].base_offset)
+        FROM generate_series(1, row_count) AS i WHERE new_rows[i].transaction_id IS NOT NULL GROUP BY 1, 2
+        ON CONFLICT DO NOTHING;
+    END IF;
 END
 $$;

@@ -113,25 +113,30 @@ BEGIN
 END
 $$;
 
--- Move the frontier forward to an offset. The messages in between become pending and unclaimed.
+-- Move the frontier forward to an offset. The messages in between become pending and unclaimed, unless aborted.
 CREATE FUNCTION segment_advance_frontier(INOUT state segment_position, p_log_id bigint, p_offset bigint)
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
+    messages    bigint;
     range_count integer;
 BEGIN
     IF p_offset <= state.frontier THEN
         RETURN;
     END IF;
-    INSERT INTO segment_pending
-    SELECT state.cursor_id, greatest(b.base_offset, state.frontier), least(b.base_offset + b.count, p_offset),
-           b.base_offset, greatest(clock_timestamp(), state.due_floor, segment_due_at(b.deliver_at_ms)), 0, NULL, NULL
-    FROM segment_batch b
-    WHERE b.log_id = p_log_id AND b.base_offset >= segment_batch_at(p_log_id, state.frontier)
-      AND b.base_offset < p_offset AND b.base_offset + b.count > state.frontier;
-    GET DIAGNOSTICS range_count = ROW_COUNT;
+    WITH inserted AS (
+        INSERT INTO segment_pending
+        SELECT state.cursor_id, greatest(b.base_offset, state.frontier), least(b.base_offset + b.count, p_offset),
+               b.base_offset, greatest(clock_timestamp(), state.due_floor, segment_due_at(b.deliver_at_ms)), 0, NULL, NULL
+        FROM segment_batch b
+        WHERE b.log_id = p_log_id AND b.base_offset >= segment_batch_at(p_log_id, state.frontier)
+          AND b.base_offset < p_offset AND b.base_offset + b.count > state.frontier
+          AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+        RETURNING first_offset, end_offset
+    )
+    SELECT coalesce(sum(end_offset - first_offset), 0), count(*) INTO messages, range_count FROM inserted;
     state.ranges := state.ranges + range_count;
-    state.pending := state.pending + p_offset - state.frontier;
+    state.pending := state.pending + messages;
     state.frontier := p_offset;
 END
 $$;
@@ -148,7 +153,7 @@ $$;
 
 -- Move every cursor of a log past the trimmed messages. Return how many of them, starting at count_from, each
 -- cursor had not acknowledged. The fencing tokens stay, so connected consumers continue undisturbed.
-CREATE FUNCTION segment_advance_cursors(p_incarnation bigint, p_segment_id bigint, count_from bigint)
+CREATE FUNCTION segment_advance_cursors(p_incarnation bigint, p_segment_id bigint, count_from bigint, aborted int8multirange)
 RETURNS TABLE (cursor_name text, missed bigint) LANGUAGE plpgsql AS $$
 DECLARE
     log       segment_log;
@@ -168,7 +173,8 @@ BEGIN
         before := segment_current_position(target_id);
         counted := segment_discard_trimmed(before, untrimmed);
         after := segment_discard_trimmed(counted, log);
-        missed := counted.pending - after.pending + after.frontier - counted.frontier;
+        missed := counted.pending - after.pending + segment_count_offsets(
+            multirange(int8range(counted.frontier, after.frontier)) - aborted);
         PERFORM segment_save_position(before, after);
         RETURN NEXT;
     END LOOP;
@@ -213,7 +219,7 @@ BEGIN
     WHERE c.log_id = log.log_id AND c.subscription = p_subscription AND c.generation = p_generation
       AND c.incarnation = coalesce(p_cursor_incarnation, c.incarnation)
     FOR NO KEY UPDATE;
-    rejected := NOT FOUND OR new_position NOT BETWEEN 0 AND segment_end_offset(log);
+    rejected := NOT FOUND OR new_position NOT BETWEEN 0 AND segment_stable_offset(log);
     IF rejected THEN
         RETURN;
     END IF;
@@ -275,7 +281,7 @@ BEGIN
     FOR NO KEY UPDATE;
     rejected := NOT FOUND;
     IF NOT rejected THEN
-        max_offset := segment_end_offset(log);
+        max_offset := segment_stable_offset(log);
         rejected := EXISTS (SELECT FROM generate_subscripts(firsts, 1) i
                            WHERE NOT (0 <= firsts[i] AND firsts[i] < ends[i] AND ends[i] <= max_offset));
     END IF;
@@ -316,7 +322,7 @@ DECLARE
     target_id bigint;
 BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
-    rejected := NOT coalesce(new_position BETWEEN log.start_offset AND segment_end_offset(log), false);
+    rejected := NOT coalesce(new_position BETWEEN log.start_offset AND segment_stable_offset(log), false);
     IF rejected THEN
         RETURN;
     END IF;
@@ -386,7 +392,8 @@ BEGIN
         ) AS p
         WHERE p.earlier + p.end_offset - p.first_offset >= p_count ORDER BY p.first_offset LIMIT 1;
     ELSE
-        target := least(state.frontier + p_count - state.pending, segment_end_offset(log));
+        target := least(
+            segment_pass_aborted(log.log_id, state.frontier, p_count - state.pending), segment_stable_offset(log));
     END IF;
     state := segment_skip_below(before, state, log, coalesce(target, state.position), cursor_incarnation);
     cursor_position := state.position;
@@ -415,7 +422,7 @@ BEGIN
     END IF;
     before := segment_current_position(before.cursor_id);
     state := segment_discard_trimmed(before, log);
-    state := segment_skip_below(before, state, log, least(new_position, segment_end_offset(log)), cursor_incarnation);
+    state := segment_skip_below(before, state, log, least(new_position, segment_stable_offset(log)), cursor_incarnation);
     cursor_position := state.position;
 END
 $$;
@@ -425,7 +432,7 @@ $$;
 CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
-    terminated boolean
+    terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -436,8 +443,17 @@ BEGIN
                 ELSE greatest(0, at.frontier - l.start_offset) - coalesce((
                     SELECT sum(p.end_offset - greatest(p.first_offset, l.start_offset)) FROM segment_pending p
                     WHERE p.cursor_id = c.cursor_id AND p.end_offset > l.start_offset), 0)::bigint END,
-           l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL
+           l.start_offset, bounds.log_end, l.end_offset IS NOT NULL, coalesce(bounds.pin, bounds.log_end),
+           CASE WHEN bounds.has_aborted THEN segment_count_offsets(segment_aborted_offsets(
+               l.log_id, greatest(at.frontier, l.start_offset), coalesce(bounds.pin, bounds.log_end))) ELSE 0 END,
+           CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, greatest(at.position, l.start_offset))
+                ELSE greatest(at.position, l.start_offset) END
     FROM segment_log l
+    CROSS JOIN LATERAL (
+        SELECT segment_end_offset(l) AS log_end,
+               (SELECT min(p.first_offset) FROM transaction_participant p WHERE p.log_id = l.log_id) AS pin,
+               (SELECT true FROM segment_aborted a WHERE a.log_id = l.log_id LIMIT 1) AS has_aborted
+        OFFSET 0) AS bounds
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
     CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
     CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at

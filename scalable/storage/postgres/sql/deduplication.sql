@@ -25,10 +25,10 @@ $$;
 -- overlap. Every earlier, closed log that shares a hash with this one is an ancestor.
 CREATE FUNCTION segment_producer_sequences(
     p_log_id bigint, p_producer_id bigint, hash_low integer, hash_high integer
-) RETURNS TABLE (hashes int4range, last_sequence bigint)
+) RETURNS TABLE (hashes int4range, last_sequence bigint, state segment_sequence)
 LANGUAGE sql STABLE AS $$
     SELECT int4range(greatest(s.hash_start, hash_low), least(s.hash_end, hash_high), '[]'),
-           segment_last_sequence(s)
+           segment_last_sequence(s), s
     FROM segment_sequence s
     WHERE s.producer_id = p_producer_id AND s.hash_start <= hash_high AND s.hash_end >= hash_low
       AND (s.log_id = p_log_id OR s.log_id < p_log_id
@@ -60,7 +60,8 @@ BEGIN
         RETURN state;
     END IF;
     INSERT INTO segment_sequence
-    SELECT producer.producer_id, log.log_id, log.hash_start, log.hash_end, -1, coalesce(max(s.last_sequence), -1)
+    SELECT producer.producer_id, log.log_id, log.hash_start, log.hash_end, -1, coalesce(max(s.last_sequence), -1),
+           coalesce(max((s.state).aborted_sequence), -1)
     FROM segment_producer_sequences(log.log_id, producer.producer_id, log.hash_start, log.hash_end) s
     RETURNING * INTO state;
     -- A long-lived producer gains a row per segment. Drop those of pruned logs that later rows have overtaken.
@@ -72,7 +73,8 @@ BEGIN
         SELECT range_agg(int4range(later.hash_start, later.hash_end, '[]')) FROM segment_sequence later
         WHERE later.producer_id = pruned.producer_id AND later.log_id > pruned.log_id
           AND later.hash_start <= pruned.hash_end AND later.hash_end >= pruned.hash_start
-          AND segment_last_sequence(later) >= pruned.deleted_sequence);
+          AND segment_last_sequence(later) >= pruned.deleted_sequence
+          AND later.aborted_sequence >= pruned.aborted_sequence);
     RETURN state;
 END
 $$;
@@ -99,6 +101,45 @@ BEGIN
 END
 $$;
 
+-- Return whether a batch counts as a duplicate of messages that were aborted, or that another transaction can
+-- still abort. A receipt for it would lose its messages.
+CREATE FUNCTION segment_repeats_hidden(
+    own segment_sequence, p_transaction_id uuid, hash_low integer, hash_high integer, p_first bigint, p_last bigint
+) RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+DECLARE
+    source   segment_sequence;
+    original record;
+    matched  boolean;
+BEGIN
+    FOR source IN
+        SELECT (s.state).* FROM segment_producer_sequences(own.log_id, own.producer_id, hash_low, hash_high) s
+        WHERE s.last_sequence >= p_first
+    LOOP
+        IF source.aborted_sequence >= p_first THEN
+            RETURN true;
+        END IF;
+        -- Check the batches with these sequences. If there is none, the next batch made them look used.
+        matched := source.deleted_sequence >= p_first;
+        FOR original IN
+            SELECT b.base_offset, b.first_sequence, b.transaction_id FROM segment_batch b
+            WHERE b.log_id = source.log_id AND b.producer_id = source.producer_id AND b.last_sequence >= p_first
+            ORDER BY b.last_sequence
+        LOOP
+            EXIT WHEN matched AND original.first_sequence > p_last;
+            IF original.transaction_id IS DISTINCT FROM p_transaction_id
+               AND segment_batch_outcome(source.log_id, original.base_offset, original.transaction_id) <> 'committed'
+            THEN
+                RETURN true;
+            END IF;
+            matched := true;
+        END LOOP;
+    END LOOP;
+    RETURN false;
+END
+$$;
+
 -- Save the sequences of a locked log's batches below an offset. Call this before deleting the batches.
 CREATE FUNCTION segment_save_sequences(p_log_id bigint, before_offset bigint) RETURNS void
 LANGUAGE plpgsql
@@ -107,12 +148,16 @@ DECLARE
     deleted record;
 BEGIN
     FOR deleted IN
-        SELECT producer_id, max(last_sequence) AS last_sequence FROM segment_batch
+        SELECT producer_id, max(last_sequence) AS last_sequence, max(last_sequence) FILTER (
+            WHERE segment_batch_outcome(log_id, base_offset, transaction_id) <> 'committed') AS last_aborted
+        FROM segment_batch
         WHERE log_id = p_log_id AND base_offset < before_offset AND producer_id IS NOT NULL GROUP BY producer_id
     LOOP
         -- Lock the producer first. The expiry sweep then skips it instead of deadlocking.
         PERFORM FROM segment_producer WHERE producer_id = deleted.producer_id FOR KEY SHARE;
-        UPDATE segment_sequence SET deleted_sequence = greatest(deleted_sequence, deleted.last_sequence)
+        UPDATE segment_sequence
+        SET deleted_sequence = greatest(deleted_sequence, deleted.last_sequence),
+            aborted_sequence = greatest(aborted_sequence, deleted.last_aborted)
         WHERE producer_id = deleted.producer_id AND log_id = p_log_id;
     END LOOP;
 END

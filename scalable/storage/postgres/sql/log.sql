@@ -69,20 +69,24 @@ BEGIN
 END
 $$;
 
--- Return a page of batches per request, from one snapshot, until the shared limits are reached.
+-- Return a page of visible batches per request, from one snapshot, until the shared limits are reached.
 --
 -- A page is one row per batch, with its offsets and payload, and then a row without a payload. That row has the
--- offset of the next page and the end of the log, or only NULLs if the log is missing. octet_length reads only
+-- offset of the next page and the bounds of the log, or only NULLs if the log is missing. octet_length reads only
 -- the TOAST pointer, so payloads beyond max_bytes are not fetched.
 CREATE FUNCTION segment_read(
     p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
     max_batches integer
-) RETURNS TABLE (at_offset bigint, end_offset bigint, terminated boolean, payload bytea)
+) RETURNS TABLE (
+    payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint
+)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
+    target        record;
     log           segment_log;
+    outcome       text;
     first_offset  bigint;
     next_offset   bigint;
     total_bytes   bigint := 0;
@@ -91,27 +95,40 @@ DECLARE
     end_unknown   boolean;
 BEGIN
     FOR i IN 1 .. cardinality(segment_ids) LOOP
-        SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
+        SELECT l AS log,
+               (SELECT p.first_offset FROM transaction_participant p
+                WHERE p.log_id = l.log_id AND p.first_offset >= l.start_offset ORDER BY p.first_offset LIMIT 1) AS pin,
+               EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id AND a.end_offset > offsets[i]) AS has_aborted
+        INTO target FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
         IF NOT FOUND THEN
-            RETURN QUERY SELECT NULL::bigint, NULL::bigint, NULL::boolean, NULL::bytea;
+            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint;
             CONTINUE;
         END IF;
+        log := target.log;
         first_offset := greatest(offsets[i], log.start_offset);
+        IF target.has_aborted THEN
+            first_offset := segment_pass_aborted(log.log_id, first_offset);
+        END IF;
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, payload IN
-            SELECT b.base_offset, b.base_offset + b.count, b.payload FROM segment_batch b
+        FOR at_offset, end_offset, payload, outcome IN
+            SELECT b.base_offset, b.base_offset + b.count, b.payload,
+                   CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
+            FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
                 SELECT head.base_offset FROM segment_batch head
                 WHERE head.log_id = log.log_id AND head.base_offset <= first_offset
                 ORDER BY head.base_offset DESC LIMIT 1), first_offset)
             ORDER BY b.base_offset LIMIT max_batches - total_batches
         LOOP
-            total_bytes := total_bytes + octet_length(payload);
-            is_full := total_batches > 0 AND total_bytes > max_bytes;
-            EXIT WHEN is_full;
-            RETURN NEXT;
+            EXIT WHEN at_offset >= target.pin;
+            IF outcome IS DISTINCT FROM 'aborted' THEN
+                total_bytes := total_bytes + octet_length(payload);
+                is_full := total_batches > 0 AND total_bytes > max_bytes;
+                EXIT WHEN is_full;
+                RETURN NEXT;
+            END IF;
             total_batches := total_batches + 1;
             next_offset := end_offset;
             is_full := total_batches >= max_batches;
@@ -121,7 +138,10 @@ BEGIN
         EXIT WHEN is_full AND next_offset = first_offset;
         at_offset := next_offset;
         -- A scan that ran out of batches has already found the end.
-        end_offset := CASE WHEN is_full OR end_unknown THEN segment_end_offset(log) ELSE next_offset END;
+        end_offset := CASE WHEN is_full OR end_unknown OR target.pin IS NOT NULL
+                           THEN segment_end_offset(log) ELSE next_offset END;
+        start_offset := log.start_offset;
+        stable_offset := coalesce(target.pin, end_offset);
         payload := NULL;
         RETURN NEXT;
         EXIT WHEN is_full;
@@ -131,17 +151,23 @@ $$;
 
 -- List the batches from an offset onward, or those before it, without their payloads.
 CREATE FUNCTION segment_list_batches(p_log_id bigint, p_offset bigint, p_backward boolean, max_batches integer)
-RETURNS TABLE (base_offset bigint, end_offset bigint, hash_min integer, hash_max integer, appended_at timestamptz)
+RETURNS TABLE (
+    base_offset bigint, end_offset bigint, hash_min integer, hash_max integer, appended_at timestamptz, outcome text
+)
 LANGUAGE plpgsql STABLE ROWS 10
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
     IF p_backward THEN
         RETURN QUERY
-        SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at FROM segment_batch b
+        SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at,
+               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id)
+        FROM segment_batch b
         WHERE b.log_id = p_log_id AND b.base_offset < p_offset ORDER BY b.base_offset DESC LIMIT max_batches;
     ELSE
         RETURN QUERY
-        SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at FROM segment_batch b
+        SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at,
+               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id)
+        FROM segment_batch b
         WHERE b.log_id = p_log_id AND b.base_offset >= (SELECT segment_batch_at(p_log_id, p_offset))
           AND b.base_offset + b.count > p_offset
         ORDER BY b.base_offset LIMIT max_batches;
@@ -149,14 +175,14 @@ BEGIN
 END
 $$;
 
--- Return the first offset appended at or after a time. Binary search works because appended_at never
--- decreases within a log.
+-- Return the first offset appended at or after a time, but at most the stable offset. Binary search works
+-- because appended_at never decreases within a log.
 CREATE FUNCTION segment_offset_at(log segment_log, p_time timestamptz) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
     low   bigint := log.start_offset;
-    high  bigint := segment_end_offset(log);  -- The result is always in [low, high].
+    high  bigint := segment_stable_offset(log);  -- The result is always in [low, high].
     entry record;
 BEGIN
     WHILE low < high LOOP
@@ -206,6 +232,7 @@ BEGIN
         error := 'missing';
         RETURN;
     END IF;
+    before_offset := least(before_offset, segment_stable_offset(log));
     SELECT max(target.end_offset) INTO new_start FROM (
         SELECT b.base_offset + b.count AS end_offset,
                sum(octet_length(b.payload)) OVER (ORDER BY b.base_offset) - octet_length(b.payload) AS older_bytes

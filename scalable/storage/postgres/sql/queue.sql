@@ -129,16 +129,23 @@ BEGIN
             delivery_count := 1;
             unreported_count := 0;
             FOR candidate IN
-                SELECT b.base_offset, b.count, b.payload, b.deliver_at_ms FROM segment_batch b
+                SELECT b.base_offset, b.count, b.payload, b.deliver_at_ms,
+                       segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome
+                FROM segment_batch b
                 WHERE b.log_id = log.log_id AND b.base_offset + b.count > state.frontier AND b.base_offset >= coalesce((
                     SELECT a.base_offset FROM segment_batch a WHERE a.log_id = log.log_id AND a.base_offset <= state.frontier
                     ORDER BY a.base_offset DESC LIMIT 1), state.frontier)
                 ORDER BY b.base_offset LIMIT max_ahead
             LOOP
-                EXIT WHEN state.ranges >= max_ranges;
+                EXIT WHEN state.ranges >= max_ranges OR candidate.outcome = 'open';
                 claim_first := greatest(candidate.base_offset, state.frontier);
                 claim_end := candidate.base_offset + candidate.count;
-                IF segment_due_at(candidate.deliver_at_ms) > now_at THEN
+                IF candidate.outcome = 'aborted' THEN
+                    state.frontier := claim_end;
+                    state.position := CASE WHEN state.ranges = 0 THEN claim_end ELSE state.position END;
+                    scanned := scanned + 1;
+                    CONTINUE;
+                ELSIF segment_due_at(candidate.deliver_at_ms) > now_at THEN
                     next_due_at := least(next_due_at, segment_due_at(candidate.deliver_at_ms));
                     new_pending := new_pending || ROW(
                         state.cursor_id, claim_first, claim_end, candidate.base_offset,
