@@ -380,6 +380,7 @@ REST_TAGS = (
     "Autoscaler",
     "Subscriptions",
     "Messages",
+    "Transactions",
     "Load",
     "Nodes",
     "Jobs",

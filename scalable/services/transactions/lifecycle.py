@@ -100,7 +100,7 @@ def force_abort(transaction_id: UUID, *, reason: AbortReason) -> TransactionReco
             ]:
                 holds.redeliver(subscription, released)
         if reason == "admin":
-            _audit("transaction.abort", record)
+            _audit("abort", record)
         _schedule_follow_up(end)
     return end.record
 
@@ -142,13 +142,13 @@ def _commit_as_admin(subject: Subject, transaction_id: UUID) -> TransactionEnd:
         catalog.get_transaction(subject=subject, transaction_id=transaction_id)
         end = get_storage().commit_transaction(transaction_id, owner=None)
         if end.changed:
-            _audit("transaction.commit", end.record)
+            _audit("commit", end.record)
     return end
 
 
 def _audit(action: str, record: TransactionRecord) -> None:
     before = {"owner": record.owner, "label": record.label}
-    audit_log.record(action, f"transactions/{record.transaction_id}", before=before)
+    audit_log.record(f"transaction.{action}", f"transactions/{record.transaction_id}", before=before)
 
 
 def _schedule_follow_up(end: TransactionEnd) -> None:

@@ -26,7 +26,7 @@ async def test_find_and_abort_a_blocking_transaction(console: Console) -> None:
     await console.open("/transactions")
     row = page.get_by_role("row").filter(has_text="enrich-orders, epoch 42")
     await expect(row.get_by_role("link", name="billing on orders")).to_have_attribute(
-        "href", "/topics/public/default/orders/subscriptions?subscription=billing"
+        "href", f"{console.node.url}/topics/public/default/orders/subscriptions?subscription=billing"
     )
     await console.check_accessibility()
     await console.screenshot("transactions")

@@ -65,7 +65,15 @@ def read(name: str, value: int) -> Frame:
 
 
 def test_every_time_field_is_covered() -> None:
-    assert times().keys() == LIMITS.keys()
+    assert times().keys() == {*LIMITS, "begin_transaction timeout_seconds"}
+
+
+async def test_invalid_transaction_timeout_fails_only_its_request(live_node: LiveNode) -> None:
+    async with socket(live_node, "transactions") as peer:
+        await peer.expect(Welcome)
+        for value in (0, *BEYOND):
+            await peer.send(frames.BeginTransaction(request_id=1, timeout_seconds=value))
+            assert (await peer.expect(ErrorFrame)).code == "invalid_parameter"
 
 
 @pytest.mark.parametrize("name", LIMITS)

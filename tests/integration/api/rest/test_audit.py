@@ -163,7 +163,8 @@ PREVIEWS = {
 
 def test_only_load_reports_and_previews_are_exempt(db: None) -> None:
     changing = {name for name, (method, _, _) in ENDPOINTS.items() if method != "GET"}
-    assert changing - {str(each.id) for each in CHANGES} == LOAD_REPORTS | PREVIEWS
+    audited = {name for name, (method, _, endpoint) in ENDPOINTS.items() if endpoint.changes(method)}
+    assert changing - audited == LOAD_REPORTS | PREVIEWS
 
 
 @pytest.mark.parametrize(("method", "path"), CHANGES)

@@ -68,3 +68,10 @@ def test_only_an_admin_of_every_topic_can_access_a_foreign_transaction(action: s
     events = Rest().call("GET", f"/admin/v2/audit?action=transaction.{action}").json()["events"]
     assert [event["actor"] for event in events if event["outcome"] == "done"] == ["operator"]
     assert {event["target"] for event in events} == {f"transactions/{key}"}
+
+
+def test_read_only_mode_rejects_changes(settings: Any) -> None:
+    key = begin()
+    settings.SCALABLE_READ_ONLY = True
+    for path in (ROOT, f"{ROOT}/{key}/commit", f"{ROOT}/{key}/abort"):
+        assert Rest().error("POST", path) == (403, "read_only")

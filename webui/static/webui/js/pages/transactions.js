@@ -1,6 +1,6 @@
 /** Open and recently ended transactions. */
 
-import { actionDialog, api, button, byId, emptyState, format, h, params, pill, remoteTable, render, segmented, topicUrl } from "../kit/index.js";
+import { actionDialog, api, button, byId, config, emptyState, format, h, params, pill, remoteTable, render, segmented, topicUrl } from "../kit/index.js";
 import { subscriptionUrl } from "../stats/subscriptions.js";
 
 const STATES = { OPEN: "Open", COMMITTED: "Committed", ABORTED: "Aborted" };
@@ -54,7 +54,8 @@ function abortButton({ transactionId, owner, state }) {
     cli: () => ["transactions", "abort", transactionId],
     successMessage: "Aborted the transaction.",
   });
-  return state === "OPEN" && button("Abort…", { "aria-label": `Abort ${transactionId}`, onclick });
+  const disabledReason = config.identity.readOnly && "The server is in read-only mode.";
+  return state === "OPEN" && button("Abort…", { disabledReason, "aria-label": `Abort ${transactionId}`, onclick });
 }
 
 async function load({ limit, offset }) {
