@@ -3,10 +3,12 @@
 from uuid import UUID
 
 from scalable.domain.access import Subject
+from scalable.services.messaging import streams
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.services.transactions import lifecycle
+from scalable.storage.base import TransactionRef
 from scalable.utils import prepared
-from tests.support.topology import append
+from scalable.wire.records.batch import Record, encode_batch
 
 OWNER = Subject("pipeline")
 
@@ -17,17 +19,14 @@ def begin(*, label: str | None = None, epoch: int | None = None) -> UUID:
 
 def write(transaction_id: UUID, topic: TopicRecord, segment_id: int = 0) -> None:
     """Append one message as part of a transaction."""
-    append(topic, segment_id, "transactional")
-    prepared.execute(
-        """
-        WITH tagged AS (
-            UPDATE segment_batch b SET transaction_id = %s FROM segment_log l
-            WHERE l.incarnation = %s AND l.segment_id = %s
-              AND b.log_id = l.log_id AND b.base_offset = segment_end_offset(l) - 1
-            RETURNING b.transaction_id, b.log_id, b.base_offset)
-        INSERT INTO transaction_participant SELECT * FROM tagged ON CONFLICT DO NOTHING
-        """,
-        [transaction_id, topic.incarnation, segment_id],
+    batch = encode_batch([Record(None, b"transactional", 0, 0)], published_at_ms=0)
+    streams.append(
+        name=topic.name,
+        incarnation=topic.incarnation,
+        segment_id=segment_id,
+        batches=[batch],
+        producer=None,
+        transaction=TransactionRef(transaction_id, OWNER.role),
     )
 
 

@@ -157,12 +157,7 @@ def test_commit_racing_the_timeout_has_one_outcome(
 
 def test_abort_includes_a_concurrent_write_and_rejects_later_ones(sink: TopicRecord) -> None:
     key = begin()
-
-    def writer() -> None:
-        assert use(key) is None
-        write(key, sink)
-
-    race(writer, lambda: lifecycle.abort(subject=OWNER, transaction_id=key))
+    race(lambda: write(key, sink), lambda: lifecycle.abort(subject=OWNER, transaction_id=key))
     assert row_counts() == {"transaction_header": 1, "segment_aborted": 1}
     assert (use(key), use(key, "other"), use(uuid4(), wait=False)) == ("client", "unknown", "unknown")
 
