@@ -199,7 +199,7 @@ class _Recorder(BaseHTTPRequestHandler):
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
-        for name in ("Start-Offset", "Next-Offset", "End-Offset", "Terminated"):
+        for name in ("Start-Offset", "Next-Offset", "Stable-Offset", "End-Offset", "Terminated"):
             self.send_header(f"X-Scalable-{name}", "0")
         self.end_headers()
         self.wfile.write(body)
