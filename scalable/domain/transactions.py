@@ -4,6 +4,7 @@ from typing import Literal
 from uuid import UUID
 
 from scalable.domain.errors import (
+    InvalidParameter,
     ScalableError,
     TransactionAborted,
     TransactionCommitted,
@@ -21,6 +22,15 @@ MAX_LABEL_LENGTH = 255
 MAX_PARTICIPANTS = 4_096
 """The number of segments and cursors that a transaction may use. The database enforces it."""
 
+_CONFLICT_PROBLEMS = {
+    "superseded": "a message was delivered before a reassignment, seek, abort or deletion",
+    "undelivered": "a message has not been delivered",
+    "acknowledged": "a message is already acknowledged or has expired",
+    "held": "another open transaction has acknowledged the same message or an earlier one",
+    "repeated": "the transaction acknowledged two deliveries of one message",
+    "dead": "a message has become a dead letter",
+    "scattered": "the acknowledgements leave too many gaps",
+}
 _ABORT_PROBLEMS = {
     "client": "its owner requested the abort",
     "admin": "an administrator requested the abort",
@@ -36,6 +46,15 @@ def parse_transaction_id(text: str) -> UUID:
         raise TransactionUnknown(transaction_id=text) from None
 
 
+def validate_label(text: object, parameter: str) -> None:
+    """Raise InvalidParameter unless a label or an attempt key is None or a short, printable string."""
+    if text is not None and not (
+        isinstance(text, str) and 0 < len(text) <= MAX_LABEL_LENGTH and text.isprintable()
+    ):
+        problem = f"it must have 1 to {MAX_LABEL_LENGTH} printable characters"
+        raise InvalidParameter(parameter=parameter, value=text, problem=problem)
+
+
 def rejection_error(transaction_id: UUID | str, cause: str) -> ScalableError:
     """Explain why a transaction is unusable. `cause` is unknown, committed, too_large or an abort reason."""
     text = str(transaction_id)
@@ -49,6 +68,12 @@ def rejection_error(transaction_id: UUID | str, cause: str) -> ScalableError:
         case "too_large":
             return TransactionTooLarge(transaction_id=text, limit=MAX_PARTICIPANTS)
         case "conflict":
-            problem = "a topic or subscription that it used was deleted, or a cursor was moved"
+            problem = "a topic or subscription was deleted, a cursor was moved, or its input was acknowledged"
             return TransactionConflict(transaction_id=text, problem=problem)
     return TransactionAborted(transaction_id=text, problem=_ABORT_PROBLEMS[cause])
+
+
+def conflict_error(transaction_id: UUID | str, segment_id: int, cause: str) -> TransactionConflict:
+    """Explain why a transaction cannot acknowledge messages of a segment."""
+    problem = f"in segment {segment_id}, {_CONFLICT_PROBLEMS[cause]}"
+    return TransactionConflict(transaction_id=str(transaction_id), problem=problem)

@@ -15,6 +15,7 @@ CREATE TABLE transaction_header (
     expires_at     timestamptz NOT NULL,
     ended_at       timestamptz,
     incarnations   bigint[],  -- The topics that the transaction used. NULL until it ends.
+    attempt_key    text,      -- A begin with the same label, epoch and key returns this transaction.
     CONSTRAINT transaction_header_end CHECK ((state = 'OPEN') = (ended_at IS NULL)),
     CONSTRAINT transaction_header_reason CHECK ((state = 'ABORTED') = (abort_reason IS NOT NULL)),
     CONSTRAINT transaction_header_in_time CHECK (state <> 'COMMITTED' OR ended_at < expires_at),

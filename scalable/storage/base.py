@@ -159,7 +159,7 @@ class BatchSummary(NamedTuple):
 class ReadResult:
     """A page of batches and the offset at which the next page starts.
 
-    The page omits aborted batches and stops at `stable_offset`. It is empty only if it has reached that offset.
+    The page omits aborted batches and stops at `stable_offset`. Before that offset, it is never empty.
     """
 
     batches: tuple[StoredBatch, ...]

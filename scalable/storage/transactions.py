@@ -22,6 +22,7 @@ class TransactionRecord(NamedTuple):
     expires_at: datetime
     ended_at: datetime | None
     incarnations: list[int] | None
+    attempt_key: str | None = None
 
 
 class ResolvedHold(NamedTuple):
@@ -32,6 +33,8 @@ class ResolvedHold(NamedTuple):
     segment_id: int
     cursor: str
     position: int
+    reassigned: bool
+    """Whether the cursor has a new owner, which waits for the hold."""
 
 
 class TransactionEnd(NamedTuple):
@@ -74,7 +77,14 @@ class TransactionStore(Protocol):
     """Begin and end transactions. An `owner` of None matches every owner."""
 
     def begin_transaction(
-        self, *, owner: str, timeout_seconds: float, label: str | None, epoch: int | None, max_open: int
+        self,
+        *,
+        owner: str,
+        timeout_seconds: float,
+        label: str | None,
+        epoch: int | None,
+        attempt_key: str | None,
+        max_open: int,
     ) -> TransactionRecord | None:
         """Return a new transaction, or None if the owner has `max_open` of them.
 

@@ -9,6 +9,7 @@ from scalable.api.core.errors import no_such_path
 from scalable.api.ws.controller import ControllerSocket
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.handshake import deny
+from scalable.api.ws.holds import HoldsSocket
 from scalable.api.ws.produce import ProduceSocket
 from scalable.api.ws.queue.consumer import QueueSocket
 from scalable.api.ws.stream.consumer import ConsumeSocket
@@ -44,6 +45,7 @@ endpoints: list[Any] = [
     endpoint(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
     endpoint(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
     endpoint(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),
+    endpoint(f"holds/{TOPIC}/<str:subscription>", HoldsSocket),
     endpoint("transactions", TransactionSocket),
 ]
 websocket_urlpatterns = [*(endpoints if settings.SCALABLE_TOPICS_ENABLED else ()), _fallback()]

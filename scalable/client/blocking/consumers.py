@@ -40,6 +40,7 @@ from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAG
 from scalable.client.consumer.stream.key_shared import AsyncKeySharedConsumer
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.work import BaseTransaction
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
@@ -208,30 +209,36 @@ class StreamConsumer(_BlockingGroupMember):
             max_poll_interval_seconds=max_poll_interval_seconds,
         )
 
-    def acknowledge(self, message: Message) -> bool:
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
         The acknowledgement is sent in the background; `flush()` waits for it.
 
         Args:
             message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if the segment was reassigned or its cursor was reset since the delivery. The
                 acknowledgement is then ignored.
         """
-        return self._portal.call(self._consumer.acknowledge, message)
+        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
 
-    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge several messages and all earlier messages in their segments.
 
         Args:
             messages: Messages received from this consumer, such as a result of `receive_batch`.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
 
     def positions(self) -> Positions:
         """Return the position after the last received message of each assigned segment."""
@@ -324,38 +331,48 @@ class KeySharedConsumer(_BlockingGroupMember):
             max_poll_interval_seconds=max_poll_interval_seconds,
         )
 
-    def acknowledge(self, message: Message) -> bool:
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its entry bucket.
 
         Args:
             message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if the bucket was reassigned. Its new owner receives the message again.
         """
-        return self._portal.call(self._consumer.acknowledge, message)
+        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
 
-    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge several messages and all earlier messages in their entry buckets.
 
         Args:
             messages: Messages received from this consumer, such as a result of `receive_batch`.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
 
-    def acknowledge_individually(self, message: Message) -> bool:
+    def acknowledge_individually(
+        self, message: Message, *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge a single message.
 
         Args:
             message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if the bucket was reassigned. Its new owner receives the message again.
         """
-        return self._portal.call(self._consumer.acknowledge_individually, message)
+        return self._portal.call(self._consumer.acknowledge_individually, message, transaction=transaction)
 
     @property
     def owned_buckets(self) -> tuple[BucketKey, ...]:
@@ -573,7 +590,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             prefetch_messages=prefetch_messages,
         )
 
-    def acknowledge(self, message: QueueMessage) -> None:
+    def acknowledge(self, message: QueueMessage, *, transaction: BaseTransaction | None = None) -> None:
         """Acknowledge a single message.
 
         The acknowledgement is sent in the background; `flush()` waits for it. Messages from another topic
@@ -581,16 +598,22 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
 
         Args:
             message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
         """
-        self._portal.call(self._consumer.acknowledge, message)
+        self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
 
-    def acknowledge_batch(self, messages: Iterable[QueueMessage]) -> None:
+    def acknowledge_batch(
+        self, messages: Iterable[QueueMessage], *, transaction: BaseTransaction | None = None
+    ) -> None:
         """Acknowledge each of the messages, and no others. `flush()` waits until that is durable.
 
         Args:
             messages: Messages received from this consumer, in any order and from any segments.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
         """
-        self._portal.call(self._consumer.acknowledge_batch, list(messages))
+        self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
 
     def negative_acknowledge(self, message: QueueMessage) -> None:
         """Request redelivery of a message after the `negative_ack_backoff` delay.
@@ -732,28 +755,34 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             max_poll_interval_seconds=max_poll_interval_seconds,
         )
 
-    def acknowledge(self, message: MultiTopicMessage) -> bool:
+    def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
         Args:
             message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if the consumer no longer owns the segment or did not receive this message. The message
                 is then redelivered.
         """
-        return self._portal.call(self._consumer.acknowledge, message)
+        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
 
-    def acknowledge_batch(self, messages: Iterable[MultiTopicMessage]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[MultiTopicMessage], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge several messages and all earlier messages in their segments.
 
         Args:
             messages: Messages received from this consumer, such as a result of `receive_batch`.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if `acknowledge` would return `False` for any of them. The others are still acknowledged.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
@@ -869,28 +898,36 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             prefetch_messages=prefetch_messages,
         )
 
-    def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
+    def acknowledge(
+        self, message: MultiTopicQueueMessage, *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge a single message.
 
         Args:
             message: A message received from this consumer.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if the consumer has since left the topic or did not receive this message. The message
                 may then be redelivered.
         """
-        return self._portal.call(self._consumer.acknowledge, message)
+        return self._portal.call(self._consumer.acknowledge, message, transaction=transaction)
 
-    def acknowledge_batch(self, messages: Iterable[MultiTopicQueueMessage]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[MultiTopicQueueMessage], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge each of the messages, and no others. `flush()` waits until that is durable.
 
         Args:
             messages: Messages received from this consumer, in any order and from any topics.
+            transaction: Acknowledge only if this transaction commits. An abort causes a redelivery. If the
+                acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
             `False` if `acknowledge` would have returned `False` for any of them.
         """
-        return self._portal.call(self._consumer.acknowledge_batch, list(messages))
+        return self._portal.call(self._consumer.acknowledge_batch, list(messages), transaction=transaction)
 
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:
         """Request redelivery of a message after the `negative_ack_backoff` delay.

@@ -49,6 +49,10 @@ class Ownership:
         """Start a new generation, so that messages delivered before the seek cannot be acknowledged."""
         return replace(self, generation=self.generation + 1)
 
+    def after_abort(self) -> Ownership:
+        """Start a new generation. A pending handover completes, because the owner has nothing to finish."""
+        return self.after_seek() if self.next_owner is None else self.granted(self.next_owner)
+
     def after_takeover(self, replaced: Collection[str]) -> Ownership:
         """Start a new generation if another consumer instance has taken over the owner's name.
 

@@ -1,6 +1,6 @@
 """Create, find and delete subscriptions, and verify segment ownership."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -64,6 +64,8 @@ class ReadPosition:
     position: int
     bucket_range: HashRange | None = None
     acknowledged: tuple[tuple[int, int], ...] = ()
+    is_held: bool = False
+    """Whether an earlier owner's open transaction may still move the position."""
 
 
 def create_subscription(
@@ -150,6 +152,16 @@ def find_assigned(
     return found
 
 
+def find_acknowledging(
+    *, name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
+) -> SubscriptionRecord:
+    """Return a STREAM or QUEUE subscription. Raises the same errors as `find_subscription`."""
+    found = _find(name, subscription, incarnation, subscription_id)
+    if found.type is not SubscriptionType.QUEUE:
+        metadata.check_type(found, SubscriptionType.STREAM)
+    return found
+
+
 def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionRecord:
@@ -198,10 +210,12 @@ def verify_ownership(
     verify_session(subscription.subscription_id, consumer, session_id)
     is_checkpoint = subscription.type is SubscriptionType.CHECKPOINT
     released = checkpoints.positions(subscription.subscription_id) if is_checkpoint else {}
+    # Read the holds before the positions, so that a commit in between cannot go unnoticed.
+    held = get_storage().inherited_holds(subscription.subscription_id)
     outcomes: list[ReadPosition | ScalableError] = []
     for claim in claims:
         try:
-            outcomes.append(_verify_claim(subscription, consumer, claim, owners, released))
+            outcomes.append(_verify_claim(subscription, consumer, claim, owners, released, held))
         except ScalableError as error:
             outcomes.append(error)
     return outcomes
@@ -219,6 +233,7 @@ def _verify_claim(
     claim: OwnershipClaim,
     owners: Owned,
     released: Mapping[int, int],
+    held: Collection[tuple[int, str]],
 ) -> ReadPosition:
     segment_id, bucket = claim.key
     owned, generation = owners.get(claim.key), claim.generation
@@ -237,7 +252,8 @@ def _verify_claim(
     bucket_range = find_bucket(subscription, segment_id, bucket)
     # The previous owner in a checkpoint group may have read beyond the cursor.
     position = max(cursor.position, released.get(segment_id, 0))
-    return ReadPosition(segment_id, generation, position, bucket_range, cursor.acknowledged)
+    is_held = (segment_id, cursor.subscription) in held
+    return ReadPosition(segment_id, generation, position, bucket_range, cursor.acknowledged, is_held)
 
 
 def verify_session(subscription_id: int, consumer: str, session_id: str) -> None:

@@ -1,6 +1,7 @@
 """The PostgreSQL storage backend."""
 
 from scalable.storage.postgres.cursors import PostgresCursorStore
+from scalable.storage.postgres.holds import PostgresHoldStore
 from scalable.storage.postgres.lifecycle import PostgresSegmentLifecycle
 from scalable.storage.postgres.log import PostgresSegmentLog
 from scalable.storage.postgres.producers import PostgresProducerStore
@@ -19,5 +20,6 @@ class PostgresStorage(
     PostgresStorageStats,
     PostgresTransactionStore,
     PostgresTransactionCatalog,
+    PostgresHoldStore,
 ):
     """A `SegmentStorage` in the default Django database. It is stateless and thread-safe."""

@@ -14,7 +14,7 @@ from scalable.storage.base import (
     SegmentKey,
 )
 from scalable.storage.postgres import queries
-from scalable.storage.postgres.base import PostgresBase, range_parameters
+from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
 from scalable.storage.validation import MAX_BATCHES_AHEAD
 
 
@@ -68,7 +68,7 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             "subscription": subscription,
             "segment_ids": [ack.segment_id for ack in acks],
             "cursor_incarnations": [ack.incarnation for ack in acks],
-            "offsets": [_multirange(ack.ranges) for ack in acks],
+            "offsets": [multirange(ack.ranges) for ack in acks],
         }
         ((written,),) = self._execute(queries.ACKNOWLEDGE_CLAIMS, parameters).fetchall()
         return list(written)
@@ -135,7 +135,3 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
         if rejected:
             self._raise_missing(key, subscription)
         return int(messages)
-
-
-def _multirange(ranges: Ranges) -> str:
-    return "{" + ",".join(f"[{first},{end})" for first, end in ranges) + "}"

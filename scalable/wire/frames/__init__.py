@@ -45,6 +45,7 @@ from scalable.wire.frames.data import (
     encode_delivery,
     encode_publish,
 )
+from scalable.wire.frames.holds import Accepted, HeldMessages, Hold, Redeliver
 from scalable.wire.frames.lookup import Delta, SegmentFrame, Snapshot, TopicDetail
 from scalable.wire.frames.namespace import TopicsDiff, TopicsSnapshot, WatchTopics
 from scalable.wire.frames.produce import Receipt, Receipts, SendError
@@ -92,6 +93,7 @@ __all__ = [
     "QUEUE_DELIVERY",
     "SUBPROTOCOL",
     "TOKEN_SUBPROTOCOL_PREFIX",
+    "Accepted",
     "Ack",
     "Acked",
     "AssignedSegment",
@@ -117,7 +119,10 @@ __all__ = [
     "Flow",
     "Frame",
     "HeldCheckpoint",
+    "HeldMessages",
     "Hello",
+    "Hold",
+    "HoldsClientFrame",
     "Leave",
     "LookupClientFrame",
     "NamespaceClientFrame",
@@ -138,6 +143,7 @@ __all__ = [
     "QueueRequest",
     "Receipt",
     "Receipts",
+    "Redeliver",
     "Register",
     "Released",
     "Renew",
@@ -181,6 +187,7 @@ ControllerClientFrame = (
 ProduceClientFrame = Hello | Close
 ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
 QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
+HoldsClientFrame = Hello | Hold | Redeliver | Close
 TransactionClientFrame = Hello | BeginTransaction | EndTransaction | Close
 ServerFrame = (
     Welcome
@@ -204,4 +211,5 @@ ServerFrame = (
     | SegmentDone
     | SegmentReopened
     | TransactionStatus
+    | Accepted
 )

@@ -139,6 +139,7 @@ class ConsumeSocket(TopicSocket):
                     poll_at = monotonic() + interval_seconds
                     self._dispatcher.poll()
                 await self._drop_lost_segments()
+                self._dispatcher.retry_held()
 
     async def _drop_lost_segments(self) -> None:
         """Detach the segments that were reassigned. Raises SubscriptionNotFound or SessionSuperseded."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from scalable.client.admin.subscriptions import Edge
 from scalable.client.connection import Urls
 from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
+from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.queue.consumer import (
     DEFAULT_QUEUE_PREFETCH_MESSAGES,
@@ -17,6 +18,7 @@ from scalable.client.consumer.queue.isolation import SuspectIsolation
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName
 
 DEAD_LETTER_SUFFIX = "-DLQ"
@@ -81,16 +83,22 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
         )
 
-    def acknowledge(self, message: MultiTopicQueueMessage) -> bool:
+    def acknowledge(
+        self, message: MultiTopicQueueMessage, *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge a single message. See `MultiTopicQueueConsumer.acknowledge`."""
         consumer = self._consumers.get(message.consumer)
         if consumer is not None:
-            consumer.acknowledge(message)
+            consumer.acknowledge(message, transaction=transaction)
+        elif transaction is not None:
+            report_conflict(work_of(transaction), message.message_id.segment_id, "superseded")
         return consumer is not None
 
-    def acknowledge_batch(self, messages: Iterable[MultiTopicQueueMessage]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[MultiTopicQueueMessage], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge each of the messages. See `MultiTopicQueueConsumer.acknowledge_batch`."""
-        accepted = [self.acknowledge(message) for message in messages]
+        accepted = [self.acknowledge(message, transaction=transaction) for message in messages]
         return all(accepted)
 
     def negative_acknowledge(self, message: MultiTopicQueueMessage) -> bool:

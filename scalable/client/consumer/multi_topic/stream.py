@@ -6,18 +6,22 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Literal, NamedTuple
+from weakref import WeakSet
 
 import msgspec
 
 from scalable.client.connection import Urls
 from scalable.client.consumer.base import DEFAULT_RECEIVE_BUFFER_BYTES
+from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES
+from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.wire.frames import Register
 
@@ -157,6 +161,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         )
         self._initial_position = initial_position
         self._tracker = DeliveryTracker()
+        self._holds: WeakSet[StreamHolds] = WeakSet()
         # Validate the options now. Otherwise each topic would fail and retry in the background.
         self._make_consumer(
             TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
@@ -167,23 +172,43 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         """The ids of the segments assigned to this consumer, by topic."""
         return {consumer.topic: consumer.owned_segments for consumer in self._consumers.values()}
 
-    def acknowledge(self, message: MultiTopicMessage) -> bool:
+    def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
         See `MultiTopicStreamConsumer.acknowledge`.
         """
+        if transaction is not None:
+            return self._hold((message,), transaction)
         ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
         self._tracker.acknowledge({ownership: message.message_id.offset + 1})
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer.acknowledge(message)
 
-    def acknowledge_batch(self, messages: Iterable[MultiTopicMessage]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[MultiTopicMessage], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge several messages. See `MultiTopicStreamConsumer.acknowledge_batch`."""
+        if transaction is not None:
+            return self._hold(messages, transaction)
         positions: dict[Ownership, int] = {}
         for message in messages:
             ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
             positions[ownership] = max(message.message_id.offset + 1, positions.get(ownership, 0))
         return self._acknowledge_segments(positions)
+
+    def _hold(self, messages: Iterable[MultiTopicMessage], transaction: BaseTransaction) -> bool:
+        groups: dict[Ownership, list[MultiTopicMessage]] = {}
+        for message in messages:
+            ownership = Ownership(message.consumer, message.message_id.segment_id, message.generation)
+            groups.setdefault(ownership, []).append(message)
+        accepted = True
+        for ownership, group in groups.items():
+            consumer = self._consumers.get(ownership.consumer)
+            if consumer is None:
+                report_conflict(work_of(transaction), ownership.segment_id, "superseded")
+            accepted &= consumer is not None and consumer.acknowledge_batch(group, transaction=transaction)
+            self._tracker.acknowledge({ownership: max(each.message_id.offset for each in group) + 1})
+        return accepted
 
     def acknowledge_cumulative(self, message: MultiTopicMessage) -> bool:
         """Acknowledge a message and all messages received before it, across all topics.
@@ -233,7 +258,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
 
     def _make_consumer(self, topic: TopicName, *, added_later: bool) -> AsyncStreamConsumer:
         late = added_later and self._initial_position == "latest"
-        return _TopicConsumer(
+        consumer = _TopicConsumer(
             self._url,
             topic,
             self.subscription,
@@ -242,6 +267,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
             initial_position="earliest" if late else self._initial_position,
             prefetch_messages=self._prefetch,
         )
+        consumer._holds.join(self._holds)
+        return consumer
 
     def _discard_state(self, number: int) -> None:
         self._tracker.discard(number)

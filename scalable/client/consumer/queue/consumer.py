@@ -20,14 +20,17 @@ from scalable.client.consumer.base import (
     Membership,
     Prefetch,
 )
+from scalable.client.consumer.hold_sender import HoldSender, PendingHold
 from scalable.client.consumer.poll_timer import PollTimer
 from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
+from scalable.client.consumer.queue.holds import QueueHolds
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch.topology import AsyncTopologyWatch, Topology
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
@@ -103,6 +106,15 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._max_deliveries = max_deliveries
         self._negative_ack_backoff = _validate_backoff(negative_ack_backoff)
         self._receive_queue = QueueReceiveQueue(self._membership, max_deliveries=max_deliveries)
+        self._hold_sender = HoldSender(
+            self._address,
+            self._membership,
+            on_change=self._notify,
+            on_failure=self._fail,
+            on_rejected=self._on_hold_rejected,
+            max_deliveries=max_deliveries,
+        )
+        self._holds = QueueHolds(self._receive_queue, self._hold_sender)
         self._dead_letters = self._make_dead_letters(url, token, dead_letter_topic)
         self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._watch = AsyncTopologyWatch(
@@ -167,6 +179,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             admin.create_subscription(self.topic, self.subscription, kind="QUEUE", start=self._start_position)
 
     def _run(self) -> None:
+        self._hold_sender.start()
         self._add_fetchers()
         self._tasks.append(asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}"))
 
@@ -229,6 +242,11 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             await self._dead_letters.close()
         await self._watch.close()
         self._fail(ConnectionLost(1000, "the consumer was closed"))
+        await self._hold_sender.wait_stopped()
+
+    def _fail(self, error: BaseException) -> None:
+        self._hold_sender.stop(error)
+        super()._fail(error)
 
     # Messages
 
@@ -250,15 +268,20 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
             self._wake_fetchers()
         return messages
 
-    def acknowledge(self, message: QueueMessage) -> None:
+    def acknowledge(self, message: QueueMessage, *, transaction: BaseTransaction | None = None) -> None:
         """Acknowledge a single message. See `QueueConsumer.acknowledge`."""
-        self.acknowledge_batch((message,))
+        self.acknowledge_batch((message,), transaction=transaction)
 
-    def acknowledge_batch(self, messages: Iterable[QueueMessage]) -> None:
+    def acknowledge_batch(
+        self, messages: Iterable[QueueMessage], *, transaction: BaseTransaction | None = None
+    ) -> None:
         """Acknowledge each of the messages. See `QueueConsumer.acknowledge_batch`."""
         self._record_progress()
         for fetcher in self._fetchers:
             fetcher.on_acknowledged()
+        if transaction is not None:
+            self._holds.acknowledge(messages, work_of(transaction))
+            return
         for message in messages:
             self._receive_queue.acknowledge(message)
 
@@ -274,6 +297,10 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._wake_fetchers()
         self._notify_if_isolating()
 
+    def _on_hold_rejected(self, rejected: PendingHold) -> None:
+        self._holds.return_rejected(rejected)
+        self._wake_fetchers()
+
     def _notify_if_isolating(self) -> None:
         if self._receive_queue.isolation.is_active:
             self._notify()
@@ -286,7 +313,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
     async def _wait_for_acks(self) -> None:
         self._send_acks()
-        while self._receive_queue.has_pending_acks:
+        while self._receive_queue.has_pending_acks or self._hold_sender.is_busy:
             self._raise_failure()
             with self._poll_timer:
                 await self._changed.wait()

@@ -20,6 +20,7 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
+from scalable.client.consumer.ranges import FRAME_RANGES
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound
 from scalable.wire.frames import (
     Detached,
@@ -42,8 +43,6 @@ from scalable.wire.frames.queue import group_by_ranges
 
 ACK_INTERVAL_SECONDS = 0.1
 """After sending acknowledgements, the fetcher collects further ones for this long."""
-FRAME_RANGES = 3
-"""The size of a frame's other fields, measured in ranges."""
 RETRY_SECONDS = 1.0
 TICK_FRACTION = 1 / 32
 """The interval between event loop liveness checks, as a fraction of the lease."""

@@ -13,10 +13,10 @@ from scalable.client.consumer.base import (
 )
 from scalable.client.consumer.queue.isolation import SuspectIsolation
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment, Range, Renewal
+from scalable.client.consumer.ranges import group_ranges
 from scalable.client.producer.batches import MessageId
 from scalable.wire.frames import (
     MAX_ATTACHED,
-    MAX_RANGES,
     NegativeAck,
     QueueAck,
     QueueDelivery,
@@ -209,7 +209,7 @@ class QueueReceiveQueue:
 
     # Acknowledgements
 
-    def _find_segment(self, message: QueueMessage) -> QueueSegment | None:
+    def find_segment(self, message: QueueMessage) -> QueueSegment | None:
         """Return the message's segment, or None if it is pruned or belongs to another subscription.
 
         Message ids repeat across topics, so accepting a foreign message would acknowledge an unread one.
@@ -222,7 +222,7 @@ class QueueReceiveQueue:
 
     def acknowledge(self, message: QueueMessage) -> None:
         """Queue an acknowledgement, unless the segment was pruned or its cursor was reset."""
-        segment = self._find_segment(message)
+        segment = self.find_segment(message)
         if segment is not None and message.incarnation >= segment.incarnation:
             offset = message.message_id.offset
             segment.running.pop(offset, None)
@@ -235,7 +235,7 @@ class QueueReceiveQueue:
 
     def return_message(self, message: QueueMessage, *, delay_ms: int) -> None:
         """Queue a negative acknowledgement that requests redelivery after `delay_ms`."""
-        segment = self._find_segment(message)
+        segment = self.find_segment(message)
         offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
@@ -282,7 +282,7 @@ class QueueReceiveQueue:
             ]
             frames += [
                 QueueAck(segment_id=segment.segment_id, incarnation=incarnation, ranges=page)
-                for page in _group_ranges(offsets)
+                for page in group_ranges(offsets)
             ]
         segment.sent |= segment.acknowledged
         segment.acknowledged.clear()
@@ -291,7 +291,7 @@ class QueueReceiveQueue:
                 NegativeAck(
                     segment_id=segment.segment_id, ranges=page, delay_ms=delay_ms, count_delivery=counted
                 )
-                for page in _group_ranges(returned_offsets)
+                for page in group_ranges(returned_offsets)
             ]
         segment.returned.clear()
         return frames
@@ -300,7 +300,7 @@ class QueueReceiveQueue:
         """Return frames that renew the claims on buffered messages, unless a renewal is pending."""
         if any(renewal.attempt is None for renewal in segment.renewals.values()):
             return []
-        pages = _group_ranges(segment.buffer.keys() | segment.dead.keys())
+        pages = group_ranges(segment.buffer.keys() | segment.dead.keys())
         renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
         segment.renewals |= renewals
         return [
@@ -369,12 +369,3 @@ class QueueReceiveQueue:
     def waiting_count(self) -> int:
         """The number of buffered messages, including pending dead letters."""
         return sum(len(segment.buffer) + len(segment.dead) for segment in self.segments.values())
-
-
-def _group_ranges(offsets: Iterable[int]) -> list[list[Range]]:
-    """Merge offsets into ranges and group these into lists that each fit one frame."""
-    members = set(offsets)
-    firsts = sorted([offset for offset in members if offset - 1 not in members])
-    ends = sorted([offset + 1 for offset in members if offset + 1 not in members])
-    ranges = list(zip(firsts, ends, strict=True))
-    return [ranges[start : start + MAX_RANGES] for start in range(0, len(ranges), MAX_RANGES)]

@@ -18,6 +18,7 @@ from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECOND
 from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAGES, GroupMember
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
 from scalable.wire.frames import Register, Released
 
@@ -98,20 +99,26 @@ class AsyncStreamConsumer(GroupMember):
         )
         self._register = registration(initial_position)
 
-    def acknowledge(self, message: Message) -> bool:
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its segment.
 
         See `StreamConsumer.acknowledge`.
         """
         self._record_progress()
+        if transaction is not None:
+            return self._holds.acknowledge((message,), work_of(transaction))
         message_id = message.message_id
         return self._receive_queue.acknowledge(
             message_id.segment_id, message_id.offset + 1, generation=message.generation
         )
 
-    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
         self._record_progress()
+        if transaction is not None:
+            return self._holds.acknowledge(messages, work_of(transaction))
         return self._receive_queue.acknowledge_messages(messages)
 
     def positions(self) -> Positions:

@@ -21,8 +21,10 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.consumer.base import BaseConsumer, Membership, Prefetch
+from scalable.client.consumer.hold_sender import HoldSender
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.fetcher import StreamFetcher
+from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.consumer.stream.route import NodeRoute
 from scalable.client.credentials import Token
@@ -84,6 +86,10 @@ class GroupMember(BaseConsumer[Message]):
         self._leader_url: str | None = None
         self._prefetch = Prefetch.of(prefetch_messages, receive_buffer_bytes)
         self._receive_queue = self._make_receive_queue()
+        self._hold_sender = HoldSender(
+            self._address, self._membership, on_change=self._notify, on_failure=self._fail
+        )
+        self._holds = StreamHolds(self._receive_queue, self._hold_sender, self._notify)
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
@@ -132,6 +138,7 @@ class GroupMember(BaseConsumer[Message]):
             RuntimeError: The consumer was already started.
         """
         self._mark_started()
+        self._hold_sender.start()
         self._task = asyncio.create_task(self._control(), name=f"consumer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
@@ -194,15 +201,23 @@ class GroupMember(BaseConsumer[Message]):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self._fail(ConnectionLost(1000, "the consumer was closed"))
+        await self._hold_sender.wait_stopped()
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, SessionSuperseded):
             self._receive_queue.discard_all()
+        self._hold_sender.stop(error)
         super()._fail(error)
+
+    def _notify(self) -> None:
+        self._holds.request_redelivery()
+        super()._notify()
 
     # Messages
 
     def _next_message(self) -> Message | None:
+        if self._holds.outcomes:
+            self._holds.apply_outcomes()
         return None if self._leaving else self._receive_queue.next_message()
 
     def _next_messages(self, limit: int) -> list[Message]:
@@ -386,6 +401,9 @@ class GroupMember(BaseConsumer[Message]):
 
     async def _wait_until_durable(self) -> None:
         """Wait for one segment at a time, so that each wakeup does not scan all segments."""
+        while self._hold_sender.is_busy:
+            await self._changed.wait()
+        self._holds.apply_outcomes()
         self._wake_fetchers()
         while pending := self._receive_queue.unconfirmed:
             for segment in pending:

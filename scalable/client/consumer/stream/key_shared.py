@@ -19,6 +19,7 @@ from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAG
 from scalable.client.consumer.stream.receive_queue import OwnedBucket, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import Register, Released
@@ -58,28 +59,38 @@ class AsyncKeySharedConsumer(GroupMember):
         )
         self._register = msgspec.structs.replace(registration(initial_position), key_shared=True)
 
-    def acknowledge(self, message: Message) -> bool:
+    def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its entry bucket.
 
         See `KeySharedConsumer.acknowledge`.
         """
         self._record_progress()
+        if transaction is not None:
+            return self._holds.acknowledge((message,), work_of(transaction))
         message_id = message.message_id
         return self._receive_queue.acknowledge(
             message_id.segment_id, message_id.offset + 1, generation=message.generation, bucket=message.bucket
         )
 
-    def acknowledge_batch(self, messages: Iterable[Message]) -> bool:
+    def acknowledge_batch(
+        self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge several messages. See `KeySharedConsumer.acknowledge_batch`."""
         self._record_progress()
+        if transaction is not None:
+            return self._holds.acknowledge(messages, work_of(transaction))
         return self._receive_queue.acknowledge_messages(messages)
 
-    def acknowledge_individually(self, message: Message) -> bool:
+    def acknowledge_individually(
+        self, message: Message, *, transaction: BaseTransaction | None = None
+    ) -> bool:
         """Acknowledge a single message. See `KeySharedConsumer.acknowledge_individually`."""
         self._record_progress()
+        if transaction is not None:
+            return self._holds.acknowledge((message,), work_of(transaction), cumulative=False)
         message_id = message.message_id
-        segment = self._receive_queue.owned.get(BucketKey(message_id.segment_id, message.bucket))
-        if not isinstance(segment, OwnedBucket) or segment.generation != message.generation:
+        segment = self._receive_queue.find(message_id.segment_id, message.bucket, message.generation)
+        if not isinstance(segment, OwnedBucket):
             return False
         segment.acknowledge_single(message_id.offset)
         return True

@@ -1,19 +1,161 @@
 -- Holds: acknowledgements that wait for the end of a transaction. See docs/design/transactions.md.
 
--- Lock the cursors of a transaction's holds. Return false if one of them was reset or deleted.
-CREATE FUNCTION transaction_lock_holds(p_id uuid) RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+-- Return whether all the offsets are retained and unacknowledged.
+CREATE FUNCTION segment_is_unacknowledged(state segment_position, log segment_log, offsets int8multirange)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
-    RETURN true = ALL (ARRAY(
-        SELECT h.cursor_incarnation IS NOT DISTINCT FROM (
-            SELECT c.incarnation FROM segment_cursor c WHERE c.cursor_id = h.cursor_id FOR NO KEY UPDATE)
-        FROM (SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id OFFSET 0) h));
+    IF lower(offsets) < greatest(state.position, log.start_offset) THEN
+        RETURN false;
+    ELSIF lower(offsets) >= state.frontier THEN
+        RETURN true;
+    END IF;
+    RETURN offsets <@ multirange(int8range(state.frontier, NULL)) + (
+        SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM segment_pending p
+        WHERE p.cursor_id = state.cursor_id AND p.first_offset >= segment_batch_at(log.log_id, lower(offsets))
+          AND p.first_offset < upper(offsets));
 END
 $$;
 
--- Delete a transaction's holds, and acknowledge their offsets if it commits. The caller has locked the cursors.
--- Return a JSON array of ResolvedHold (see scalable/storage/transactions.py).
+-- Make a transaction the claimant of pending queue messages. Its claims never expire, and no consumer can return them.
+CREATE FUNCTION transaction_take_claims(p_id uuid, before segment_position, p_log_id bigint, offsets int8multirange)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    state segment_position := before;
+    held  int8range;
+BEGIN
+    FOR held IN SELECT unnest(offsets) LOOP
+        state := segment_split_pending(state, p_log_id, lower(held));
+        state := segment_split_pending(state, p_log_id, upper(held));
+        UPDATE segment_pending p
+        SET session = p_id::text, consumer = coalesce(p.consumer, ''), due_at = '9999-01-01', reported = true,
+            deliveries = greatest(p.deliveries, 1)
+        WHERE p.cursor_id = state.cursor_id AND p.first_offset >= lower(held) AND p.first_offset < upper(held);
+    END LOOP;
+    state := segment_save_position(before, state);
+END
+$$;
+
+-- Hold messages on distinct cursors of a subscription. `requests` is an array of HoldRequest (scalable/storage/holds.py).
+-- If `cause` is set, nothing has changed. It describes rejected_segment_id, or the transaction if that is NULL.
+CREATE FUNCTION transaction_add_holds(
+    p_id uuid, p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, requests jsonb,
+    max_deliveries bigint, max_ranges integer, max_ahead integer, OUT cause text, OUT rejected_segment_id bigint
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    request  record;
+    cursor   segment_cursor;
+    state    segment_position;
+    hold     transaction_hold;
+    existing transaction_hold;
+    holds    transaction_hold[] := '{}';
+    capacity bigint;
+BEGIN
+    cause := transaction_use(p_id, p_owner, true);
+    IF cause IS NOT NULL THEN
+        RETURN;
+    END IF;
+    capacity := transaction_capacity(p_id);
+    FOR request IN
+        SELECT r.*, stored.log, (SELECT c.cursor_id FROM segment_cursor c
+                                 WHERE c.log_id = (stored.log).log_id AND c.subscription = r.cursor) AS cursor_id
+        FROM jsonb_to_recordset(requests) AS r (
+            segment_id bigint, cursor text, fence bigint, ranges int8multirange, position bigint, acknowledged bigint)
+        LEFT JOIN LATERAL (SELECT l AS log FROM segment_log l
+                           WHERE l.incarnation = p_incarnation AND l.segment_id = r.segment_id LIMIT 1) stored ON true
+        ORDER BY cursor_id
+    LOOP
+        rejected_segment_id := request.segment_id;
+        SELECT * INTO cursor FROM segment_cursor c WHERE c.cursor_id = request.cursor_id FOR NO KEY UPDATE;
+        state := segment_current_position(cursor.cursor_id);
+        cause := CASE
+            WHEN request.fence IS DISTINCT FROM (CASE WHEN is_queue THEN cursor.incarnation ELSE cursor.generation END)
+                THEN 'superseded'
+            WHEN upper(request.ranges) > (CASE WHEN is_queue THEN state.frontier ELSE segment_stable_offset(request.log) END)
+                THEN 'undelivered'
+            WHEN NOT segment_is_unacknowledged(state, request.log, request.ranges) THEN 'acknowledged' END;
+        EXIT WHEN cause IS NOT NULL;
+
+        hold := ROW(p_id, cursor.cursor_id, cursor.incarnation, p_subscription_id, request.ranges, request.position,
+                    cursor.generation);
+        capacity := capacity - 1;
+        FOR existing IN
+            SELECT * FROM transaction_hold h
+            WHERE h.cursor_id = cursor.cursor_id AND upper(h.offsets) > state.position
+              AND h.cursor_incarnation = cursor.incarnation
+        LOOP
+            IF existing.transaction_id = p_id THEN
+                capacity := capacity + 1;
+                IF max_ranges < (SELECT count(*) FROM unnest(existing.offsets + hold.offsets)) THEN
+                    cause := 'scattered';
+                END IF;
+            ELSIF existing.offsets && hold.offsets OR lower(existing.offsets) < greatest(hold.position, request.acknowledged)
+               OR lower(hold.offsets) < existing.position THEN
+                cause := 'held';
+            END IF;
+        END LOOP;
+        IF max_deliveries IS NOT NULL THEN
+            PERFORM FROM segment_pending p
+            WHERE p.cursor_id = cursor.cursor_id AND p.first_offset >= segment_batch_at(cursor.log_id, lower(hold.offsets))
+              AND p.first_offset < upper(hold.offsets) AND int8range(p.first_offset, p.end_offset) && hold.offsets
+              AND p.deliveries - p.unreported > max_deliveries;
+            cause := CASE WHEN FOUND THEN 'dead' ELSE cause END;
+        END IF;
+        IF upper(hold.offsets) > greatest(state.frontier, hold.position) THEN
+            -- The commit would add a pending range for each batch that it passes.
+            PERFORM FROM segment_batch b
+            WHERE b.log_id = cursor.log_id AND b.base_offset >= greatest(state.frontier, hold.position, request.acknowledged)
+              AND b.base_offset < upper(hold.offsets) ORDER BY b.base_offset OFFSET max_ahead LIMIT 1;
+            cause := CASE WHEN FOUND THEN 'scattered' ELSE cause END;
+        END IF;
+        EXIT WHEN cause IS NOT NULL;
+
+        IF is_queue THEN
+            PERFORM transaction_take_claims(p_id, state, cursor.log_id, hold.offsets);
+        ELSIF request.acknowledged > state.position THEN
+            PERFORM segment_acknowledge(
+                p_incarnation, request.segment_id, request.cursor, cursor.generation, NULL, request.acknowledged);
+        END IF;
+        holds := holds || hold;
+    END LOOP;
+    IF cause IS NULL AND capacity < 0 THEN
+        cause := 'too_large';
+        rejected_segment_id := NULL;
+    END IF;
+    IF cause IS NOT NULL THEN
+        RAISE SQLSTATE 'ST001';
+    END IF;
+    -- A hold keeps its cursor incarnation, so a void one stays void.
+    INSERT INTO transaction_hold AS h SELECT * FROM unnest(holds)
+    ON CONFLICT ON CONSTRAINT transaction_hold_pkey DO UPDATE
+    SET offsets = h.offsets + excluded.offsets, position = greatest(h.position, excluded.position);
+EXCEPTION WHEN SQLSTATE 'ST001' THEN
+    RETURN;  -- The exception has undone the writes for the earlier cursors.
+END
+$$;
+
+-- Lock the cursors of a transaction's holds. Return whether the transaction can still acknowledge all held messages.
+-- Because of this check, other writers of a cursor need not look for holds.
+CREATE FUNCTION transaction_lock_holds(p_id uuid) RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    hold   transaction_hold;
+    log    segment_log;
+    intact boolean := true;
+BEGIN
+    FOR hold IN SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id LOOP
+        SELECT * INTO log FROM segment_log l WHERE l.log_id = (
+            SELECT c.log_id FROM segment_cursor c
+            WHERE c.cursor_id = hold.cursor_id AND c.incarnation = hold.cursor_incarnation FOR NO KEY UPDATE);
+        intact := intact AND FOUND AND segment_is_unacknowledged(segment_current_position(hold.cursor_id), log, hold.offsets);
+    END LOOP;
+    RETURN intact;
+END
+$$;
+
+-- Delete a transaction's holds. A commit acknowledges their messages, and an abort returns their claims.
+-- The caller has locked the cursors. Return a JSON array of ResolvedHold (see scalable/storage/transactions.py).
 CREATE FUNCTION transaction_resolve_holds(p_id uuid, p_commit boolean) RETURNS jsonb
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -26,23 +168,34 @@ DECLARE
 BEGIN
     FOR hold IN
         WITH deleted AS (DELETE FROM transaction_hold WHERE transaction_id = p_id RETURNING *)
-        SELECT h.*, c.subscription, l.log_id, l.incarnation, l.segment_id FROM deleted h,
+        SELECT h.*, c.subscription, c.log_id, c.generation > h.generation AS reassigned, stored.log FROM deleted h,
         LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = h.cursor_id LIMIT 1) c,
-        LATERAL (SELECT * FROM segment_log WHERE log_id = c.log_id LIMIT 1) l
-        WHERE c.incarnation = h.cursor_incarnation
+        LATERAL (SELECT l AS log FROM segment_log l WHERE l.log_id = c.log_id LIMIT 1) stored
     LOOP
         before := segment_current_position(hold.cursor_id);
         after := before;
         IF p_commit THEN
-            FOR held IN SELECT unnest(hold.offsets) LOOP
-                after := segment_advance_frontier(after, hold.log_id, lower(held));
-                after := segment_remove_pending(after, hold.log_id, lower(held), upper(held));
+            after := segment_discard_trimmed(after, hold.log);
+            FOR held IN SELECT unnest(hold.offsets + multirange(int8range(0, hold.position))) LOOP
+                IF lower(held) > after.frontier THEN
+                    after := segment_advance_frontier(after, hold.log_id, lower(held));
+                ELSIF after.ranges > 0 THEN
+                    after := segment_remove_pending(after, hold.log_id, greatest(lower(held), before.position), upper(held));
+                END IF;
                 after.frontier := greatest(after.frontier, upper(held));
             END LOOP;
             after := segment_save_position(before, after);
+        ELSE
+            UPDATE segment_pending p
+            SET session = NULL, consumer = NULL, due_at = greatest(statement_timestamp(), before.due_floor)
+            WHERE p.cursor_id = hold.cursor_id AND p.session = p_id::text
+              AND p.first_offset >= lower(hold.offsets) AND p.first_offset < upper(hold.offsets);
+            -- A seek has already redelivered the messages of a void hold.
+            CONTINUE WHEN NOT FOUND AND before.incarnation <> hold.cursor_incarnation;
         END IF;
         resolved := resolved || jsonb_build_array(
-            hold.subscription_id, hold.incarnation, hold.segment_id, hold.subscription, after.position);
+            hold.subscription_id, (hold.log).incarnation, (hold.log).segment_id, hold.subscription, after.position,
+            hold.reassigned);
     END LOOP;
     RETURN to_jsonb(resolved);
 END

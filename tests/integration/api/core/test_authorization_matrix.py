@@ -275,6 +275,7 @@ SOCKET_PERMISSIONS = {
     "produce": Permission.PRODUCE,
     "consume": Permission.CONSUME,
     "queue": Permission.CONSUME,
+    "holds": Permission.CONSUME,
     "controller": Permission.CONSUME,
 }
 

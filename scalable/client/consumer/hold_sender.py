@@ -1,0 +1,240 @@
+"""The holds socket: send a consumer's transactional acknowledgements. It opens on first use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import NamedTuple
+
+from scalable.client.connection import (
+    RETRIABLE_ERRORS,
+    Backoff,
+    Connection,
+    ServiceAddress,
+    error_from_frame,
+    open_connection,
+    run_with_retries,
+)
+from scalable.client.consumer.base import Membership
+from scalable.client.consumer.ranges import FRAME_RANGES, group_ranges
+from scalable.client.transactions.work import TransactionWork
+from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound, TransactionCommitted
+from scalable.domain.transactions import conflict_error
+from scalable.wire.frames import MAX_RANGES, ErrorFrame, HeldMessages, Hold, Redeliver
+from scalable.wire.frames.queue import group_by_ranges
+
+CHECK_SECONDS = 1.0
+"""How often to ask about long transactions, which another client can commit."""
+
+
+class Source(NamedTuple):
+    """The cursor that delivered a message. `fence` is a stream's generation or a queue's incarnation."""
+
+    segment_id: int
+    bucket: int
+    fence: int
+
+
+@dataclass(slots=True)
+class HeldOffsets:
+    """A transaction's messages from one source. See `HeldMessages` for the positions."""
+
+    offsets: set[int] = field(default_factory=set)
+    position: int = 0
+    acknowledged: int = 0
+
+    def covers(self, offset: int) -> bool:
+        return offset < self.position or offset in self.offsets
+
+
+@dataclass(slots=True)
+class PendingHold:
+    """Acknowledgements that are sent together. The commit waits for `stored`."""
+
+    transaction_id: str
+    sources: dict[Source, HeldOffsets] = field(default_factory=dict)
+    stored: Future[None] = field(default_factory=Future)
+
+    def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
+        pages = (
+            HeldMessages(
+                **source._asdict(),
+                ranges=ranges,
+                position=min(held.position, ranges[-1][1]),
+                acknowledged=min(held.acknowledged, ranges[0][0]),
+            )
+            for source, held in self.sources.items()
+            for ranges in group_ranges(held.offsets)
+        )
+        for cursors in group_by_ranges(pages, lambda page: len(page.ranges) + FRAME_RANGES):
+            yield Hold(transaction_id=self.transaction_id, cursors=cursors, max_deliveries=max_deliveries)
+
+
+def report_conflict(work: TransactionWork, segment_id: int, cause: str) -> None:
+    """Make the transaction's commit raise TransactionConflict."""
+    failed: Future[None] = Future()
+    failed.set_exception(conflict_error(work.transaction_id, segment_id, cause))
+    work.track(failed)
+
+
+class HoldSender:
+    """Sends one request at a time, and repeats it after a reconnect. `on_change` follows each response."""
+
+    def __init__(
+        self,
+        address: ServiceAddress,
+        membership: Membership,
+        *,
+        on_change: Callable[[], None],
+        on_failure: Callable[[BaseException], None],
+        on_rejected: Callable[[PendingHold], None] = lambda _: None,
+        max_deliveries: int | None = None,
+    ) -> None:
+        self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
+        self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
+        self._requests: deque[PendingHold | Redeliver] = deque()
+        self._unsent: dict[str, PendingHold] = {}
+        self._watched: dict[str, tuple[float, Callable[[bool], None]]] = {}
+        self._wake = asyncio.Event()
+        self._backoff = Backoff()
+        self._task: asyncio.Task[None] | None = None
+        self._failure: BaseException | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._requests)
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name=f"holds of {self._membership.consumer}")
+
+    def stop(self, error: BaseException) -> None:
+        """Fail the transactions whose acknowledgements are unconfirmed."""
+        if self._failure is not None:
+            return
+        self._failure = error
+        if self._task is not None:
+            self._task.cancel()
+        self._unsent.clear()
+        while self._requests:
+            if isinstance(request := self._requests.popleft(), PendingHold):
+                request.stored.set_exception(error)
+
+    async def wait_stopped(self) -> None:
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Schedule a callback from any thread, unless the consumer's event loop has closed."""
+        if self._task is not None:
+            with suppress(RuntimeError):
+                self._task.get_loop().call_soon_threadsafe(callback)
+
+    def next_hold(self, work: TransactionWork) -> PendingHold:
+        """Return the transaction's unsent request, to which the caller adds messages."""
+        pending = self._unsent.get(work.transaction_id)
+        if pending is not None:
+            work.require_open()
+            return pending
+        pending = PendingHold(work.transaction_id)
+        pending.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
+        work.track(pending.stored)
+        if self._failure is None:
+            self._unsent[pending.transaction_id] = pending
+            self._requests.append(pending)
+            self._wake.set()
+        else:
+            pending.stored.set_exception(self._failure)
+        return pending
+
+    def redeliver(self, sources: list[Source]) -> None:
+        if self._failure is None:
+            for start in range(0, len(sources), MAX_RANGES):
+                self._requests.append(Redeliver(cursors=[*sources[start : start + MAX_RANGES]]))
+                self._wake.set()
+
+    def watch(self, transaction_id: str, on_end: Callable[[bool], None]) -> None:
+        """Call `on_end(committed)` if the server reports that the transaction is no longer usable."""
+        self._watched[transaction_id] = monotonic() + CHECK_SECONDS, on_end
+
+    def unwatch(self, transaction_id: str) -> None:
+        self._watched.pop(transaction_id, None)
+
+    async def _run(self) -> None:
+        await self._wake.wait()
+        try:
+            label = f"consumer {self._membership.consumer}"
+            await run_with_retries(self._session, backoff=self._backoff, label=label)
+        except TopicNotFound:
+            self._on_failure(TopicDeleted(topic=str(self._membership.topic)))
+        except Exception as error:
+            self._on_failure(error)
+
+    async def _session(self) -> None:
+        member = self._membership
+        connection = await open_connection(
+            self._address,
+            "holds",
+            member.topic,
+            member.subscription,
+            hello=member.hello(),
+            history=member.history,
+        )
+        try:
+            while True:
+                await self._check_watched(connection)
+                if self._requests:
+                    await self._send_first(connection)
+                else:
+                    await self._wait()
+        finally:
+            await connection.close()
+
+    async def _wait(self) -> None:
+        self._wake.clear()
+        timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._wake.set)
+        try:
+            await self._wake.wait()
+        finally:
+            timer.cancel()
+
+    async def _send_first(self, connection: Connection) -> None:
+        request = self._requests[0]
+        if isinstance(request, Redeliver):
+            if error := await self._request(connection, request):
+                raise error
+        else:
+            await self._send_hold(connection, request)
+        self._requests.popleft()
+        self._on_change()
+
+    async def _send_hold(self, connection: Connection, pending: PendingHold) -> None:
+        if self._unsent.get(pending.transaction_id) is pending:
+            del self._unsent[pending.transaction_id]
+        for frame in pending.frames(self._max_deliveries):
+            if error := await self._request(connection, frame):
+                self._on_rejected(pending)
+                pending.stored.set_exception(error)
+                return
+        pending.stored.set_result(None)
+
+    async def _check_watched(self, connection: Connection) -> None:
+        for transaction_id, (due_at, on_end) in list(self._watched.items()):
+            if monotonic() >= due_at and transaction_id in self._watched:
+                self.watch(transaction_id, on_end)
+                if error := await self._request(connection, Hold(transaction_id=transaction_id)):
+                    on_end(isinstance(error, TransactionCommitted))
+
+    async def _request(self, connection: Connection, frame: Hold | Redeliver) -> ScalableError | None:
+        """Return the server's rejection, if any. Raise the errors that call for a retry."""
+        await connection.send(frame)
+        response = await connection.receive()
+        error = error_from_frame(response) if isinstance(response, ErrorFrame) else None
+        if isinstance(error, RETRIABLE_ERRORS):
+            raise error
+        self._backoff.reset()
+        return error

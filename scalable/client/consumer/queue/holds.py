@@ -1,0 +1,49 @@
+"""Acknowledge queue messages in a transaction. Once it has stored a hold, the server handles the outcome."""
+
+from collections.abc import Iterable
+from weakref import WeakKeyDictionary
+
+from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
+from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.client.consumer.queue.segment import QueueMessage
+from scalable.client.producer.batches import MessageId
+from scalable.client.transactions.work import TransactionWork
+
+
+class QueueHolds:
+    """The transactional acknowledgements of one topic."""
+
+    def __init__(self, queue: QueueReceiveQueue, sender: HoldSender) -> None:
+        self._queue, self._sender = queue, sender
+        self._deliveries: WeakKeyDictionary[TransactionWork, dict[MessageId, MessageId]] = WeakKeyDictionary()
+        """Each delivery has its own id object, which reveals a message that was processed twice."""
+
+    def acknowledge(self, messages: Iterable[QueueMessage], work: TransactionWork) -> None:
+        """Hold the messages. A conflict makes the commit fail."""
+        pending, deliveries = self._sender.next_hold(work), self._deliveries.setdefault(work, {})
+        by_source: dict[tuple[int, int, int], list[int]] = {}
+        for message in messages:
+            segment, message_id = self._queue.find_segment(message), message.message_id
+            offset = message_id.offset
+            if segment is None or message.incarnation < segment.incarnation:
+                report_conflict(work, message_id.segment_id, "superseded")
+            elif offset in segment.dead:
+                report_conflict(work, segment.segment_id, "dead")
+            elif segment.is_acknowledged(message):
+                report_conflict(work, segment.segment_id, "acknowledged")
+            else:
+                if deliveries.setdefault(message_id, message_id) is not message_id:
+                    report_conflict(work, segment.segment_id, "repeated")  # Hold it, so the abort returns it.
+                segment.running.pop(offset, None)
+                segment.discard(offset)  # A redelivered copy may already be buffered.
+                by_source.setdefault((segment.segment_id, 0, message.incarnation), []).append(offset)
+        for source, offsets in by_source.items():
+            pending.sources.setdefault(Source(*source), HeldOffsets()).offsets.update(offsets)
+
+    def return_rejected(self, rejected: PendingHold) -> None:
+        """Release the claims of a rejected hold, which the abort does not know about."""
+        for source, held in rejected.sources.items():
+            segment = self._queue.segments.get(source.segment_id)
+            if segment is not None and segment.incarnation == source.fence:
+                for offset in held.offsets.difference(segment.buffer, segment.dead):
+                    segment.fail_attempt(offset)

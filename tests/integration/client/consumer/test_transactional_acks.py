@@ -1,0 +1,247 @@
+"""Every consumer type acknowledges in transactions. A commit applies, and anything else redelivers."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from scalable import client
+from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, TransactionConflict
+from scalable.domain.names import TopicName
+from scalable.domain.transactions import parse_transaction_id
+from scalable.services.operations.requests import request_split
+from scalable.services.transactions import sweep
+from scalable.wire.frames import Accepted, ErrorFrame, HeldMessages, Hold, Redeliver
+from tests.support.client.proxy import TcpProxy
+from tests.support.processes import LiveNode
+from tests.support.services.transactions import expire
+from tests.support.topology import ACTOR, drive
+from tests.support.ws.peers import eventually, run_sync, socket
+
+WAIT_SECONDS = 60
+ORDERED = ["Stream", "KeyShared", "MultiTopicStream"]
+KINDS = [*ORDERED, "Queue", "MultiTopicQueue"]
+
+
+@pytest.fixture
+async def transactions(live_node: LiveNode) -> AsyncIterator[AsyncTransactionClient]:
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as opened:
+        yield opened
+
+
+def make(
+    kind: str, node: LiveNode, topic: str, *, url: str = "", prefix: str = "Async", **options: Any
+) -> Any:
+    source = "public/default" if kind.startswith("MultiTopic") else topic
+    return getattr(client, f"{prefix}{kind}Consumer")(
+        url or node.url, source, kind, node.admin_token, **options
+    )
+
+
+async def publish(node: LiveNode, topic: str, values: range, transaction: Any = None) -> None:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
+        await producer.send_batch([("key", b"%d" % value) for value in values], transaction=transaction)
+
+
+async def take(consumer: Any, count: int) -> list[Any]:
+    return [await consumer.receive(WAIT_SECONDS) for _ in range(count)]
+
+
+def numbers(messages: list[Any]) -> list[int]:
+    return [int(message.value) for message in messages]
+
+
+def backlog(admin: Admin, topic: str, kind: str) -> int:
+    return admin.get_subscription(topic, kind)["msgBacklog"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_batch_loop_commits_each_message_once_across_aborts_and_a_split(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
+) -> None:
+    for values in (range(5), range(5, 12)):  # The parent has an aborted gap and an aborted tail.
+        await publish(live_node, topic, values)
+        hidden = await transactions.begin()
+        await publish(live_node, topic, range(100, 102), hidden)
+        await hidden.abort()
+    async with make(kind, live_node, topic, prefetch_messages=4) as consumer:
+        await run_sync(lambda: drive(request_split(name=TopicName.resolve(topic), segment_id=0, actor=ACTOR)))
+        await publish(live_node, topic, range(12, 20))
+        messages, failing = await take(consumer, 7), {3, 11, 15}
+        committed: list[int] = []
+        while messages:
+            transaction = await transactions.begin()
+            consumer.acknowledge_batch(messages, transaction=transaction)
+            await transaction.flush()
+            if failing.intersection(numbers(messages)):
+                failing.difference_update(numbers(messages))
+                await transaction.abort()
+            else:
+                await transaction.commit()
+                committed += numbers(messages)
+            messages = await consumer.receive_batch(100, WAIT_SECONDS) if len(committed) < 20 else []
+        assert (committed if kind in ORDERED else sorted(committed)) == list(range(20))
+        assert backlog(admin, topic, kind) == 0
+
+
+def test_blocking_consumers(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    with client.Producer(live_node.url, topic, live_node.admin_token) as producer:
+        producer.send("key", b"0")
+    with client.TransactionClient(live_node.url, live_node.admin_token) as transactions:
+        for kind in KINDS:
+            with make(kind, live_node, topic, prefix="") as consumer:
+                aborted = transactions.begin()
+                consumer.acknowledge(consumer.receive(WAIT_SECONDS), transaction=aborted)
+                consumer.flush()
+                aborted.abort()
+                messages = consumer.receive_batch(10, WAIT_SECONDS)
+                with pytest.raises(client.TransactionAborted):
+                    consumer.acknowledge_batch(messages, transaction=aborted)
+                with transactions.transaction() as transaction:
+                    consumer.acknowledge_batch(messages, transaction=transaction)
+                assert backlog(admin, topic, kind) == 0
+                with pytest.raises(TransactionConflict), transactions.transaction() as repeated:
+                    consumer.acknowledge_batch(messages, transaction=repeated)
+
+
+async def test_nothing_skips_aborted_input(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(10))
+    for kind in ORDERED:
+        async with make(kind, live_node, topic) as consumer:
+            transaction = await transactions.begin()
+            before, held, after = await take(consumer, 3)
+            consumer.acknowledge(before)
+            consumer.acknowledge(held, transaction=transaction)
+            consumer.acknowledge(after)
+            await consumer.flush()
+            await transaction.abort()
+            held, again = await take(consumer, 2)
+            assert numbers([held, again]) == [1, 2]
+            assert not consumer.acknowledge(after)
+            async with transactions.transaction() as transaction:
+                consumer.acknowledge(held, transaction=transaction)
+                consumer.acknowledge(again)
+            await consumer.flush()
+            assert backlog(admin, topic, kind) == 7
+
+
+async def test_abort_halfway_through_a_batch_redelivers_all_of_it(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    admin.create_topic("other")
+    await publish(live_node, topic, range(1))
+    await publish(live_node, "other", range(1, 2))
+    async with make("MultiTopicStream", live_node, topic) as consumer:
+        transaction = await transactions.begin()
+        consumer.acknowledge((await take(consumer, 2))[0], transaction=transaction)
+        await transaction.abort()
+        assert sorted(numbers(await take(consumer, 2))) == [0, 1]
+
+
+async def test_timeout_redelivers_whether_or_not_the_hold_was_stored(
+    live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(2))
+    kinds: dict[str, dict[str, Any]] = {"Stream": {}, "Queue": {"ack_timeout_seconds": 3_600}}
+    for kind, options in kinds.items():
+        async with make(kind, live_node, topic, **options) as consumer:
+            transaction = await transactions.begin()
+            consumer.acknowledge_batch(await take(consumer, 2), transaction=transaction)
+            await transaction.flush()
+            await run_sync(expire, parse_transaction_id(transaction.transaction_id))
+            await run_sync(sweep.abort_failed)
+            transaction = await transactions.begin()
+            await run_sync(expire, parse_transaction_id(transaction.transaction_id))
+            consumer.acknowledge_batch(await take(consumer, 2), transaction=transaction)
+            with pytest.raises(client.TransactionExpired):
+                await transaction.commit()
+            assert numbers(await take(consumer, 2)) == [0, 1]
+
+
+async def test_next_owner_waits_for_the_outcome(
+    live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(4))
+    async with make("Stream", live_node, topic, name="a") as old:
+        transaction, messages = await transactions.begin(), await take(old, 3)
+        old.acknowledge(messages[1], transaction=transaction)
+        await transaction.flush()
+        async with make("Stream", live_node, topic, name="a") as new:
+            with pytest.raises(TimeoutError):
+                await new.receive(0.3)
+            await transaction.commit()
+            late = await transactions.begin()
+            old.acknowledge(messages[2], transaction=late)
+            with pytest.raises((TransactionConflict, client.SessionSuperseded)):
+                await late.commit()
+            assert numbers(await take(new, 2)) == [2, 3]
+
+
+async def test_individual_acknowledgements_end_independently(
+    live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(3))
+    async with make("KeyShared", live_node, topic) as consumer:
+        messages = await take(consumer, 2)
+        first, second, rival = [await transactions.begin() for _ in range(3)]
+        assert consumer.acknowledge_individually(messages[0], transaction=first)
+        assert consumer.acknowledge_individually(messages[1], transaction=second)
+        assert not consumer.acknowledge_individually(messages[1], transaction=rival)
+        await second.commit()
+        await first.abort()
+        assert numbers(await take(consumer, 2)) == [0, 2]
+
+
+async def test_consumer_learns_of_a_commit_by_another_client(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(2))
+    async with make("Stream", live_node, topic) as consumer:
+        transaction, (held, after) = await transactions.begin(), await take(consumer, 2)
+        consumer.acknowledge(held, transaction=transaction)
+        consumer.acknowledge(after)
+        await transaction.flush()
+        admin.commit_transaction(transaction.transaction_id)
+        await eventually(lambda: run_sync(lambda: backlog(admin, topic, "Stream") == 0))
+
+
+async def test_queue_transaction_survives_a_disconnect_but_not_a_second_delivery(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(2))
+    async with TcpProxy(live_node.url) as proxy, make("Queue", live_node, topic, url=proxy.url) as consumer:
+        held, unheld = await take(consumer, 2)
+        async with transactions.transaction() as transaction:
+            consumer.acknowledge(held, transaction=transaction)
+            await transaction.flush()
+            proxy.cut()
+            copy = await consumer.receive(WAIT_SECONDS)
+            assert copy.message_id == unheld.message_id
+            consumer.acknowledge(held, transaction=transaction)  # Needs a new holds socket.
+        twice = await transactions.begin()
+        consumer.acknowledge_batch([unheld, copy], transaction=twice)
+        with pytest.raises(TransactionConflict):
+            await twice.commit()
+        assert backlog(admin, topic, "Queue") == 1
+
+
+async def test_only_the_owner_can_hold_or_rewind_a_segment(
+    live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(1))
+    async with (
+        make("Stream", live_node, topic) as consumer,
+        socket(live_node, f"holds/{TopicName.resolve(topic).path}/Stream", consumer="other") as other,
+        transactions.transaction() as transaction,
+    ):
+        message = await consumer.receive(WAIT_SECONDS)
+        held = HeldMessages(segment_id=0, fence=message.generation, ranges=[(0, 1)], position=1)
+        await other.send(Hold(transaction_id=transaction.transaction_id, cursors=[held]))
+        assert (await other.wait_for(ErrorFrame)).code == "transaction_conflict"
+        await other.send(Redeliver(cursors=[(0, 0, message.generation)]))
+        await other.expect(Accepted)
+        assert consumer.acknowledge(message, transaction=transaction)
