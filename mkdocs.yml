@@ -48,6 +48,7 @@ nav:
       - how-to/produce.md
       - how-to/consume.md
       - how-to/work-queues.md
+      - how-to/transactions.md
       - how-to/manage-topics.md
       - how-to/quotas.md
       - how-to/handle-errors.md

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 DIRECTORY = Path(__file__).with_name("scenarios")
-SCALING = ("segments", "producers", "queues", "split-pause", "nodes", "overload")
+SCALING = ("segments", "producers", "queues", "transactions", "split-pause", "nodes", "overload")
 
 
 def names() -> list[str]:

@@ -21,17 +21,34 @@ from launch.embedded import remove_postgres
 from launch.instance import Instance
 from launch.ports import free_port
 from launch.soak.display import show
-from launch.soak.plan import NODES, SETTINGS, WORKERS, SoakPlan
+from launch.soak.plan import NODES, SETTINGS, WORKERS, SoakPlan, transaction_plan
 from launch.soak.runner import Soak
 from launch.supervisor import Report
 
+DEFAULT_MINUTES = 5.0
+DEFAULT_TRANSACTIONS = 20_000
+MIN_TRANSACTIONS = 500
+"""Enough for even the shortest run to include aborts."""
 MAX_MINUTES = 24 * 60.0
-MUST_BE_ZERO = ("lost", "reordered", "duplicated_beyond_window", "assignment_violations")
+MUST_BE_ZERO = (
+    "lost",
+    "reordered",
+    "duplicated_beyond_window",
+    "assignment_violations",
+    "aborted_reads",
+    "partial_commits",
+    "processed_twice",
+)
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./run soak", description=__doc__, allow_abbrev=False)
-    parser.add_argument("--minutes", type=_minutes, metavar="N", default=5.0, help="default: 5")
+    parser.add_argument("--minutes", type=_minutes, metavar="N", help=f"default: {DEFAULT_MINUTES:g}")
+    parser.add_argument(
+        "--transactions",
+        action="store_true",
+        help=f"process transfers in transactions; without --minutes, at least {DEFAULT_TRANSACTIONS:,}",
+    )
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
     parser.add_argument("--keep", action="store_true", help="keep logs and journals after a successful run")
@@ -51,7 +68,10 @@ def _minutes(text: str) -> float:
 def run(options: argparse.Namespace, report: Report) -> int:
     """Run the soak test. Return 1 if any check fails."""
     seed = options.seed if options.seed is not None else random.randrange(10**6)
-    plan = SoakPlan(seconds=options.minutes * 60, seed=seed)
+    plan = SoakPlan(seconds=(options.minutes or DEFAULT_MINUTES) * 60, seed=seed)
+    if options.transactions:
+        count = MIN_TRANSACTIONS if options.minutes else DEFAULT_TRANSACTIONS
+        plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
     console = Console(stderr=options.json)
     folder = Path(tempfile.mkdtemp(prefix="scalable-soak-"))
     folder.chmod(0o755)  # PostgreSQL may run as another user.
@@ -91,7 +111,7 @@ def find_problems(soak: Soak) -> list[str]:
     """Return a message for each failed check, followed by examples."""
     result = soak.result()
     return [
-        f"{name} is {result[name]}, expected 0" for name in MUST_BE_ZERO if result[name]
+        f"{name} is {result[name]}, expected 0" for name in MUST_BE_ZERO if result.get(name)
     ] + soak.problems()
 
 

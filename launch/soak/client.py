@@ -8,100 +8,30 @@ import signal
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
 
-from launch.soak.journal import Entry, EntryKind, Journal, JournalReader
+from launch.soak.context import START_SECONDS, ClientContext
+from launch.soak.journal import EntryKind
 from launch.soak.plan import (
     DRAIN_SECONDS,
-    FENCING_SECONDS,
     KEYS_PER_PRODUCER,
     MAX_POLL_INTERVAL_SECONDS,
     QUEUE_ACK_TIMEOUT_SECONDS,
     TOPIC,
     Role,
 )
+from launch.soak.processor import process_transfers
 from scalable.client import AsyncProducer, AsyncStreamConsumer, MessageId
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.domain.errors import SessionSuperseded
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
-BATCH_MESSAGES = 200
-BATCH_SECONDS = 0.3
-START_SECONDS = 60.0
 CLOSE_SECONDS = 30.0
-BLOCK_SECONDS = 0.1
-BLOCK_PROBABILITY = 0.01
-POLL_INTERVAL_SECONDS = 0.1
-M = TypeVar("M")
-
-
-class ClientContext:
-    """The options and journal of a client process. SIGTERM sets `stopping`, and SIGUSR1 sets `hanging`."""
-
-    def __init__(self, options: argparse.Namespace) -> None:
-        self.name: str = options.name
-        self.urls: str = options.urls
-        self.token: str = options.token_file.read_text().strip()
-        self.rate: float = options.rate
-        self._journal_path: Path = options.journal
-        self.journal = Journal(options.journal)
-        self.stopping = asyncio.Event()
-        self.hanging = asyncio.Event()
-        self._starving = False
-
-    def read_history(self) -> Sequence[Entry]:
-        return JournalReader(self._journal_path).read()
-
-    async def take_over(self) -> None:
-        """Wait for the replaced process, if any, to exit. Only the server's fencing makes it do so."""
-        self.journal.write(EntryKind.JOINED, None)
-        await self.expect(self.journal.try_lock, "a replaced consumer kept running")
-        self.journal.write(EntryKind.STARTED, None)
-
-    async def expect(self, condition: Callable[[], bool], violation: str) -> None:
-        deadline = time.monotonic() + FENCING_SECONDS
-        while not condition():
-            if time.monotonic() > deadline:
-                self.journal.write(EntryKind.VIOLATION, violation)
-                return
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
-
-    def _handle_slowly(self) -> None:
-        """Sometimes block the event loop, and check that it runs again before the next message."""
-        if self._starving:
-            self.journal.write(EntryKind.VIOLATION, "receive did not yield after a blocking handler")
-        if random.random() < BLOCK_PROBABILITY:
-            time.sleep(BLOCK_SECONDS)
-            self._starving = True
-            asyncio.get_running_loop().call_soon(setattr, self, "_starving", False)
-
-    def record_received(self, message: Any) -> None:
-        key, _, number = message.value.decode().rpartition(":")
-        position = message.message_id.segment_id, message.message_id.offset
-        self.journal.record_received(key, int(number), position)
-
-    async def receive_batch(self, receive: Callable[[float], Awaitable[M]]) -> list[M]:
-        """Receive and record messages until the batch is full, its time is up or the client is stopping."""
-        batch: list[M] = []
-        deadline = asyncio.get_running_loop().time() + BATCH_SECONDS
-        while len(batch) < BATCH_MESSAGES and not self.stopping.is_set():
-            remaining_seconds = deadline - asyncio.get_running_loop().time()
-            if remaining_seconds <= 0:
-                break
-            try:
-                message = await receive(remaining_seconds)
-            except TimeoutError:
-                break
-            self.record_received(message)
-            self._handle_slowly()
-            batch.append(message)
-        return batch
 
 
 async def produce(client: ClientContext) -> None:
@@ -112,7 +42,9 @@ async def produce(client: ClientContext) -> None:
         if line.kind is EntryKind.SENT:
             key, number = line.data
             numbers[key] = max(numbers[key], number + 1)
-    producer = AsyncProducer(client.urls, TOPIC, client.token, name=client.name, send_timeout_seconds=None)
+    producer = AsyncProducer(
+        client.urls, client.input_topic, client.token, name=client.name, send_timeout_seconds=None
+    )
     await producer.start(START_SECONDS)
     while not client.stopping.is_set():
         key = f"{client.name}-{random.randrange(KEYS_PER_PRODUCER)}"
@@ -221,6 +153,8 @@ RUNNERS = {
     Role.STREAM: consume_stream,
     Role.QUEUE: consume_queue,
     Role.CHECKPOINT: consume_checkpoint,
+    Role.STREAM_PROCESSOR: process_transfers,
+    Role.QUEUE_PROCESSOR: process_transfers,
 }
 
 
@@ -236,6 +170,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m launch.soak.client")
     parser.add_argument("role", type=Role)
     parser.add_argument("--name", required=True)
+    parser.add_argument("--input-topic", required=True)
     parser.add_argument("--urls", required=True)
     parser.add_argument("--token-file", type=Path, required=True)
     parser.add_argument("--journal", type=Path, required=True)

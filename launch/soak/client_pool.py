@@ -12,7 +12,7 @@ from launch.data_directory import RunningServices
 from launch.processes.logs import RotatingLog
 from launch.processes.process import ManagedProcess, ProcessSpec, Watchdog
 from launch.soak.journal import Entry, EntryKind, JournalReader
-from launch.soak.plan import CONSUMERS, PRODUCERS, Role, SoakPlan
+from launch.soak.plan import Role, SoakPlan
 
 STOP_SECONDS = 45.0
 
@@ -47,7 +47,7 @@ class ClientPool:
         self._watchdog = Watchdog()
         self.members = [
             ClientProcess(role, name, JournalReader(folder / f"{name}.journal"))
-            for role, name in _roles_and_names()
+            for role, name in _roles_and_names(plan)
         ]
         self.crashes: list[str] = []
         self._lock = threading.Lock()  # `kill` is called from other threads.
@@ -143,7 +143,8 @@ class ClientPool:
                 *("--urls", ",".join(self._services.urls)),
                 *("--token-file", str(self._services.data_directory / "admin-token")),
                 *("--journal", str(self._folder / f"{member.name}.journal")),
-                *("--rate", str(self._plan.messages_per_second / PRODUCERS)),
+                *("--rate", str(self._plan.messages_per_second / self._plan.clients[Role.PRODUCER])),
+                *("--input-topic", str(self._plan.topics[0])),
             ),
             environment={"PYTHONUNBUFFERED": "1"},
             stop_timeout_seconds=STOP_SECONDS,
@@ -153,7 +154,7 @@ class ClientPool:
         member.process.spawn()
 
 
-def _roles_and_names() -> Iterator[tuple[Role, str]]:
-    for role, count in {Role.PRODUCER: PRODUCERS, **CONSUMERS}.items():
+def _roles_and_names(plan: SoakPlan) -> Iterator[tuple[Role, str]]:
+    for role, count in plan.clients.items():
         for number in range(1, count + 1):
             yield role, f"{role}-{number}"

@@ -36,6 +36,7 @@ def collect_stats(soak: Soak) -> dict[str, str]:
     return {
         "produced": f"{produced:,}",
         **{f"received by {role}": f"{len(soak.received(role)):,}" for role in CONSUMERS},
+        **({"transactions": f"{soak.count_commits():,}"} if soak.plan.transactions else {}),
         "killed": kills,
         "application faults": ", ".join(
             f"{count} {kind}s" for kind, count in soak.application_faults.counts.items()

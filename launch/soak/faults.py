@@ -11,7 +11,7 @@ from launch.instance import Instance
 from launch.services import is_healthy
 from launch.soak.client_pool import ClientPool
 from launch.soak.journal import Journal
-from launch.soak.plan import CONSUMERS, MAX_ACTIVE_SEGMENTS, MIN_ACTIVE_SEGMENTS, TOPIC, Role, SoakPlan
+from launch.soak.plan import MAX_ACTIVE_SEGMENTS, MIN_ACTIVE_SEGMENTS, Role, SoakPlan
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
@@ -28,6 +28,7 @@ class Killer:
         self._random = random.Random(f"{plan.seed}/kills")
         self._pause_seconds = plan.mean_kill_pause_seconds
         self._clients, self._instance, self._journal = clients, instance, journal
+        self._roles = list(plan.subscriptions)
         self.kills: dict[str, int] = {"consumer": 0, "worker": 0, "node": 0}
 
     async def run(self) -> None:
@@ -42,7 +43,7 @@ class Killer:
             self.kills[kind] += await asyncio.to_thread(action)
 
     def _kill_consumer(self) -> bool:
-        role = self._random.choice(list(CONSUMERS))
+        role = self._random.choice(self._roles)
         member = self._random.choice(self._clients.with_role(role))
         long = self._random.random() < LONG_DOWNTIME_PROBABILITY
         downtime_seconds = self._random.uniform(*(LONG_DOWNTIME_SECONDS if long else SHORT_DOWNTIME_SECONDS))
@@ -80,6 +81,8 @@ class ApplicationFaults:
             ("hang", self._clients.hang, Role.STREAM),
             ("replacement", self._clients.replace, Role.CHECKPOINT),
         ]
+        if self._clients.with_role(Role.STREAM_PROCESSOR):
+            actions.insert(2, ("replacement", self._clients.replace, Role.STREAM_PROCESSOR))
         for kind, action, role in cycle(actions):
             await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
             members = self._clients.with_role(role)
@@ -96,7 +99,8 @@ class LayoutChanger:
     def __init__(self, plan: SoakPlan, admin: Admin) -> None:
         self._random = random.Random(f"{plan.seed}/shapes")
         self._pause_seconds = plan.mean_layout_change_pause_seconds
-        self._admin = admin
+        self._admin, self._topics = admin, plan.topics
+        self._turns = cycle(plan.topics)
         self.splits = self.merges = self.unfinished = 0
 
     async def run(self) -> None:
@@ -113,15 +117,16 @@ class LayoutChanger:
             return
 
     def _request_change(self) -> None:
-        segments = self._admin.get_topic(TOPIC)["segments"].items()
+        topic = next(self._turns)
+        segments = self._admin.get_topic(topic)["segments"].items()
         active = sorted(
             (each["hashRange"]["start"], int(key)) for key, each in segments if each["state"] == "ACTIVE"
         )
         if self._should_split(len(active)):
-            self._admin.split(TOPIC, self._random.choice(active)[1], wait=False)
+            self._admin.split(topic, self._random.choice(active)[1], wait=False)
         else:
             left = self._random.randrange(len(active) - 1)
-            self._admin.merge(TOPIC, [active[left][1], active[left + 1][1]], wait=False)
+            self._admin.merge(topic, [active[left][1], active[left + 1][1]], wait=False)
 
     def _should_split(self, active: int) -> bool:
         """Choose between a split and a merge. The first merge is forced so that short runs include one."""
@@ -133,7 +138,9 @@ class LayoutChanger:
 
     def refresh_counts(self) -> None:
         """Refresh the counts of successful and unfinished operations."""
-        operations = self._admin.list_operations(TOPIC, limit=1_000)
+        operations = [
+            each for topic in self._topics for each in self._admin.list_operations(topic, limit=1_000)
+        ]
         done = [each["kind"] for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits, self.merges = done.count("SPLIT"), done.count("MERGE")
         self.unfinished = sum(each["outcome"] is None for each in operations)

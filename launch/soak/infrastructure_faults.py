@@ -6,6 +6,7 @@ import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable
+from math import inf
 
 import psycopg
 
@@ -22,6 +23,7 @@ LONG_PAUSE_SECONDS = (NODE_TIMEOUT_SECONDS + 1, NODE_TIMEOUT_SECONDS + 3)
 LONG_PAUSE_PROBABILITY = 0.3
 CRASH_PROBABILITY = 0.15
 """Each server crashes at most once per `STEADY_SECONDS`, which keeps its restart delay short."""
+POSTGRES_CRASH_INTERVAL_SECONDS = 120.0
 TERMINATE_SESSIONS_SQL = """
 SELECT count(pg_terminate_backend(pid)) FROM (
     SELECT pid FROM pg_stat_activity
@@ -38,6 +40,7 @@ class Interrupter:
         self._random = random.Random(f"{plan.seed}/interruptions")
         self._pause_seconds = plan.mean_interruption_pause_seconds
         self._instance, self._journal = instance, journal
+        self._postgres_crash_due_at = time.monotonic() + plan.seconds / 3 if plan.transactions else inf
         self._paused: set[str] = set()
         self._crashed_at: dict[str, float] = {}
         self.counts: dict[str, int] = {"database session": 0, "node": 0, "server": 0}
@@ -53,6 +56,9 @@ class Interrupter:
                 self._instance.signal(name, signal.SIGCONT)
 
     def _choose(self) -> Callable[[], Awaitable[None]]:
+        if time.monotonic() >= self._postgres_crash_due_at:  # Chance alone might never restart it.
+            self._postgres_crash_due_at = time.monotonic() + POSTGRES_CRASH_INTERVAL_SECONDS
+            return self._crash_postgres
         if self._random.random() < CRASH_PROBABILITY:
             return self._random.choice([self._crash_postgres, self._crash_valkey])
         return self._random.choice([self._drop_sessions, self._pause_node])

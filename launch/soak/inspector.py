@@ -7,18 +7,18 @@ from typing import Any
 import httpx
 
 from launch.soak.invariants import InvariantChecker, Ownership, Snapshot
-from launch.soak.plan import TOPIC, Role
+from launch.soak.plan import Role, SoakPlan
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
 POLL_INTERVAL_SECONDS = 0.4
-GROUPS = (Role.STREAM, Role.CHECKPOINT)
+GROUPS = (Role.STREAM, Role.CHECKPOINT, Role.STREAM_PROCESSOR)
 
 
 class Inspector:
-    def __init__(self, admin: Admin) -> None:
-        self._admin = admin
-        self.checkers = {group: InvariantChecker() for group in GROUPS}
+    def __init__(self, plan: SoakPlan, admin: Admin) -> None:
+        self._admin, self._topics = admin, plan.subscriptions
+        self.checkers = {group: InvariantChecker() for group in GROUPS if group in self._topics}
 
     @property
     def violations(self) -> list[str]:
@@ -44,9 +44,9 @@ class Inspector:
     def _fetch(self, group: Role) -> Snapshot | None:
         """Fetch a snapshot. Return None if no node responds or the group does not exist yet."""
         try:
-            topic = self._admin.get_topic(TOPIC)
-            assignments = self._admin.get_assignments(TOPIC, group)
-            subscription = self._admin.get_subscription(TOPIC, group)
+            topic = self._admin.get_topic(self._topics[group])
+            assignments = self._admin.get_assignments(self._topics[group], group)
+            subscription = self._admin.get_subscription(self._topics[group], group)
         except (ScalableError, ConnectionLost, httpx.HTTPError):
             return None
         return build_snapshot(topic, assignments, subscription)

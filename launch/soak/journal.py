@@ -19,6 +19,10 @@ class EntryKind(StrEnum):
     * SENT: the producer got a receipt for a message.
     * RECEIVED: the consumer received and processed a message.
     * COMMITTED: these messages must not be delivered again.
+    * BEGAN: a processor began a transaction for these transfers.
+    * COMMITTING: the processor is about to request the commit.
+    * ENDED: what the processor learned about the outcome.
+    * READ: the consumer received a message that this transaction wrote.
     * FAULT: the soak test injected a fault.
     * VIOLATION: the client observed a broken guarantee.
     """
@@ -28,6 +32,10 @@ class EntryKind(StrEnum):
     SENT = "sent"
     RECEIVED = "received"
     COMMITTED = "committed"
+    BEGAN = "began"
+    COMMITTING = "committing"
+    ENDED = "ended"
+    READ = "read"
     FAULT = "fault"
     VIOLATION = "violation"
 

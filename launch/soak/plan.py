@@ -6,6 +6,8 @@ from enum import StrEnum
 from scalable.domain.names import TopicName
 
 TOPIC = TopicName("public", "default", "soak")
+TRANSFERS = TopicName("public", "default", "soak-transfers")
+"""With transactions, the producer writes here, and the processors post each transfer to `TOPIC`."""
 NODES, WORKERS = 2, 2
 MIN_ACTIVE_SEGMENTS, MAX_ACTIVE_SEGMENTS = 1, 6
 KEYS_PER_PRODUCER = 16
@@ -15,6 +17,7 @@ DRAIN_SECONDS = 600.0
 """Total time limit of the final drain."""
 NODE_TIMEOUT_SECONDS = 5
 QUEUE_ACK_TIMEOUT_SECONDS = 5
+TRANSACTION_TIMEOUT_SECONDS = 5.0
 MAX_POLL_INTERVAL_SECONDS = 4.0
 FENCING_SECONDS = 45.0
 """The time by which a replaced or hung consumer must have lost its work. It allows for concurrent outages."""
@@ -35,20 +38,58 @@ class Role(StrEnum):
     STREAM = "stream"
     QUEUE = "queue"
     CHECKPOINT = "checkpoint"
+    STREAM_PROCESSOR = "stream-processor"
+    QUEUE_PROCESSOR = "queue-processor"
 
 
-CONSUMERS = {Role.STREAM: 3, Role.QUEUE: 3, Role.CHECKPOINT: 1}
-"""The number of consumers per role. Each subscription is named after its role."""
-PRODUCERS = 4
+CONSUMERS = (Role.STREAM, Role.QUEUE, Role.CHECKPOINT)
+PROCESSORS = (Role.STREAM_PROCESSOR, Role.QUEUE_PROCESSOR)
 
 
 @dataclass(frozen=True)
 class SoakPlan:
     seconds: float
     seed: int
+    transactions: bool = False
+    min_transactions: int = 0
+    """The faults continue beyond `seconds` until this many transactions have committed."""
     messages_per_second: float = 100.0
     """The combined rate of all producers."""
     mean_kill_pause_seconds: float = 3.0
     mean_application_fault_pause_seconds: float = 6.0
     mean_layout_change_pause_seconds: float = 2.0
     mean_interruption_pause_seconds: float = 4.0
+
+    @property
+    def clients(self) -> dict[Role, int]:
+        """The number of processes per role."""
+        if self.transactions:
+            return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | dict.fromkeys(
+                (Role.STREAM, *PROCESSORS), 2
+            )
+        return {Role.PRODUCER: 4, Role.STREAM: 3, Role.QUEUE: 3, Role.CHECKPOINT: 1}
+
+    @property
+    def topics(self) -> tuple[TopicName, ...]:
+        """The topics in the order in which data passes through them."""
+        return (TRANSFERS, TOPIC) if self.transactions else (TOPIC,)
+
+    @property
+    def subscriptions(self) -> dict[Role, TopicName]:
+        """The topic of each subscription. A subscription is named after its role."""
+        return dict.fromkeys(PROCESSORS if self.transactions else (), TRANSFERS) | dict.fromkeys(
+            CONSUMERS, TOPIC
+        )
+
+
+def transaction_plan(*, seconds: float, seed: int, min_transactions: int) -> SoakPlan:
+    """Space the faults further apart, because most of them block work until a transaction times out."""
+    return SoakPlan(
+        seconds,
+        seed,
+        transactions=True,
+        min_transactions=min_transactions,
+        messages_per_second=60.0,
+        mean_kill_pause_seconds=5.0,
+        mean_interruption_pause_seconds=8.0,
+    )

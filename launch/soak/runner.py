@@ -10,13 +10,13 @@ from typing import Any
 
 from launch.instance import Instance
 from launch.processes.process import LaunchError
-from launch.soak import verification
+from launch.soak import ledger, verification
 from launch.soak.client_pool import ClientPool
 from launch.soak.faults import ApplicationFaults, Killer, LayoutChanger
 from launch.soak.infrastructure_faults import Interrupter
 from launch.soak.inspector import Inspector
 from launch.soak.journal import Journal
-from launch.soak.plan import CONSUMERS, DRAIN_SECONDS, STALL_SECONDS, TOPIC, Role, SoakPlan
+from launch.soak.plan import CONSUMERS, DRAIN_SECONDS, PROCESSORS, STALL_SECONDS, Role, SoakPlan
 from launch.soak.verification import DeliveryReport, MessageKey
 from scalable.client import Admin
 from scalable.client.admin.subscriptions import Kind
@@ -25,8 +25,16 @@ POLL_INTERVAL_SECONDS = 0.2
 WAIT_SECONDS = 60.0
 LAYOUT_CHANGE_SECONDS = 180.0
 """Extra time without faults for a slow machine to complete at least one split and one merge."""
+EXTRA_SECONDS = 1_800.0
+"""Extra time with faults for a slow machine to commit the planned number of transactions."""
 MUST_BE_POSITIVE = ("produced", "kills", "splits", "merges", "replacement", "hang")
-KINDS: dict[Role, Kind] = {Role.STREAM: "STREAM", Role.QUEUE: "QUEUE", Role.CHECKPOINT: "CHECKPOINT"}
+KINDS: dict[Role, Kind] = {
+    Role.STREAM: "STREAM",
+    Role.QUEUE: "QUEUE",
+    Role.CHECKPOINT: "CHECKPOINT",
+    Role.STREAM_PROCESSOR: "STREAM",
+    Role.QUEUE_PROCESSOR: "QUEUE",
+}
 PROCESSED = {
     Role.STREAM: verification.received,
     Role.QUEUE: verification.received,
@@ -53,10 +61,12 @@ class Soak:
         self.application_faults = ApplicationFaults(plan, self.clients, faults)
         self.interrupter = Interrupter(plan, instance, faults)
         self.layout_changer = LayoutChanger(plan, self._admin)
-        self.inspector = Inspector(self._admin)
+        self.inspector = Inspector(plan, self._admin)
         self.phase = "starting"
         self.reports: dict[Role, DeliveryReport] = {}
         self.produced: set[MessageKey] = set()
+        self._expected: set[MessageKey] = set()
+        self._ledger = ledger.LedgerReport()
         self._started_at = time.monotonic()
 
     @property
@@ -65,6 +75,9 @@ class Soak:
 
     def received(self, role: Role) -> set[MessageKey]:
         return verification.received(self.clients.journals(role))
+
+    def count_commits(self) -> int:
+        return sum(ledger.count_commits(self.clients.journals(role)) for role in PROCESSORS)
 
     async def run(self) -> None:
         """Run all phases. Raise LaunchError if a split or merge never finishes."""
@@ -77,11 +90,12 @@ class Soak:
             self._admin.close()
 
     def _set_up(self) -> None:
-        self._admin.create_topic(TOPIC)
-        self._admin.set_retention(TOPIC, 0)  # Pruning and trimming must race with the faults.
-        self._admin.set_policy(TOPIC, {"enabled": False})
-        for role in CONSUMERS:
-            self._admin.create_subscription(TOPIC, role, kind=KINDS[role])
+        for topic in self.plan.topics:
+            self._admin.create_topic(topic, initial_segments=3 if self.plan.transactions else 1)
+            self._admin.set_retention(topic, 0)  # Pruning and trimming must race with the faults.
+            self._admin.set_policy(topic, {"enabled": False})
+        for role, topic in self.plan.subscriptions.items():
+            self._admin.create_subscription(topic, role, kind=KINDS[role])
 
     async def _work(self) -> None:
         """Inject faults for the planned duration, then drain the topic."""
@@ -98,6 +112,9 @@ class Soak:
             )
             for task in done:
                 task.result()
+            await _until(
+                _Drain(lambda: max(0, self.plan.min_transactions - self.count_commits())), EXTRA_SECONDS
+            )
             await _until(lambda: any(self.killer.kills.values()), WAIT_SECONDS)
             await _cancel(injecting)
             await _until(lambda: all(self.application_faults.counts.values()), WAIT_SECONDS)
@@ -122,16 +139,19 @@ class Soak:
         self.phase = "draining"
         await asyncio.to_thread(self.clients.stop, Role.PRODUCER)
         self.produced = verification.sent(self.clients.journals(Role.PRODUCER))
+        self._expected = ledger.expected_postings(self.produced) if self.plan.transactions else self.produced
         await _until(_Drain(self._missing), DRAIN_SECONDS)
         if self._missing():
             # Save the backlogs to help diagnose the lost messages.
-            stats = await asyncio.to_thread(self._admin.get_stats, TOPIC)
+            stats = [await asyncio.to_thread(self._admin.get_stats, topic) for topic in self.plan.topics]
             (self._folder / "stats.json").write_text(json.dumps(stats, indent=1))
         await self._wait_for_operations()
 
     def _missing(self) -> int:
         """Count the unprocessed messages across all subscriptions."""
-        return sum(len(self.produced - done(self.clients.journals(role))) for role, done in PROCESSED.items())
+        return sum(
+            len(self._expected - done(self.clients.journals(role))) for role, done in PROCESSED.items()
+        )
 
     async def _wait_for_operations(self) -> None:
         try:
@@ -146,10 +166,14 @@ class Soak:
 
     async def _finish(self) -> None:
         self.phase = "verifying"
-        for role in CONSUMERS:
+        for role in self.plan.subscriptions:
             await asyncio.to_thread(self.clients.stop, role)
         for role in CONSUMERS:
-            self.reports[role] = VERIFIERS[role](self.produced, self.clients.journals(role))
+            self.reports[role] = VERIFIERS[role](self._expected, self.clients.journals(role))
+        self._ledger = ledger.verify_ledger(
+            {role: self.clients.journals(role) for role in PROCESSORS},
+            {role: self.clients.journals(role) for role in CONSUMERS},
+        )
         self.phase = "done"
 
     def result(self) -> dict[str, Any]:
@@ -164,6 +188,7 @@ class Soak:
             "kills": sum(self.killer.kills.values()),
             "splits": self.layout_changer.splits,
             "merges": self.layout_changer.merges,
+            **(self._ledger.counts() if self.plan.transactions else {}),
         }
 
     def problems(self) -> list[str]:
@@ -173,6 +198,11 @@ class Soak:
         for role in CONSUMERS:
             found += [f"{role}: {each}" for each in verification.violations(self.clients.journals(role))[:5]]
         found += verification.unfenced_acks(self.clients.journals(Role.STREAM))[:5]
+        found += self._ledger.examples()
+        if self._ledger.committed < self.plan.min_transactions:
+            found.append(f"fewer than {self.plan.min_transactions:,} transactions committed")
+        if self.plan.transactions and not self._ledger.aborted:
+            found.append("no transaction aborted, so the run is inconclusive")
         result = self.result() | self.application_faults.counts
         return found + [
             f"{name} is 0, so the run is inconclusive" for name in MUST_BE_POSITIVE if not result[name]
@@ -180,7 +210,7 @@ class Soak:
 
 
 class _Drain:
-    """A condition that becomes true when no messages are missing or progress has stalled."""
+    """A condition that becomes true when nothing is missing or progress has stalled."""
 
     def __init__(self, missing: Callable[[], int]) -> None:
         self._missing = missing

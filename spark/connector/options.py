@@ -19,6 +19,7 @@ FORMAT = "scalable-topic"
 DEFAULT_MAX_MESSAGES = 10_000
 DEFAULT_MAX_BYTES = 4 * 1024 * 1024
 DEFAULT_RETRY_TIMEOUT_SECONDS = 60
+DEFAULT_TRANSACTION_TIMEOUT_SECONDS = 300
 PRODUCER_NAME = re.compile(r"[a-zA-Z0-9._:-]{1,100}")
 COMPRESSIONS = ("zstd", "none")
 Compression = Literal["none", "zstd"]
@@ -69,6 +70,8 @@ class SinkOptions:
     timeout_seconds: int
     deduplication_expiry: DeduplicationExpiry
     checkpoint_location: str | None
+    transactional: bool
+    transaction_timeout_seconds: int
 
 
 def source_options(options: Mapping[str, str]) -> SourceOptions:
@@ -113,6 +116,10 @@ def sink_options(options: Mapping[str, str], *, named_by_query: bool) -> SinkOpt
         # A stream or a named batch can be repeated at any later time.
         deduplication_expiry="never" if named_by_query or producer else "idle",
         checkpoint_location=options.get("checkpointLocation") if named_by_query else None,
+        transactional=_boolean(options, "transactional", default=False),
+        transaction_timeout_seconds=_positive_int(
+            options, "transactionTimeoutSeconds", DEFAULT_TRANSACTION_TIMEOUT_SECONDS
+        ),
         compression=cast("Compression", compression),
         order=tuple(name.strip() for name in options.get("orderBy", "").split(",") if name.strip()),
         timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),

@@ -5,7 +5,10 @@ epoch and row number. A retried task therefore sends the same ids, and the serve
 
 This only works if a retry sees the same rows in the same order. `by_key` fixes the partitioning regardless
 of cluster size, and is required for streams and for batches that set `producer`. A shuffle does not
-preserve order, so each task sorts its rows in memory: by the `orderBy` columns, then by the rest.
+preserve order, so each task sorts its rows: by the `orderBy` columns, then by the rest.
+
+An abort does not free sequence ids. A transactional write therefore derives them from the attempt number
+instead of the epoch.
 
 Columns and options are listed in docs/how-to/spark-connector.md.
 """
@@ -13,11 +16,13 @@ Columns and options are listed in docs/how-to/spark-connector.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from itertools import chain, repeat
 from typing import Any
+from uuid import uuid4
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,10 +36,13 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.client import AsyncProducer
+from scalable.client import AsyncProducer, AsyncTransactionClient, OutgoingMessage
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from spark.connector import transactions
 from spark.connector.options import SinkOptions
 from spark.connector.receipts import verify_receipts
+from spark.connector.sorting import sorted_tables
+from spark.connector.transactions import Attempt
 
 DEFAULT_PARTS = 8
 MAX_PARTS = 255
@@ -50,9 +58,7 @@ COLUMNS: Mapping[str, frozenset[str]] = {
     "deliver_at": frozenset({"timestamp"}),
     PART: frozenset({"struct<part:int,parts:int>"}),
 }
-ROWS_PER_CHUNK = 10_000
-ROWS_PER_TIMEOUT_RESET = 100
-"""Resetting the timeout costs as much as sending a row, so it is not done for every row."""
+ROWS_PER_CHUNK = 1_000
 _PROPERTIES_TEXT = " properties"
 _QUERY = "sql.streaming.queryId"
 _EPOCH = "streaming.sql.batchId"
@@ -60,10 +66,11 @@ _EPOCH = "streaming.sql.batchId"
 
 @dataclass
 class WriteResult(WriterCommitMessage):
-    """The number of messages that a task wrote, and a checkpoint of their batches."""
+    """The number of messages that a task wrote, a checkpoint of their batches, and their transaction."""
 
     messages: int
     receipt: Checkpoint | None = None
+    transaction_id: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,11 +108,40 @@ class _Writer:
         _require_columns(schema, options.order)
         if repeatable and PART not in schema.names:
             raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
-        self._options = options
+        self._options, self._repeatable = options, repeatable
+        self._attempt_key = uuid4().hex
+        is_single = options.transactional and not repeatable
+        self._single_attempt = transactions.begin_single_attempt(options) if is_single else None
 
-    def _verify(self, messages: Sequence[WriterCommitMessage | None]) -> None:
+    def _write(self, name: str, epoch: int, batches: Iterator[pa.RecordBatch]) -> WriteResult:
+        options = self._options
+        tables = (pa.Table.from_batches([batch]) for batch in batches if batch.num_rows)
+        if (first := next(tables, None)) is None:
+            return WriteResult(0)
+        parts = first[PART][0]["parts"].as_py() if PART in first.column_names else 0
+        partition = EpochPartition(epoch, _task().partitionId(), parts)
+        keys = _sort_keys(first.column_names, options.order)
+        with sorted_tables(_prepare(chain([first], tables), partition), keys) as rows:
+            if not options.transactional:
+                return asyncio.run(_send(options, f"{name}-{partition.part}", partition, rows))
+            attempt = self._single_attempt or transactions.join_attempt(
+                options, name, epoch, self._attempt_key
+            )
+            if attempt is None:
+                return WriteResult(0)
+            # The name differs because the two modes number their rows differently.
+            return asyncio.run(_send(options, f"{name}-t{partition.part}", partition, rows, attempt))
+
+    def _commit(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         results = [message for message in messages if isinstance(message, WriteResult)]
         verify_receipts(self._options, [result.receipt for result in results if result.receipt])
+        transactions.commit(self._options, self._transaction_ids(messages))
+
+    def _transaction_ids(self, messages: Sequence[WriterCommitMessage | None]) -> set[str]:
+        sources = (
+            each for each in (*messages, self._single_attempt) if isinstance(each, WriteResult | Attempt)
+        )
+        return {each.transaction_id for each in sources if each.transaction_id}
 
 
 class TopicWriter(_Writer, DataSourceArrowWriter):
@@ -113,10 +149,15 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition from an executor and wait until it is stored durably."""
-        return _produce(self._options, str(self._options.producer), 0, iterator)
+        return self._write(str(self._options.producer), 0, iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
-        self._verify(messages)
+        self._commit(messages)
+
+    def abort(self, messages: list[WriterCommitMessage | None]) -> None:
+        if self._options.transactional:
+            name = self._options.producer if self._repeatable else None
+            transactions.abort(self._options, self._transaction_ids(messages), name, 0)
 
 
 class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
@@ -127,11 +168,19 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition of an epoch from an executor and wait until it is stored durably."""
-        name = f"{self._options.producer or 'spark'}-{_property(_QUERY)}"
-        return _produce(self._options, name, int(_property(_EPOCH)), iterator)
+        return self._write(self._name(_property(_QUERY)), int(_property(_EPOCH)), iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
-        self._verify(messages)
+        self._commit(messages)
+
+    def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
+        if self._options.transactional:
+            query_id = transactions.read_query_id(self._options)
+            name = None if query_id is None else self._name(query_id)
+            transactions.abort(self._options, self._transaction_ids(messages), name, batchId)
+
+    def _name(self, query_id: str) -> str:
+        return f"{self._options.producer or 'spark'}-{query_id}"
 
 
 def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
@@ -188,51 +237,67 @@ def _property(name: str) -> str:
     return value
 
 
-def _produce(options: SinkOptions, name: str, epoch: int, batches: Iterator[pa.RecordBatch]) -> WriteResult:
-    received = [batch for batch in batches if batch.num_rows]
-    if not received:
-        return WriteResult(0)
-    table = pa.Table.from_batches(received)
-    partition = _identify_partition(table, epoch, _task().partitionId())
-    return asyncio.run(_send(options, f"{name}-{partition.part}", partition, table))
+def _sort_keys(columns: Sequence[str], order: Sequence[str]) -> list[str]:
+    keys = [*order, *sorted(set(columns) - {PART, *order})]
+    return [_PROPERTIES_TEXT if key == "properties" else key for key in keys]
 
 
-def _identify_partition(table: pa.Table, epoch: int, partition_id: int) -> EpochPartition:
-    """Identify the task's partition. Raises ValueError if it is too large or was reshuffled."""
-    if PART not in table.column_names:
-        return EpochPartition(epoch, partition_id, 0)
-    fields = table[PART].combine_chunks()
-    part, parts = (pc.unique(fields.field(name)).to_pylist() for name in ("part", "parts"))
-    if part != [partition_id] or len(parts) != 1:
-        raise ValueError("Rows were repartitioned after by_key(). Call it as the last step before writing.")
-    if table.num_rows > MAX_ROWS:
-        raise ValueError(f"A partition has too many rows ({table.num_rows}). Increase parts in by_key().")
-    return EpochPartition(epoch, partition_id, parts[0])
+def _prepare(tables: Iterable[pa.Table], partition: EpochPartition) -> Iterator[pa.Table]:
+    """Make the tables sortable. Raises ValueError if the partition is too large or was reshuffled."""
+    rows = 0
+    for table in tables:
+        rows += table.num_rows
+        if partition.parts:
+            fields = table[PART].combine_chunks()
+            found = [pc.unique(fields.field(name)).to_pylist() for name in ("part", "parts")]
+            if found != [[partition.part], [partition.parts]]:
+                raise ValueError(
+                    "Rows were repartitioned after by_key(). Call it as the last step before writing."
+                )
+            if rows > MAX_ROWS:
+                raise ValueError(f"A partition has more than {MAX_ROWS} rows. Increase parts in by_key().")
+        if "properties" in table.column_names:  # Arrow cannot sort maps.
+            texts = [
+                None if pairs is None else str(sorted(pairs)) for pairs in table["properties"].to_pylist()
+            ]
+            yield table.append_column(_PROPERTIES_TEXT, pa.array(texts, pa.string()))
+        else:
+            yield table
 
 
-async def _send(options: SinkOptions, name: str, partition: EpochPartition, table: pa.Table) -> WriteResult:
+async def _send(
+    options: SinkOptions,
+    name: str,
+    partition: EpochPartition,
+    tables: Iterable[pa.Table],
+    attempt: Attempt | None = None,
+) -> WriteResult:
     """Publish all rows and raise the first send error.
 
     The timeout applies separately to connecting, to each wait for buffer space and to the final flush.
     """
-    failures: list[BaseException] = []
-    now = asyncio.get_running_loop().time
-    async with _open_producer(options, name) as producer, asyncio.timeout(options.timeout_seconds) as timeout:
-        if partition.parts:
+    first_sequence = partition.first_sequence if attempt is None else attempt.number * MAX_ROWS
+    receipts: deque[asyncio.Future[Any]] = deque()
+    rows, now = 0, asyncio.get_running_loop().time
+    async with (
+        AsyncTransactionClient(options.url, options.token) as client,
+        _open_producer(options, name) as producer,
+        asyncio.timeout(None) as timeout,
+    ):
+        transaction = None if attempt is None else client.join(attempt.transaction_id)
+        if partition.parts and attempt is None:
             partition.require_after(producer.last_sequence)
-        for number, row in enumerate(_sorted_rows(table, options.order)):
-            if number % ROWS_PER_TIMEOUT_RESET == 0:
-                timeout.reschedule(now() + options.timeout_seconds)
-            sequence = partition.first_sequence + number
-            sent = await producer.submit(row.get("key"), row["value"], **_options(row), sequence=sequence)
-            sent.add_done_callback(lambda done: _record_failure(done, failures))
-            if failures:
-                break
+        for chunk in (chunk for table in tables for chunk in table.to_batches(ROWS_PER_CHUNK)):
+            timeout.reschedule(now() + options.timeout_seconds)
+            messages = _messages(chunk, first_sequence + rows)
+            receipts.append(await producer.submit_batch(messages, transaction=transaction))
+            rows += chunk.num_rows
+            while receipts and receipts[0].done():
+                receipts.popleft().result()
         timeout.reschedule(now() + options.timeout_seconds)
         await producer.flush()
-    if failures:
-        raise failures[0]
-    return WriteResult(len(table), producer.checkpoint())
+        await asyncio.gather(*receipts)
+    return WriteResult(rows, producer.checkpoint(), None if attempt is None else attempt.transaction_id)
 
 
 @asynccontextmanager
@@ -256,35 +321,23 @@ async def _open_producer(options: SinkOptions, name: str) -> AsyncIterator[Async
         raise TimeoutError(f"{options.topic} accepted no message for {options.timeout_seconds} s.") from None
 
 
-def _sorted_rows(table: pa.Table, order: Sequence[str]) -> Iterator[Mapping[str, Any]]:
-    """Yield the rows in a deterministic order."""
-    names = sorted(set(table.column_names) - {PART, *order})
-    keys = [*order, *names]
-    if "properties" in keys:  # Arrow cannot sort maps.
-        texts = [None if pairs is None else str(sorted(pairs)) for pairs in table["properties"].to_pylist()]
-        table = table.append_column(_PROPERTIES_TEXT, pa.array(texts, pa.string()))
-        keys[keys.index("properties")] = _PROPERTIES_TEXT
-    ordered = table.take(pc.sort_indices(table, [(key, "ascending") for key in keys]))
-    for batch in ordered.to_batches(max_chunksize=ROWS_PER_CHUNK):
-        yield from batch.to_pylist()
+def _messages(chunk: pa.RecordBatch, first_sequence: int) -> Iterator[OutgoingMessage]:
+    """Convert rows to messages, a column at a time."""
+
+    def column(name: str, convert: Callable[[pa.Array], Any], default: object = None) -> Iterable[Any]:
+        return convert(chunk[name]) if name in chunk.schema.names else repeat(default)
+
+    return map(
+        OutgoingMessage,
+        column("key", lambda keys: keys.to_pylist()),
+        chunk["value"].cast(pa.large_binary()).to_pylist(),
+        column("properties", lambda maps: maps.to_pylist(maps_as_pydicts="lossy")),
+        column("event_time", _to_milliseconds, 0),
+        range(first_sequence, first_sequence + chunk.num_rows),
+        column("deliver_at", lambda times: times.cast(pa.timestamp("us", "UTC")).to_pylist()),
+    )
 
 
-def _record_failure(done: asyncio.Future[Any], failures: list[BaseException]) -> None:
-    error = None if done.cancelled() else done.exception()
-    if error is not None:
-        failures.append(error)
-
-
-def _options(row: Mapping[str, Any]) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    if row.get("properties") is not None:
-        fields["properties"] = dict(row["properties"])
-    if row.get("event_time") is not None:
-        fields["event_time_ms"] = round(_aware(row["event_time"]).timestamp() * 1000)
-    if row.get("deliver_at") is not None:
-        fields["deliver_at"] = _aware(row["deliver_at"])
-    return fields
-
-
-def _aware(time: datetime) -> datetime:
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+def _to_milliseconds(times: pa.Array) -> Any:
+    rounded = pc.round_temporal(times.cast(pa.timestamp("us")), unit="millisecond")
+    return rounded.cast(pa.timestamp("ms")).cast(pa.int64()).fill_null(0).to_pylist()

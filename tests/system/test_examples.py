@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from launch.ports import free_port
-from scalable.client import Admin, QueueConsumer
+from scalable.client import JSON, Admin, Producer, QueueConsumer, StreamConsumer
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 
@@ -50,3 +50,22 @@ def test_order_goes_from_django_view_to_queue_worker(live_node: LiveNode) -> Non
             log = worker.communicate(timeout=60)[1]
         assert (worker.returncode, log.count("Shipped lamp to ada")) == (0, 1), log
         assert 0 not in [message["offset"] for message in admin.peek("orders", "shipping")]
+
+
+def test_transfer_is_posted_and_acknowledged(live_node: LiveNode) -> None:
+    url, token = live_node.url, live_node.admin_token
+    with Admin(url, token) as admin:
+        admin.create_topic("transfers")
+        admin.create_topic("ledger")
+        with (
+            Producer(url, "transfers", token, serializer=JSON) as producer,
+            StreamConsumer(url, "ledger", "audit", token, serializer=JSON) as auditor,
+            example(live_node, "transfer_processor.py") as processor,
+        ):
+            producer.send("ada", {"from": "ada", "to": "bob", "cents": 500})
+            postings = [auditor.receive(timeout_seconds=60) for _ in range(2)]
+            processor.terminate()
+            log = processor.communicate(timeout=60)[1]
+        assert processor.returncode == 0, log
+        assert {each.key: each.value for each in postings} == {"ada": -500, "bob": 500}
+        assert not admin.peek("transfers", "posting")

@@ -69,6 +69,7 @@ class TransactionSocket(Socket):
                 timeout_seconds=request.timeout_seconds,
                 label=request.label,
                 epoch=request.epoch,
+                attempt_key=request.attempt_key,
             )
         end = lifecycle.commit if request.commit else lifecycle.abort
         return end(subject=self.subject, transaction_id=parse_transaction_id(request.transaction_id))

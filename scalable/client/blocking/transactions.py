@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Self
 
@@ -33,8 +33,11 @@ class Transaction(BaseTransaction):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with suppress(ConnectionLost) if error else suppress():  # Keep the application's exception.
+        try:
             self._portal.run(self._transaction.__aexit__, kind, error, traceback)
+        except ConnectionLost:
+            if error is None:  # Otherwise keep the application's exception.
+                raise
 
     def flush(self) -> None:
         """Wait until the server has confirmed all sends and acknowledgements. `commit` does this too.
@@ -116,7 +119,12 @@ class TransactionClient:
             yield transaction
 
     def begin(
-        self, *, timeout_seconds: float | None = None, label: str | None = None, epoch: int | None = None
+        self,
+        *,
+        timeout_seconds: float | None = None,
+        label: str | None = None,
+        epoch: int | None = None,
+        attempt_key: str | None = None,
     ) -> Transaction:
         """Begin a transaction that the caller must commit or abort.
 
@@ -125,6 +133,8 @@ class TransactionClient:
             label: A name that operators see, up to 255 characters.
             epoch: The increasing number of a unit of work, which commits at most once per role and label.
                 Passing it aborts the label's previous attempt if that is still open.
+            attempt_key: Lets several processes share an attempt. If the open attempt has the same epoch and
+                key, the call joins it instead of aborting it.
 
         Raises:
             InvalidParameter: An argument is out of range, or `epoch` has no `label`.
@@ -134,7 +144,13 @@ class TransactionClient:
             ConnectionLost: No node answered in time, or the client is closed.
         """
         portal = self._portal.get()
-        begun = portal.run(self._client.begin, timeout_seconds=timeout_seconds, label=label, epoch=epoch)
+        begun = portal.run(
+            self._client.begin,
+            timeout_seconds=timeout_seconds,
+            label=label,
+            epoch=epoch,
+            attempt_key=attempt_key,
+        )
         return Transaction(portal, begun)
 
     def join(self, transaction_id: str) -> Transaction:

@@ -15,7 +15,7 @@ from scalable.client.transactions.channel import TransactionChannel
 from scalable.client.transactions.transaction import AsyncTransaction
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.transactions import MAX_LABEL_LENGTH
+from scalable.domain.transactions import validate_label
 from scalable.wire.frames import BeginTransaction
 
 DEFAULT_RETRY_TIMEOUT_SECONDS = 60.0
@@ -56,17 +56,28 @@ class AsyncTransactionClient:
             yield transaction
 
     async def begin(
-        self, *, timeout_seconds: float | None = None, label: str | None = None, epoch: int | None = None
+        self,
+        *,
+        timeout_seconds: float | None = None,
+        label: str | None = None,
+        epoch: int | None = None,
+        attempt_key: str | None = None,
     ) -> AsyncTransaction:
         """Begin a transaction. See `TransactionClient.begin`."""
-        _validate(timeout_seconds, label, epoch)
+        _validate(timeout_seconds, label, epoch, attempt_key)
         status = await self._channel.get().request(
             lambda request_id: BeginTransaction(
-                request_id=request_id, timeout_seconds=timeout_seconds, label=label, epoch=epoch
+                request_id=request_id,
+                timeout_seconds=timeout_seconds,
+                label=label,
+                epoch=epoch,
+                attempt_key=attempt_key,
             ),
             self._retry_timeout_seconds,
         )
-        work = TransactionWork(status.transaction_id, attempt=status.attempt)
+        work = TransactionWork(
+            status.transaction_id, attempt=status.attempt, is_joined=attempt_key is not None
+        )
         return self._wrap(work, expires_at=monotonic() + status.timeout_seconds)
 
     def join(self, transaction_id: str) -> AsyncTransaction:
@@ -86,7 +97,7 @@ class AsyncTransactionClient:
         await self._channel.get().close()
 
 
-def _validate(timeout_seconds: object, label: object, epoch: object) -> None:
+def _validate(timeout_seconds: object, label: object, epoch: object, attempt_key: object) -> None:
     """Reject what would make a malformed frame, because that would fail the other requests on the socket."""
     if timeout_seconds is not None and (
         isinstance(timeout_seconds, bool)
@@ -95,11 +106,8 @@ def _validate(timeout_seconds: object, label: object, epoch: object) -> None:
     ):
         problem = "it must be a positive number"
         raise InvalidParameter(parameter="timeout_seconds", value=str(timeout_seconds), problem=problem)
-    if label is not None and not (
-        isinstance(label, str) and len(label) <= MAX_LABEL_LENGTH and label.isprintable()
-    ):
-        problem = f"it must have 1 to {MAX_LABEL_LENGTH} printable characters"
-        raise InvalidParameter(parameter="label", value=ascii(label), problem=problem)
+    validate_label(label, "label")
+    validate_label(attempt_key, "attempt_key")
     if epoch is not None and not (type(epoch) is int and 0 <= epoch < 2**63):
         problem = "it must be an integer from 0 to 2**63 - 1"
         raise InvalidParameter(parameter="epoch", value=str(epoch), problem=problem)

@@ -16,9 +16,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.transactions import (
     DEFAULT_TIMEOUT_SECONDS,
-    MAX_LABEL_LENGTH,
     AbortReason,
     rejection_error,
+    validate_label,
 )
 from scalable.metadata.subscriptions import subscriptions
 from scalable.services.audit import log as audit_log
@@ -38,22 +38,26 @@ def begin(
     timeout_seconds: float | None = None,
     label: str | None = None,
     epoch: int | None = None,
+    attempt_key: str | None = None,
 ) -> TransactionRecord:
     """Begin a transaction. With an epoch, first abort the open attempt of the same role and label.
+
+    If that attempt has the same epoch and `attempt_key`, return it instead.
 
     Raises InvalidParameter, TransactionLimitExceeded or TransactionEpochCommitted.
     """
     timeout_seconds = _resolve_timeout(timeout_seconds)
-    if label is not None and not (0 < len(label) <= MAX_LABEL_LENGTH and label.isprintable()):
-        problem = f"it must have 1 to {MAX_LABEL_LENGTH} printable characters"
-        raise InvalidParameter(parameter="label", value=label, problem=problem)
+    validate_label(label, "label")
+    validate_label(attempt_key, "attempt_key")
+    if epoch is None and attempt_key is not None:
+        raise InvalidParameter(parameter="attempt_key", value=attempt_key, problem="it requires an epoch")
     if epoch is None:
         return _insert(subject.role, timeout_seconds, label, epoch)
     if label is None:
         raise InvalidParameter(parameter="epoch", value=epoch, problem="it requires a label")
     with transaction.atomic():
-        _fence_label(subject.role, label, epoch)
-        return _insert(subject.role, timeout_seconds, label, epoch)
+        joined = _join_or_fence(subject.role, label, epoch, attempt_key)
+        return joined or _insert(subject.role, timeout_seconds, label, epoch, attempt_key)
 
 
 def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
@@ -115,24 +119,35 @@ def _resolve_timeout(timeout_seconds: float | None) -> float:
     return timeout_seconds
 
 
-def _insert(owner: str, timeout_seconds: float, label: str | None, epoch: int | None) -> TransactionRecord:
+def _insert(
+    owner: str, timeout_seconds: float, label: str | None, epoch: int | None, attempt_key: str | None = None
+) -> TransactionRecord:
     limit = settings.SCALABLE_MAX_OPEN_TRANSACTIONS
     record = get_storage().begin_transaction(
-        owner=owner, timeout_seconds=timeout_seconds, label=label, epoch=epoch, max_open=limit
+        owner=owner,
+        timeout_seconds=timeout_seconds,
+        label=label,
+        epoch=epoch,
+        attempt_key=attempt_key,
+        max_open=limit,
     )
     if record is None:
         raise TransactionLimitExceeded(role=owner, limit=limit, resource="open transactions")
     return record
 
 
-def _fence_label(owner: str, label: str, epoch: int) -> None:
+def _join_or_fence(owner: str, label: str, epoch: int, attempt_key: str | None) -> TransactionRecord | None:
     state = get_storage().lock_label(owner=owner, label=label)
     if state.committed_epoch is not None and epoch <= state.committed_epoch:
         raise TransactionEpochCommitted(label=label, committed_epoch=state.committed_epoch)
     if state.other_labels >= MAX_LABELS_PER_ROLE:
         raise TransactionLimitExceeded(role=owner, limit=MAX_LABELS_PER_ROLE, resource="labels with epochs")
     if state.open_id is not None:
+        attempt = get_storage().lock_transaction(state.open_id)
+        if attempt_key is not None and (attempt.epoch, attempt.attempt_key) == (epoch, attempt_key):
+            return attempt
         force_abort(state.open_id, reason="fenced")
+    return None
 
 
 def _commit_as_admin(subject: Subject, transaction_id: UUID) -> TransactionEnd:

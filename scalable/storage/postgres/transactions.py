@@ -13,7 +13,9 @@ from scalable.storage.transactions import (
     TransactionStore,
 )
 
-_BEGIN = "SELECT * FROM transaction_begin(%(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(max_open)s)"
+_BEGIN = (
+    "SELECT * FROM transaction_begin(%(owner)s, %(timeout)s, %(label)s, %(epoch)s, %(key)s, %(max_open)s)"
+)
 _LOCK_LABEL = "SELECT * FROM transaction_lock_label(%(owner)s, %(label)s)"
 _LOCK = "SELECT * FROM transaction_header WHERE transaction_id = %(id)s FOR NO KEY UPDATE"
 _HELD = "SELECT DISTINCT subscription_id FROM transaction_hold WHERE transaction_id = %(id)s"
@@ -23,13 +25,21 @@ _ABORT = "SELECT (header).*, segments, holds FROM transaction_abort(%(id)s, %(re
 
 class PostgresTransactionStore(PostgresBase, TransactionStore):
     def begin_transaction(
-        self, *, owner: str, timeout_seconds: float, label: str | None, epoch: int | None, max_open: int
+        self,
+        *,
+        owner: str,
+        timeout_seconds: float,
+        label: str | None,
+        epoch: int | None,
+        attempt_key: str | None,
+        max_open: int,
     ) -> TransactionRecord | None:
         parameters = {
             "owner": owner,
             "timeout": timeout_seconds,
             "label": label,
             "epoch": epoch,
+            "key": attempt_key,
             "max_open": max_open,
         }
         row = self._execute(_BEGIN, parameters).fetchone()

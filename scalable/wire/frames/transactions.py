@@ -11,6 +11,7 @@ class BeginTransaction(Frame, frozen=True, tag="begin_transaction", omit_default
     timeout_seconds: float | None = None
     label: str | None = None
     epoch: Number | None = None
+    attempt_key: str | None = None
 
 
 class EndTransaction(Frame, frozen=True, tag="end_transaction"):

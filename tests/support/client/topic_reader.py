@@ -20,6 +20,8 @@ def _segment(admin: Admin, topic: str, segment_id: str) -> list[Record]:
     while offset < end:
         page = admin.read_batches(topic, int(segment_id), offset=offset)
         records += [record for _, batch in page.batches for record in decode_batch(batch)]
+        if page.next_offset == offset:  # An open transaction hides the rest.
+            break
         offset, end = page.next_offset, page.end_offset
     return records
 

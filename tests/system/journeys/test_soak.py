@@ -63,3 +63,13 @@ def test_delivery_guarantees_hold_under_random_faults(
     assert result["kills"] > 0
     assert result["splits"] > 0
     assert result["merges"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(LIMIT_SECONDS + 2 * STOP_SECONDS)
+def test_transactions_are_atomic_under_random_faults(tmp_path: Path) -> None:
+    output, errors, status = soak(tmp_path, "--transactions", "--minutes", "0.4", "--seed", "7", "--json")
+    assert status == 0, errors[-6_000:]
+    result = json.loads(output)
+    assert result["transactions"] > 0
+    assert (result["aborted_reads"], result["partial_commits"], result["processed_twice"]) == (0, 0, 0)

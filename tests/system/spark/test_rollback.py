@@ -54,7 +54,7 @@ def test_connector_reports_lost_messages(live_node: LiveNode, tmp_path: Path) ->
     reader = TopicStreamReader(source_options(options))
 
     def write(epoch: int) -> None:
-        result = asyncio.run(_send(sink, "sink", EpochPartition(epoch, 0, 1), pa.table({"value": ["row"]})))
+        result = asyncio.run(_send(sink, "sink", EpochPartition(epoch, 0, 1), [pa.table({"value": ["row"]})]))
         writer.commit([result], epoch)
 
     write(0)

@@ -12,8 +12,9 @@ CREATE TRIGGER transaction_outcome_is_final BEFORE UPDATE ON transaction_header
 FOR EACH ROW WHEN (OLD.state <> 'OPEN') EXECUTE FUNCTION transaction_reject_change();
 
 -- Insert and return a header, unless the owner has max_open transactions.
-CREATE FUNCTION transaction_begin(p_owner text, timeout_seconds float8, p_label text, p_epoch bigint, max_open bigint)
-RETURNS SETOF transaction_header LANGUAGE plpgsql
+CREATE FUNCTION transaction_begin(
+    p_owner text, timeout_seconds float8, p_label text, p_epoch bigint, p_attempt_key text, max_open bigint
+) RETURNS SETOF transaction_header LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     now_at timestamptz;
@@ -25,9 +26,9 @@ BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('transaction owner'), hashtext(p_owner));
     now_at := clock_timestamp();
     RETURN QUERY
-    INSERT INTO transaction_header (owner, label, epoch, attempt, started_at, expires_at)
+    INSERT INTO transaction_header (owner, label, epoch, attempt, started_at, expires_at, attempt_key)
     SELECT p_owner, p_label, p_epoch, CASE WHEN p_epoch IS NOT NULL THEN nextval('transaction_attempt') END,
-           now_at, now_at + make_interval(secs => timeout_seconds)
+           now_at, now_at + make_interval(secs => timeout_seconds), p_attempt_key
     WHERE max_open > (
         SELECT count(*) FROM transaction_header WHERE owner = p_owner AND ended_at IS NULL AND expires_at > now_at)
     RETURNING *;

@@ -19,7 +19,7 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as sf
 from pyspark.sql.types import StructType, _parse_datatype_string
 
-from scalable.client import ConnectionLost
+from scalable.client import Admin, ConnectionLost
 from scalable.domain.topics.operations import OperationKind
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
@@ -213,6 +213,22 @@ def test_replayed_epoch_is_deduplicated(
     assert group_by_key(read(session, live_node, target)) == expected(120)
 
 
+def test_transactional_stream_and_batches_commit_once(
+    session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
+) -> None:
+    rows = numbered(session, 0, 60)
+    write(by_key(rows, parts=2), live_node, source, transactional="true")
+    copy(session, live_node, source, target, tmp_path, parts=2, transactional="true")
+    uncommit_last_epoch(tmp_path)
+    copy(session, live_node, source, target, tmp_path, parts=1, transactional="true")
+    failing = by_key(rows.unionByName(oversized(session, "z")), parts=1)
+    with pytest.raises(PythonException, match="MessageTooLarge"):
+        write(failing, live_node, target, transactional="true", producer="import")
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        assert not admin.list_transactions(state="OPEN")
+    assert group_by_key(read(session, live_node, target)) == expected(60)
+
+
 def uncommit_last_epoch(checkpoint: Path) -> None:
     """Delete Spark's commit record for the last epoch."""
     commits = sorted((checkpoint / "commits").glob("[0-9]*"), key=lambda path: int(path.name))
@@ -301,7 +317,7 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
     table = pa.table({"key": [str(number % KEYS) for number in range(len(values))], "value": values})
     with ThreadPoolExecutor(1) as thread:
         sending = thread.submit(
-            lambda: asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), table))
+            lambda: asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), [table]))
         )
         wait_for(lambda: any(segment_ends(target).values()), "the first message")
         node.process.send_signal(signal.SIGKILL)
@@ -309,7 +325,7 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
             sending.result(60)
         began = time.monotonic()
         with pytest.raises(ConnectionLost):
-            asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), table))
+            asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), [table]))
         assert time.monotonic() - began < 45  # The default timeout is 60 s.
 
 

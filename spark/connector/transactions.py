@@ -1,0 +1,99 @@
+"""Write all partitions of an epoch in one transaction.
+
+Only tasks learn their query and epoch, so each task begins the transaction with the label, the epoch and an
+attempt key from the driver. The server gives all of them the same transaction. A restarted driver has a new
+key, which aborts the previous attempt and thereby fences its tasks.
+"""
+
+import json
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+from scalable.client import Admin, Transaction, TransactionClient, TransactionEpochCommitted
+from spark.connector.options import SinkOptions
+from spark.files import resolve_location
+
+logger = logging.getLogger(__name__)
+
+
+class Attempt(NamedTuple):
+    """An open transaction. `number` is higher than in the earlier attempts of the same writer."""
+
+    transaction_id: str
+    number: int
+
+
+def begin_single_attempt(options: SinkOptions) -> Attempt:
+    """Begin the transaction of a write that cannot be repeated, so the server need not remember its label."""
+    with _connect(options) as client:
+        begun = client.begin(timeout_seconds=options.transaction_timeout_seconds, label=options.producer)
+    return Attempt(begun.transaction_id, 0)
+
+
+def join_attempt(options: SinkOptions, name: str, epoch: int, attempt_key: str) -> Attempt | None:
+    """Begin or join an epoch's transaction. Return None if the epoch has already committed.
+
+    Raises ValueError if a later epoch has committed.
+    """
+    try:
+        with _connect(options) as client:
+            begun = _begin(client, options, name, epoch, attempt_key)
+    except TransactionEpochCommitted as error:
+        if error.committed_epoch == epoch:
+            return None
+        raise ValueError(
+            f"Cannot write epoch {epoch} after epoch {error.committed_epoch}. Use the latest checkpoint."
+        ) from None
+    assert begun.attempt is not None
+    return Attempt(begun.transaction_id, begun.attempt)
+
+
+def commit(options: SinkOptions, transaction_ids: Collection[str]) -> None:
+    """Commit the tasks' transaction. Raises RuntimeError if they did not all use the same one."""
+    if len(transaction_ids) > 1:
+        raise RuntimeError(
+            "The transaction was aborted while tasks were writing, so the write was not committed. "
+            "Run it again. If it timed out, increase transactionTimeoutSeconds."
+        )
+    for transaction_id in transaction_ids:
+        with _connect(options) as client:
+            client.join(transaction_id).commit()
+
+
+def abort(options: SinkOptions, transaction_ids: Collection[str], name: str | None, epoch: int) -> None:
+    """Abort a failed write, so that readers need not wait for its timeout."""
+    try:
+        with _connect(options) as client, suppress(TransactionEpochCommitted):
+            for transaction_id in transaction_ids:
+                client.join(transaction_id).abort()
+            if name is not None:  # Failed tasks report no id. A new attempt aborts theirs.
+                _begin(client, options, name, epoch, None).abort()
+    except Exception as error:  # Keep the error that failed the write.
+        logger.warning("Cannot abort the transaction of epoch %d: %s", epoch, error)
+
+
+def read_query_id(options: SinkOptions) -> str | None:
+    """Read a stream's id from its checkpoint if possible. Spark does not pass it to the driver's writer."""
+    if options.checkpoint_location is not None:
+        with suppress(OSError, ValueError, KeyError):
+            files, path = resolve_location(f"{options.checkpoint_location}/metadata")
+            with files.open_input_stream(path) as stream:
+                return str(json.loads(stream.read())["id"])
+    return None
+
+
+def _connect(options: SinkOptions) -> TransactionClient:
+    return TransactionClient(options.url, options.token, retry_timeout_seconds=options.timeout_seconds)
+
+
+def _begin(
+    client: TransactionClient, options: SinkOptions, name: str, epoch: int, attempt_key: str | None
+) -> Transaction:
+    # A label belongs to the role. The incarnation separates writes of one name to different topics.
+    with Admin(options.url, options.token, retry_timeout_seconds=options.timeout_seconds) as admin:
+        label = f"{name}@{admin.get_topic(options.topic)['incarnation']}"
+    return client.begin(
+        timeout_seconds=options.transaction_timeout_seconds, label=label, epoch=epoch, attempt_key=attempt_key
+    )

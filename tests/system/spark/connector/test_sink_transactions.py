@@ -1,0 +1,92 @@
+"""The transactional sink. The tests call the writer as Spark would, to choose the order of events."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pyarrow as pa
+import pytest
+from pyspark import TaskContext
+from pyspark.sql.pandas.types import from_arrow_schema
+
+from scalable.client import Admin, TransactionAborted
+from scalable.domain.topics.operations import OperationKind
+from spark.connector.sink import PART, TopicStreamWriter, WriteResult
+from spark.connector.source import ScalableTopicSource
+from tests.support.client.topic_reader import stored_records
+from tests.support.processes import LiveNode
+from tests.support.topology import drive, make_topic, request
+
+SCHEMA = pa.schema(
+    {"key": pa.string(), "value": pa.string(), PART: pa.struct({"part": pa.int32(), "parts": pa.int32()})}
+)
+
+
+class Query:
+    def __init__(self, node: LiveNode, admin: Admin, checkpoint: Path) -> None:
+        self.admin, self.topic = admin, make_topic(segments=1)
+        (checkpoint / "metadata").write_text(json.dumps({"id": "query"}))
+        self._options = {
+            "url": node.url,
+            "token": node.admin_token,
+            "topic": str(self.topic.name),
+            "checkpointLocation": str(checkpoint),
+            "transactional": "true",
+        }
+
+    def start_driver(self) -> TopicStreamWriter:
+        return ScalableTopicSource(self._options).streamWriter(from_arrow_schema(SCHEMA), overwrite=False)
+
+    def visible(self) -> str:
+        return "".join(sorted(str(record.key) for record in stored_records(self.admin, str(self.topic.name))))
+
+
+@pytest.fixture
+def query(live_node: LiveNode, tmp_path: Path) -> Iterator[Query]:
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        yield Query(live_node, admin, tmp_path)
+
+
+def run_task(driver: TopicStreamWriter, part: int, keys: str, *, epoch: int = 0) -> WriteResult:
+    properties = {"sql.streaming.queryId": "query", "streaming.sql.batchId": str(epoch)}
+    task = SimpleNamespace(partitionId=lambda: part, getLocalProperty=properties.get)
+    rows = [{"key": key, "value": "", PART: {"part": part, "parts": 2}} for key in keys]
+    with patch.object(TaskContext, "get", return_value=task):
+        return driver.write(iter([pa.RecordBatch.from_pylist(rows, SCHEMA)]))
+
+
+def test_retried_and_late_tasks_add_no_duplicates(query: Query) -> None:
+    driver = query.start_driver()
+    run_task(driver, 0, "ab")  # The task dies halfway.
+    drive(request(OperationKind.SPLIT, query.topic))
+    retried, other = run_task(driver, 0, "dcba"), run_task(driver, 1, "xy")
+    assert query.visible() == ""
+    driver.commit([retried, other], 0)
+    following = run_task(driver, 0, "e", epoch=1)
+    run_task(driver, 1, "xy")
+    driver.commit([following], 1)
+    assert query.visible() == "abcdexy"
+    with pytest.raises(ValueError, match="Use the latest checkpoint"):
+        run_task(driver, 1, "xy")
+
+
+def test_restarted_driver_rewrites_an_aborted_epoch_and_skips_a_committed_one(query: Query) -> None:
+    first, second, third = (query.start_driver() for _ in range(3))
+    abandoned, rewritten = run_task(first, 0, "ab"), run_task(second, 0, "abc")
+    with pytest.raises(TransactionAborted):
+        first.commit([abandoned], 0)
+    second.commit([rewritten], 0)
+    third.commit([run_task(third, 0, "abcd")], 0)
+    assert query.visible() == "abc"
+
+
+def test_epoch_that_spans_two_attempts_is_not_committed(query: Query) -> None:
+    driver = query.start_driver()
+    early = run_task(driver, 0, "ab")
+    query.admin.abort_transaction(str(early.transaction_id))
+    with pytest.raises(RuntimeError, match="not committed"):
+        driver.commit([early, run_task(driver, 1, "xy")], 0)
+    driver.abort([None, None], 0)
+    assert (query.visible(), query.admin.list_transactions(state="OPEN")) == ("", [])
