@@ -52,11 +52,11 @@ DELETE FROM transaction_header WHERE transaction_id = ANY (ARRAY(
     LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 _DELETE_LABELS = """
-DELETE FROM transaction_label WHERE (owner, label) IN (
-    SELECT owner, label FROM transaction_label
+DELETE FROM transaction_label WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM transaction_label
     WHERE committed_at <= statement_timestamp() - make_interval(secs => %(age)s)
        OR incarnations <> '{}' AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = ANY (incarnations))
-    LIMIT %(limit)s FOR UPDATE SKIP LOCKED)
+    LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 
 

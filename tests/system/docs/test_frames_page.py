@@ -31,6 +31,7 @@ FRAMES: dict[str, set[type[Frame]]] = {
     "lookup": {frames.Snapshot, frames.Delta},
     "topics": {frames.WatchTopics, frames.TopicsSnapshot, frames.TopicsDiff},
     "produce": {frames.Receipts, frames.SendError},
+    "holds": {frames.Hold, frames.Redeliver, frames.Accepted},
     "transactions": {frames.BeginTransaction, frames.EndTransaction, frames.TransactionStatus},
     "controller": {
         *set(get_args(frames.ControllerClientFrame)) - EVERY_SOCKET,
@@ -98,6 +99,7 @@ def test_every_frame_has_a_section() -> None:
         *(frames.LookupClientFrame, frames.NamespaceClientFrame, frames.ControllerClientFrame),
         *(frames.ProduceClientFrame, frames.ConsumeClientFrame, frames.QueueClientFrame, frames.ServerFrame),
         frames.TransactionClientFrame,
+        frames.HoldsClientFrame,
     ]
     assert set().union(*FRAMES.values()) == {kind for union in unions for kind in get_args(union)}
 

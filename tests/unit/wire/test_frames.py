@@ -207,7 +207,7 @@ def sample(kind: inspect.Type, extra_in: Collection[type] = ()) -> Any:
             body = {field.encode_name: sample(field.type, extra_in) for field in kind.fields}
             tag = {} if kind.tag is None else {"type": kind.tag}
             return {**tag, **body, **({UNKNOWN: {"more": [1]}} if kind.cls in extra_in else {})}
-        case inspect.IntType():
+        case inspect.IntType() | inspect.FloatType():
             return max(kind.ge or 0, 1)
         case inspect.StrType():
             return next(text for text in TEXTS if re.search(kind.pattern or "", text))
