@@ -217,7 +217,7 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
         if not force and not read_constraints(incarnation).may_prune(segment):
             raise SegmentNotPrunable(
                 segment_id=segment_id,
-                problem="it has unacknowledged messages or an open transaction, or is within its retention period",
+                problem="it has unacknowledged or uncommitted messages or is within its retention period",
             )
         _remove_segments(topic, Pruning(layout, (segment,)))
         name = SegmentName(topic.name, segment.hash_range, segment_id)

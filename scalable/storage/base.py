@@ -389,11 +389,15 @@ class SegmentLog(Protocol):
     def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
         """Return the aborted parts of the retained offsets [first, end). A missing store has none."""
 
+    def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
+        """Count the offsets that are not aborted, by segment id. No span may pass the stable offset."""
+
     def count_visible(self, key: SegmentKey, *, first: int, end: int) -> int:
-        """Count the messages in [first, end) that are not aborted. `end` is at most the stable offset."""
+        """Like `count_visible_many`, for the offsets [first, end) of one store."""
         if first >= end:
             return 0
-        return end - first - sum(high - low for low, high in self.aborted_ranges(key, first=first, end=end))
+        spans = {key.segment_id: range(first, end)}
+        return self.count_visible_many(incarnation=key.incarnation, spans=spans)[key.segment_id]
 
     def list_batches(
         self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int

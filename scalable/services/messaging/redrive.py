@@ -59,12 +59,7 @@ def redrive(
     with transaction.atomic():
         progress = _lock_progress(name, subscription, dead_letter_topic)
         unread = _find_unread(progress, before_ms)
-        total = sum(
-            get_storage().count_visible(
-                SegmentKey(progress.incarnation, key), first=span.start, end=span.stop
-            )
-            for key, span in unread.items()
-        )
+        total = sum(get_storage().count_visible_many(incarnation=progress.incarnation, spans=unread).values())
         records, positions = _read_page(progress.incarnation, unread, max_messages)
         messages = [
             _restore(record)

@@ -188,16 +188,15 @@ def _plan_seek(
 ) -> _Plan:
     """Plan a move to `positions`. `forward_only` preserves concurrent acknowledgements."""
     moves: dict[Cursor, Move] = {}
-    remaining = {}
+    spans = {}
     for segment_id, entry in backlog.segments.items():
         # Clamp to the backlog that was read, so that messages appended since then are not skipped.
         position = min(max(positions[segment_id], entry.start_offset), entry.stable_offset)
-        key = SegmentKey(subscription.incarnation, segment_id)
-        remaining[segment_id] = get_storage().count_visible(key, first=position, end=entry.stable_offset)
+        spans[segment_id] = range(position, entry.stable_offset)
         # A sealed segment that is drained before and after the seek needs no move.
-        if entry.messages or remaining[segment_id] or entry.segment.is_active:
+        if entry.messages or spans[segment_id] or entry.segment.is_active:
             moves |= dict.fromkeys(cursors_in(subscription, entry.segment), Move(position, forward_only))
-    return _Plan(moves, remaining)
+    return _Plan(moves, get_storage().count_visible_many(incarnation=subscription.incarnation, spans=spans))
 
 
 def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, counts: Mapping[int, int]) -> _Plan:

@@ -24,7 +24,7 @@ from scalable.storage.base import (
 )
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.append_group import group_parameters
-from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error
+from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error, range_parameters
 from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
 from scalable.wire.records.deduplication import SequenceRange, flatten
 
@@ -102,6 +102,12 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
         parameters = {**key_parameters(key), "first": first, "end": end}
         return self._execute(queries.ABORTED_RANGES, parameters).fetchall()
+
+    def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
+        bounds = range_parameters([(span.start, span.stop) for span in spans.values()])
+        parameters = {"incarnation": incarnation, "segment_ids": list(spans), **bounds}
+        aborted: dict[int, int] = dict(self._execute(queries.COUNT_ABORTED, parameters).fetchall())
+        return {segment_id: len(span) - aborted.get(segment_id, 0) for segment_id, span in spans.items()}
 
     def list_batches(
         self, *, incarnation: int, positions: Mapping[int, int], backward: bool, limit: int

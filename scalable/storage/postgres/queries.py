@@ -44,6 +44,12 @@ SELECT lower(part), upper(part)
 FROM segment_log l, unnest(segment_aborted_offsets(l.log_id, %(first)s::bigint, %(end)s::bigint)) AS part
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
+COUNT_ABORTED = """
+SELECT l.segment_id, segment_count_offsets(segment_aborted_offsets(l.log_id, low, high))
+FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
+     AS requested (segment_id, low, high)
+JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+"""
 LIST_BATCHES = """
 SELECT l.segment_id, b.base_offset, b.end_offset, b.hash_min, b.hash_max,
        (extract(epoch FROM b.appended_at) * 1000000)::bigint, b.outcome IS NOT DISTINCT FROM 'aborted'

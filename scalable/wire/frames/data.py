@@ -72,8 +72,8 @@ def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[i
 def encode_publish(*batches: Publish) -> bytes:
     """Encode a publish frame: the kind (u8), then the batches.
 
-    Each has flags (u8), request ID (u32), segment ID (u64), length (u32), optional parts (32 u16), an optional
-    transaction ID (16 bytes) and data.
+    Each has flags (u8), request ID (u32), segment ID (u64), length (u32), optional parts (32 u16),
+    an optional transaction ID (16 bytes) and data.
     """
     pieces = [bytes([PUBLISH])]
     for each in batches:

@@ -1,4 +1,4 @@
--- Which offsets of a log readers may see. See docs/design/transaction-visibility.md.
+-- Which offsets of a log readers may see. See docs/design/transactions.md.
 --
 -- These functions are STABLE, so they use the snapshot of the calling statement. Call them in the statement
 -- that reads the batches, because a trim deletes aborted ranges together with their batches.

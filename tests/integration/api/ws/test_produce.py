@@ -29,6 +29,8 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
+from tests.support.services.transactional_writes import abort, commit
+from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
 from tests.support.ws.peers import Peer, batch, eventually, keys_in, run_sync, socket
@@ -263,3 +265,27 @@ def merge(topic: TopicRecord) -> None:
     operation = operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
     assert topics.get_topic(name=topic.name).layout.active[0].hash_range == FULL_RANGE
+
+
+async def test_batches_of_one_frame_keep_their_own_transactions(
+    live_node: LiveNode, topic: TopicRecord
+) -> None:
+    committed, aborted = await run_sync(begin), await run_sync(begin)
+    ids = [committed.bytes, aborted.bytes, None, bytes(16), committed.bytes]
+    batches = [
+        Publish(number, 0, False, batch(keys_in(LOW, 1), first_sequence=number), count_parts(LOW, [0]), each)
+        for number, each in enumerate(ids)
+    ]
+    async with socket(live_node, PATH) as peer:
+        await peer.expect(Welcome)
+        await peer.connection.send(encode_publish(*batches))
+        assert [(await peer.expect(Receipt)).base_offset for _ in range(3)] == [0, 1, 2]
+        assert [(await peer.expect(SendError)).code for _ in range(2)] == [
+            "transaction_unknown",
+            "stream_broken",
+        ]
+    assert await stored(topic, 0) == []
+    await run_sync(commit, committed)
+    assert len(await stored(topic, 0)) == 1
+    await run_sync(abort, aborted)
+    assert len(await stored(topic, 0)) == 2

@@ -14,6 +14,7 @@ from scalable.services.messaging.load_samples import SAMPLES_TOPIC
 from scalable.services.topics import lifecycle as topics
 from scalable.wire.frames import Publish, Receipt, Welcome, count_parts
 from scalable.wire.records.batch import decode_batch
+from tests.support.services.transactions import begin
 from tests.support.values import non_null
 from tests.support.ws.peers import batch, eventually, keys_in, run_sync, socket
 
@@ -107,3 +108,18 @@ async def test_node_publishes_numbered_busy_and_idle_samples(
     for found in by_node.values():
         assert [message["sequence"] for message in found] == list(range(len(found)))
         assert all(message["complete"] for message in found)
+
+
+async def test_transactional_messages_count_as_load_but_not_as_hot_keys(
+    live_node: LiveNode, topic: topics.TopicRecord
+) -> None:
+    transaction_id, (key,) = await run_sync(begin), keys_in(LOW, 1)
+    async with socket(live_node, PATH) as peer:
+        await peer.expect(Welcome)
+        await peer.send(Publish(0, 0, False, batch([key] * 100), transaction_id=transaction_id.bytes))
+        await peer.expect(Receipt)
+
+    async def busy_samples() -> list[dict[str, Any]]:
+        return [each for message in await sample_messages() for each in message["samples"] if each["msgIn"]]
+
+    assert key not in json.dumps(await eventually(busy_samples))

@@ -167,6 +167,7 @@ def test_positions_include_every_segment() -> None:
     assert (body["incarnation"], body["epoch"]) == (topic.incarnation, 1)
     assert body["segments"]["0"] == {
         "startOffset": 0,
+        "stableOffset": 3,
         "endOffset": 3,
         "state": "SEALED",
         "terminated": True,

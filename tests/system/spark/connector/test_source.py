@@ -35,6 +35,7 @@ from spark.connector.source import (
     TopicStreamReader,
 )
 from tests.support.processes import LiveNode
+from tests.support.services.transactional_writes import abort, commit, send, send_open
 from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
 from tests.system.spark.streaming.reporter import append_values
 
@@ -77,8 +78,8 @@ class Stream:
         """Delete the last commit record to simulate a crash before the commit."""
         commits = self._directory / "commits"
         last = max(commits.glob("[0-9]*"), key=lambda path: int(path.name))
-        for commit in (last, *commits.glob(f".{last.name}.*")):
-            commit.unlink()
+        for record in (last, *commits.glob(f".{last.name}.*")):
+            record.unlink()
 
     def values(self, **options: object) -> list[str]:
         """Read all new messages and return their values."""
@@ -195,6 +196,36 @@ def test_stopped_query_retains_its_unread_messages(stream: Stream, topic: TopicR
     assert get_storage().stats(SegmentKey(topic.incarnation, 0)).start_offset == 1
     assert stream.values(failOnDataLoss=True) == ["unread", "child"]
     assert retention.prune_topic(incarnation=topic.incarnation) == (0,)
+
+
+def test_only_committed_messages_are_read(live_node: LiveNode, topic: TopicRecord) -> None:
+    options = {"url": live_node.url, "topic": str(topic.name), "token": live_node.admin_token}
+    reader, batch_reader = (
+        make_reader(options, failOnDataLoss=True),
+        ScalableTopicSource(options).reader(StructType()),
+    )
+    offsets = [reader.initialOffset()]
+
+    def read(parts: Any) -> list[int]:
+        return [
+            int(value) for part in parts for page in reader.read(part) for value in page["value"].to_pylist()
+        ]
+
+    def read_micro_batch() -> list[int]:
+        offsets.append(reader.latestOffset(offsets[-1], ReadAllAvailable()))
+        return read(reader.partitions(*offsets[-2:]))
+
+    abort(send_open(topic, range(2)))
+    assert read_micro_batch() == []
+    send(topic, range(2, 3))
+    running = send_open(topic, range(3, 4))
+    abort(send_open(topic, range(4, 5)))
+    drive(request(OperationKind.SPLIT, topic))
+    send(topic, range(5, 6), segment_id=1)
+    assert read_micro_batch() + read_micro_batch() == read(batch_reader.partitions()) == [2]
+    commit(running)
+    assert read_micro_batch() + read_micro_batch() == [3, 5]
+    assert read(batch_reader.partitions()) == [2, 3, 5]
 
 
 def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
