@@ -18,7 +18,7 @@ BATCH_MESSAGES = 200
 BATCH_SECONDS = 0.3
 START_SECONDS = 60.0
 BLOCK_SECONDS = 0.1
-BLOCK_PROBABILITY = 0.01
+BLOCK_INTERVAL_SECONDS = 2.0
 POLL_INTERVAL_SECONDS = 0.1
 TRANSACTION_PROPERTY = "transaction"
 M = TypeVar("M")
@@ -45,6 +45,7 @@ class ClientContext:
         self.stopping = asyncio.Event()
         self.hanging = asyncio.Event()
         self._starving = False
+        self._block_at = 0.0
 
     def read_history(self) -> Sequence[Entry]:
         return JournalReader(self._journal_path).read()
@@ -67,7 +68,8 @@ class ClientContext:
         """Sometimes block the event loop, and check that it runs again before the next message."""
         if self._starving:
             self.journal.write(EntryKind.VIOLATION, "receive did not yield after a blocking handler")
-        if random.random() < BLOCK_PROBABILITY:
+        if time.monotonic() >= self._block_at:
+            self._block_at = time.monotonic() + random.expovariate(1 / BLOCK_INTERVAL_SECONDS)
             time.sleep(BLOCK_SECONDS)
             self._starving = True
             asyncio.get_running_loop().call_soon(setattr, self, "_starving", False)

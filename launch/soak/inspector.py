@@ -11,13 +11,13 @@ from launch.soak.plan import Role, SoakPlan
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
 
-POLL_INTERVAL_SECONDS = 0.4
 GROUPS = (Role.STREAM, Role.CHECKPOINT, Role.STREAM_PROCESSOR)
 
 
 class Inspector:
     def __init__(self, plan: SoakPlan, admin: Admin) -> None:
         self._admin, self._topics = admin, plan.subscriptions
+        self._interval_seconds = plan.inspection_interval_seconds
         self.checkers = {group: InvariantChecker() for group in GROUPS if group in self._topics}
 
     @property
@@ -35,7 +35,7 @@ class Inspector:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            await asyncio.sleep(self._interval_seconds)
             for group, checker in self.checkers.items():
                 snapshot = await asyncio.to_thread(self._fetch, group)
                 if snapshot is not None:

@@ -59,6 +59,7 @@ class SoakPlan:
     mean_application_fault_pause_seconds: float = 6.0
     mean_layout_change_pause_seconds: float = 2.0
     mean_interruption_pause_seconds: float = 4.0
+    inspection_interval_seconds: float = 0.4
 
     @property
     def clients(self) -> dict[Role, int]:
@@ -89,7 +90,9 @@ def transaction_plan(*, seconds: float, seed: int, min_transactions: int) -> Soa
         seed,
         transactions=True,
         min_transactions=min_transactions,
-        messages_per_second=60.0,
-        mean_kill_pause_seconds=5.0,
-        mean_interruption_pause_seconds=8.0,
+        mean_kill_pause_seconds=8.0,
+        mean_application_fault_pause_seconds=10.0,
+        mean_layout_change_pause_seconds=4.0,
+        inspection_interval_seconds=2.0,
+        mean_interruption_pause_seconds=12.0,
     )

@@ -28,11 +28,13 @@ ABORT_PROBABILITY = 0.03
 REPEAT_PROBABILITY = 0.01
 TIMEOUT_RACE_PROBABILITY = 0.005
 RACE_TIMEOUT_SECONDS = 0.2
-BATCH_SIZES = (1,) * 19 + (5,)
+BATCH_SIZES = (1,) * 29 + (4,)
 CATCH_UP_BATCH_SIZE = 20
 MAX_LAG_SECONDS = 20.0
 """Beyond this lag, transactions grow, so that a slow machine does not build up a backlog."""
-PREFETCH_MESSAGES = 40
+QUEUE_CONCURRENCY = 12
+"""Open transactions per queue processor. They share one producer, so their batches interleave."""
+PREFETCH_MESSAGES = 60
 RECEIVE_SECONDS = 0.5
 EXPECTED_ERRORS = (TransactionAborted, TransactionConflict, TransactionExpired, TransactionUnknown)
 """What the guide tells applications to handle. Any other error fails the run."""
@@ -62,6 +64,13 @@ class Processor:
         await self._consumer.start(START_SECONDS)
         # Do not wait for a replaced process to exit. Transactions must keep the two from repeating work.
         self._client.journal.write(EntryKind.STARTED, None)
+        concurrency = QUEUE_CONCURRENCY if self._client.role is Role.QUEUE_PROCESSOR else 1
+        await asyncio.gather(*(self._consume() for _ in range(concurrency)))
+        await self._consumer.close()
+        await self._producer.close()
+        await self._transactions.close()
+
+    async def _consume(self) -> None:
         is_behind = False
         while not self._client.stopping.is_set():
             size = CATCH_UP_BATCH_SIZE if is_behind else random.choice(BATCH_SIZES)
@@ -72,9 +81,6 @@ class Processor:
             is_behind = time.time() - messages[-1].published_at_ms / 1000 > MAX_LAG_SECONDS
             if await self._process(messages) and random.random() < REPEAT_PROBABILITY:
                 await self._process(messages)  # A second commit of the same input must fail.
-        await self._consumer.close()
-        await self._producer.close()
-        await self._transactions.close()
 
     async def _process(self, messages: Sequence[Any]) -> bool:
         """Run one transaction, and return whether it committed."""

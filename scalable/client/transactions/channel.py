@@ -43,7 +43,7 @@ class _Session:
         try:
             async with time_limit(RESPONSE_TIMEOUT_SECONDS):
                 await self._connection.send(make_frame(request_id))
-                result = await response
+                result: TransactionStatus | Exception = await response
         finally:
             del self._responses[request_id]
         if isinstance(result, Exception):
