@@ -119,10 +119,8 @@ def reporter_spec(
             *(sys.executable, "-m", "spark.streaming.load_report", "--url", ",".join(urls)),
             *("--token-file", str(directory / "system-token")),
             *("--directory", str(directory / "spark" / "load-report")),
-            *(
-                "--rollup-trigger-ms",
-                "20000",
-            ),  # A local instance is small, and its charts should fill quickly.
+            # A local instance is small, and its charts should fill quickly.
+            *("--rollup-trigger-ms", "20000"),
         ),
         environment={
             "PYTHONUNBUFFERED": "1",

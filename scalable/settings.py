@@ -53,6 +53,7 @@ TCP_KEEPALIVE_OPTIONS = {
     "keepalives_count": 3,
     "tcp_user_timeout": 10_000,
 }
+_USES_POOLER = env.bool("SCALABLE_TRANSACTION_POOLING", False)
 
 
 def _database(url: str, *, pool_size: int) -> dict[str, Any]:
@@ -67,10 +68,9 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
         "connect_timeout": 5,
         "application_name": "scalable",
     }
-    uses_pooler = env.bool("SCALABLE_TRANSACTION_POOLING", False)
     # The ORM binds parameters on the client, so its queries are never prepared.
-    options["prepare_threshold"] = 5 if env.bool("SCALABLE_PREPARED_STATEMENTS", not uses_pooler) else None
-    if uses_pooler:
+    options["prepare_threshold"] = 5 if env.bool("SCALABLE_PREPARED_STATEMENTS", not _USES_POOLER) else None
+    if _USES_POOLER:
         # Each transaction may run in another session. The pooler sets the timeouts; the engine checks them.
         config["DISABLE_SERVER_SIDE_CURSORS"] = True
     else:

@@ -29,7 +29,9 @@ ACTOR_KEY = "scalable.actor"
 """The ASGI scope key for the caller's role. A view's context variables do not reach this middleware."""
 OTHER = "other"
 REQUEST_ID_HEADER = b"x-request-id"
-SOCKETS = frozenset({"lookup", "topics", "produce", "consume", "queue", "controller", "transactions"})
+SOCKETS = frozenset(
+    {"lookup", "topics", "produce", "consume", "queue", "controller", "transactions", "holds"}
+)
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH"})
 
