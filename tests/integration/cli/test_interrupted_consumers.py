@@ -56,7 +56,11 @@ def test_ctrl_c_neither_loses_nor_repeats_messages(
     argv = ("consume", topic, "-s", "group", "--type", kind, "--name", "one")
     status, printed, errors = read_until_interrupted(live_node, *argv)
     assert (status, "Traceback" in errors) == (130, False)
-    again = command(*argv, "--idle", "1s")
+    if remaining := len(sent) - len(values(printed)):
+        rest = command(*argv, "-n", str(remaining), "--idle", "60s")
+        assert rest.status == 0
+        printed += rest.out
+    again = command(*argv, "--idle", "0.5s")
     assert again.status == 0
     assert sorted(values(printed) + values(again.out), key=int) == sent
 

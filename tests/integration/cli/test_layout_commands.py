@@ -299,6 +299,8 @@ def test_consume_reports_failed_topic_on_exit(command: Command) -> None:
         command("topics", "create", f"public/mixed/{name}")
         command("produce", f"public/mixed/{name}", "-m", f"of {name}")
     command("subscriptions", "create", "public/mixed/b", "-s", "all", "--type", "queue")
-    read = command("-o", "json", "consume", "-s", "all", "--namespace", "public/mixed", "--idle", "2s")
+    arguments = ("-o", "json", "consume", "-s", "all", "--namespace", "public/mixed")
+    read = command(*arguments, "-n", "1")
     assert [json.loads(line)["value"] for line in read.out.splitlines()] == ["of a"]
-    assert (read.status, read.error["code"]) == (1, "subscription_type_mismatch")
+    idle = command(*arguments, "--idle", "1s")
+    assert (idle.status, idle.error["code"]) == (1, "subscription_type_mismatch")

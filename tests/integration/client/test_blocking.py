@@ -101,9 +101,10 @@ def test_closed_consumer_raises_and_can_be_closed_again(live_node: LiveNode, top
 
 
 def test_failed_start_leaks_no_thread(live_node: LiveNode) -> None:
+    before = set(threading.enumerate())
     with pytest.raises(TopicNotFound):
         Producer(live_node.url, "topic://public/default/none", live_node.admin_token)
-    assert "scalable-client" not in {thread.name for thread in threading.enumerate()}
+    assert "scalable-client" not in {thread.name for thread in set(threading.enumerate()) - before}
 
 
 def test_close_unblocks_receive_in_another_thread(live_node: LiveNode, topic: str) -> None:

@@ -146,7 +146,7 @@ async def test_close_waits_for_dead_letters_in_flight(live_node: LiveNode, admin
         assert letters is not None
         async with asyncio.timeout(WAIT_SECONDS):
             while letters._producer is None or not letters._producer.pending_messages:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+                await asyncio.sleep(0)  # A timer could miss the whole round trip.
     dead_letter_topic = await wait_for_topic(admin, f"{topic}-tasks-DLQ")
     async with (
         member(live_node, topic, "c", **options),

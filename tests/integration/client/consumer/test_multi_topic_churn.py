@@ -91,14 +91,17 @@ async def test_no_messages_are_lost_during_topic_churn(
                         prefetch_messages=20,
                     )
                 ),
-                random,
+                Random(number),  # With a shared generator, the churn would depend on timing.
             )
             for number, url in enumerate(urls)
         ]
         reading = [asyncio.create_task(reader.read()) for reader in readers]
         expected = await churn(live_node, admin, space, proxy, random)
         await until(lambda: expected <= {item for reader in readers for item in reader.received})
-        assert not any(reader.consumer.topic_errors for reader in readers)
+        # A topic that leaves the filter during a reset can lose acks. Its messages then arrive again.
+        topics = {f"{space}/{name}" for name, _ in expected}
+        await until(lambda: not any(admin.get_subscription(each, "sub")["msgBacklog"] for each in topics))
+        await until(lambda: not any(reader.consumer.topic_errors for reader in readers))
         for reader in readers:
             await reader.consumer.flush()
         await stack.aclose()

@@ -209,27 +209,22 @@ async def test_consumer_fails_over_to_another_node(processes: ProcessFactory) ->
         await group.until(lambda: set(group.numbers) == set(range(80)))
 
 
+@pytest.mark.slow
 async def test_ack_timeout_does_not_apply_to_prefetched_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
-    async with (  # `slow` has no free permits, so the redelivery goes to `quick`
-        member(
-            live_node,
-            topic,
-            "slow",
-            ack_timeout_seconds=1.5,
-            prefetch_messages=10,
-            max_poll_interval_seconds=600,
-        ) as slow,
-        member(live_node, topic, "quick") as quick,
-    ):
+    options = {"ack_timeout_seconds": 4.0, "prefetch_messages": 10, "max_poll_interval_seconds": 600}
+    async with member(live_node, topic, "slow", **options) as slow:
+        await until(lambda: slow._receive_queue.waiting_count == 10)
         (forgotten,) = await take(slow, 1)
-        (again,) = await take(quick, 1)
-        assert (again.message_id, again.deliveries) == (forgotten.message_id, 2)
-        # `slow` keeps renewing the claims on its prefetched messages.
-        with pytest.raises(TimeoutError):
-            await quick.receive(timeout_seconds=3)
-        rest = await take(slow, 9)
-        assert {message.deliveries for message in rest} == {1}
+        # `slow` has no free permits, so the redelivery goes to `quick`.
+        async with member(live_node, topic, "quick") as quick:
+            (again,) = await take(quick, 1)
+            assert (again.message_id, again.deliveries) == (forgotten.message_id, 2)
+            # `slow` keeps renewing the claims on its prefetched messages.
+            with pytest.raises(TimeoutError):
+                await quick.receive(timeout_seconds=3)
+            rest = await take(slow, 9)
+            assert {message.deliveries for message in rest} == {1}
 
 
 async def test_paused_process_discards_expired_messages(live_node: LiveNode, topic: str) -> None:

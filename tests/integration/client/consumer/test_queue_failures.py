@@ -81,6 +81,7 @@ async def test_only_the_message_that_hangs_is_dead_lettered(
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "hung", max_deliveries=1, max_poll_interval_seconds=1.5) as hung:
         await take(hung, 1)
+        await until(lambda: hung._receive_queue.waiting_count == 9)  # It only stalls with a buffer.
         async with member(live_node, topic, "healthy", max_deliveries=1) as healthy:
             assert numbers(await take(healthy, 9)) == list(range(1, 10))
             await wait_for_topic(admin, f"{topic}-tasks-DLQ")

@@ -19,6 +19,7 @@ from scalable.domain.errors import (
 from tests.integration.client.producer.test_producer import active_ids
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.ws.peers import eventually
 
 
 async def fill(node: LiveNode, topic: str, first: int, last: int, *, keys: int = 10) -> None:
@@ -152,6 +153,13 @@ async def test_group_reads_once_in_order_through_rebalances_and_layout_changes(
             await group.until(1_600)
             await asyncio.to_thread(admin.merge, topic, active_ids(admin, topic)[:2])
         await producing
+        active = set(active_ids(admin, topic))
+
+        async def is_balanced() -> bool:
+            shares = [active.intersection(each.owned_segments) for each in (first, second)]
+            return all(shares) and shares[0].isdisjoint(shares[1])
+
+        await eventually(is_balanced)
         await fill(live_node, topic, total, total + 200, keys=40)
         await group.until(total + 200)
         assert first.owned_segments

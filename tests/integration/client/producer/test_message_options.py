@@ -51,7 +51,7 @@ INVALID_ARGUMENTS: dict[str, tuple[Any, ...]] = {
 
 def test_every_option_is_covered() -> None:
     parameters = inspect.signature(AsyncProducer.send).parameters.keys() - {"self"}
-    assert INVALID_OPTIONS.keys() | INVALID_ARGUMENTS.keys() == parameters
+    assert INVALID_OPTIONS.keys() | INVALID_ARGUMENTS.keys() | {"transaction"} == parameters
 
 
 async def test_invalid_arguments_are_rejected_before_sending(
@@ -68,6 +68,9 @@ async def test_invalid_arguments_are_rejected_before_sending(
             message = {"key": "k", "value": b"v", name: value}
             with pytest.raises((BatchInvalid, MessageTooLarge)):
                 await producer.send(message.pop("key"), message.pop("value"), **message)
+        transaction_id: Any = "0" * 32
+        with pytest.raises(TypeError, match="join"):
+            await producer.send("k", b"v", transaction=transaction_id)
         await producer.send("k", b"v", deliver_at=datetime.max.replace(tzinfo=UTC))
         await producer.send("k", b"v", deliver_after=timedelta(0), event_time_ms=-BIGINT)
     ends = [each["endOffset"] for each in admin.get_positions(topic)["segments"].values()]
