@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
-from django.db import OperationalError, connection, connections
+from django.db import OperationalError, connection, connections, transaction
 
 from scalable.metadata.schema import install_functions
 from scalable.storage.registry import get_storage
@@ -26,6 +26,10 @@ def run_in_other_session(statement: str) -> None:
 
 
 def test_function_calls_are_prepared_but_scans_of_batches_are_not() -> None:
+    with transaction.atomic():  # On a rollback, psycopg discards the statements of earlier tests.
+        prepared.execute("SELECT 1")
+        transaction.set_rollback(True)
+    assert not is_prepared("")
     get_storage().sizes(incarnation=make_topic("orders").incarnation)
     assert is_prepared("segment_create(")
     assert is_prepared("FROM scalable_topic")

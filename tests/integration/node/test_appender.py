@@ -130,6 +130,6 @@ def test_rest_publish_joins_a_group(live_node: LiveNode, topic: TopicRecord) -> 
 def test_measured_topic_is_admitted_from_memory(topic: TopicRecord) -> None:
     admission.invalidate()
     assert not admission.admit_from_memory(topic.incarnation, [LOW_BATCH])
-    with admission._quotas.timer:  # Stops the cache's clock.
+    with admission._quotas.timer, admission._allowances.timer:  # Stops the caches' clocks.
         admission.admit(topic.incarnation, [LOW_BATCH])
         assert admission.admit_from_memory(topic.incarnation, [LOW_BATCH])

@@ -97,6 +97,7 @@ def test_series_count_is_bounded() -> None:
     assert found["scalable_topics", ()] >= 4
 
 
+@override_settings(SCALABLE_METRICS_CACHE_SECONDS=3_600)
 def test_metrics_are_cached() -> None:
     collector = ClusterCollector()
 

@@ -35,6 +35,7 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.records.batch import Codec, Record, encode_batch
+from tests.system.faults.waiting import until
 
 F = TypeVar("F")
 P = ParamSpec("P")
@@ -181,6 +182,12 @@ def keys_in(hash_range: HashRange, count: int, *, prefix: str = "k") -> list[str
 
 def any_keys(count: int) -> list[str]:
     return keys_in(FULL_RANGE, count)
+
+
+def wait_until_subscribed(node: LiveNode) -> None:
+    """Wait for a node's first Redis subscription, which makes all its sockets reread the database."""
+    url = f"{node.url}/readyz"
+    until(lambda: "pubsub: ok" in httpx.get(url, timeout=30).text, what="the node to subscribe")
 
 
 def rest(node: LiveNode, method: str, path: str, **options: object) -> httpx.Response:

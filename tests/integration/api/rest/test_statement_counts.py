@@ -5,13 +5,17 @@ from typing import Any
 import psycopg
 import pytest
 from django.db import connection
+from django.test import override_settings
 
+from scalable.metadata.timelines import current_timeline
 from tests.support.rest.client import NAMESPACE, Rest, drive
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize("segments", [2, 64])
+# An expired cache or a lease renewal would add statements on a slow machine.
+@override_settings(SCALABLE_ACCESS_RESYNC_SECONDS=3_600, SCALABLE_OPERATION_LEASE_SECONDS=3_600)
 def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rest, execute = Rest(), psycopg.Cursor.execute
     statements: list[object] = []
@@ -30,6 +34,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         return len(statements)
 
     rest.json(NAMESPACE)  # Connecting runs statements of its own.
+    current_timeline()  # An earlier test may have left the connection open without its cached timeline.
     monkeypatch.setattr(psycopg.Cursor, "execute", record)  # Django does not see the storage statements.
     assert {
         "create": count("PUT", f"?numInitialSegments={segments}"),

@@ -50,7 +50,11 @@ async def test_snapshot_is_followed_by_diffs(live_node: LiveNode) -> None:
 
 async def test_matching_hash_skips_snapshot(live_node: LiveNode) -> None:
     first = await run_sync(create, SPACE, "first")
-    async with list_socket(live_node, SPACE, known_hash=hash_topic_list([first])) as watcher:
+    # The second watch's snapshot shows that the node has compared the hash of the first.
+    async with (
+        list_socket(live_node, SPACE, known_hash=hash_topic_list([first])) as watcher,
+        listing(live_node, SPACE),
+    ):
         assert await watcher.stays_silent(1.0)
         second = await run_sync(create, SPACE, "second")
         diff = await watcher.next_diff()
@@ -292,7 +296,8 @@ async def test_large_snapshot_is_split_into_frames(live_node: LiveNode) -> None:
         added = await run_sync(create, SPACE, "one-more")
         assert (await watcher.next_diff()).added == [added]
         known = hash_topic_list(names)
-    async with list_socket(live_node, SPACE, known_hash=known) as again:
+    # The second watch's snapshot shows that the node has compared the hash of the first.
+    async with list_socket(live_node, SPACE, known_hash=known) as again, listing(live_node, SPACE):
         await run_sync(delete, SPACE, "one-more")
         assert (await again.next_diff()).removed == [added]  # No snapshot precedes the diff.
 

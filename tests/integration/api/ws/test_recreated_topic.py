@@ -4,6 +4,7 @@ Notifications are disabled so that frames arrive before the node learns of the d
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 from pytest_django import Settings
@@ -43,7 +44,7 @@ from scalable.wire.frames import (
     Welcome,
 )
 from tests.support.topology import ACTOR, make_topic, read_all
-from tests.support.ws.peers import Peer, any_keys, batch, raw_socket, run_sync, socket
+from tests.support.ws.peers import Peer, any_keys, batch, raw_socket, run_sync, socket, wait_until_subscribed
 from tests.support.ws.queue_members import queue_peer
 from tests.support.ws.stream_members import CONSUME, CONTROL, PRODUCE, attach, member, reader
 
@@ -56,7 +57,9 @@ SUBSCRIPTIONS = {"s": SubscriptionType.STREAM, "q": SubscriptionType.QUEUE, "g":
 def node(processes: ProcessFactory, settings: Settings) -> LiveNode:
     """A node without notifications or polling."""
     settings.SCALABLE_PUBSUB_ENABLED = False
-    return processes.node(SCALABLE_PUBSUB_ENABLED="false", SCALABLE_WATCH_RESYNC_SECONDS="600")
+    started = processes.node(SCALABLE_PUBSUB_ENABLED="false", SCALABLE_WATCH_RESYNC_SECONDS="600")
+    wait_until_subscribed(started)
+    return started
 
 
 def create_topic() -> TopicRecord:
@@ -111,19 +114,19 @@ async def test_stale_stream_ack_is_rejected(node: LiveNode, db: None) -> None:
         await attach(peer, consumer, 0)
         await peer.receive()
         recreated = await run_sync(recreate_topic, previous)
-        await peer.send(Ack(segment_id=0, generation=consumer.owned[0], position=3))
-        await assert_rejected(peer)
+        await assert_rejected(peer, Ack(segment_id=0, generation=consumer.owned[0], position=3))
     assert await run_sync(untouched, recreated)
 
 
 async def test_stale_queue_ack_is_rejected(node: LiveNode, db: None) -> None:
     previous = await run_sync(create_topic)
     async with queue_peer(node, "c") as consumer:
-        await consumer.attach()
+        await consumer.attach(permits=3)  # With spare permits, the next claim would notice the deletion.
         (taken, *_) = await consumer.take(3)
         recreated = await run_sync(recreate_topic, previous)
-        await consumer.peer.send(QueueAck(segment_id=0, incarnation=taken.incarnation, ranges=[(0, 3)]))
-        await assert_rejected(consumer.peer)
+        await assert_rejected(
+            consumer.peer, QueueAck(segment_id=0, incarnation=taken.incarnation, ranges=[(0, 3)])
+        )
     assert await run_sync(untouched, recreated)
 
 
@@ -149,8 +152,7 @@ async def test_stale_checkpoint_frames_are_rejected(node: LiveNode, db: None) ->
             await peer.send(Register(kind="CHECKPOINT"))
             (owned,) = (await peer.expect(Assignment)).segments
             topic = await run_sync(recreate_topic, previous)
-            await peer.send(make(previous, owned.generation))
-            await assert_rejected(peer)
+            await assert_rejected(peer, make(previous, owned.generation))
         assert await run_sync(untouched, topic)
 
 
@@ -165,8 +167,7 @@ async def test_stale_controller_session_ends(node: LiveNode, db: None, make: Cal
     previous = await run_sync(create_topic)
     async with member(node, "c") as consumer:
         recreated = await run_sync(recreate_topic, previous)
-        await consumer.peer.send(make(consumer.owned[0]))
-        await assert_rejected(consumer.peer)
+        await assert_rejected(consumer.peer, make(consumer.owned[0]))
     assert await run_sync(untouched, recreated)
 
 
@@ -201,8 +202,10 @@ def names_of_subscriptions(topic: TopicRecord) -> set[str]:
     return {found.name for found in subscriptions.list_subscriptions(name=topic.name)}
 
 
-async def assert_rejected(peer: Peer) -> None:
-    """Assert that an error or a close arrives before any confirmation."""
+async def assert_rejected(peer: Peer, request: Frame) -> None:
+    """Send a frame, and assert that an error or a close arrives before any confirmation."""
+    with suppress(ConnectionClosed):  # The leader's sweep may have noticed the deletion first.
+        await peer.send(request)
     try:
         frame = await peer.receive()
         while not isinstance(frame, ErrorFrame | TopicDeletedFrame):

@@ -3,7 +3,6 @@
 import asyncio
 import uuid
 
-import httpx
 import pytest
 import redis
 from django.db import transaction
@@ -24,7 +23,7 @@ from scalable.wire.frames import (
     Snapshot,
     TopicDeletedFrame,
 )
-from tests.support.ws.peers import raw_socket, run_sync
+from tests.support.ws.peers import raw_socket, run_sync, wait_until_subscribed
 from tests.support.ws.topic_watcher import (
     ACTOR,
     create,
@@ -35,7 +34,6 @@ from tests.support.ws.topic_watcher import (
     split,
     watching,
 )
-from tests.system.faults.waiting import until
 
 NAME = TopicName("public", "default", "watched")
 HEAL_SECONDS = 20.0
@@ -173,7 +171,7 @@ async def test_redis_reconnect_triggers_reread(
     """The node catches up without polling, and receives later notifications again."""
     node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS=NEVER)
     # The first subscription and a late notification of the creation would each trigger a reread too.
-    until(lambda: "pubsub: ok" in httpx.get(f"{node.url}/readyz").text, what="the node to subscribe")
+    wait_until_subscribed(node)
     settings.SCALABLE_PUBSUB_ENABLED = False
     await run_sync(create, NAME)
     async with watching(node, NAME) as watcher:

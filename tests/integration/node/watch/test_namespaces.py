@@ -308,6 +308,7 @@ async def greet(session: Session) -> None:
 
 
 async def test_slow_reader_is_closed_without_blocking_others(no_polling: None, settings: Settings) -> None:
+    settings.SCALABLE_SOCKET_SEND_SECONDS = NEVER_SECONDS
     settings.SCALABLE_WATCH_QUEUE_FRAMES = 4
     other, peer = Listener(), StalledPeer(f"topics/{SPACE}")
     feed = join(namespace_feeds, other)

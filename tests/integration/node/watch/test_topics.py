@@ -56,6 +56,12 @@ class Listener:
                 self._changed.clear()
                 await self._changed.wait()
 
+    async def until_frames(self, count: int) -> None:
+        async with asyncio.timeout(LIMIT_SECONDS):
+            while len(self.texts) < count:
+                self._changed.clear()
+                await self._changed.wait()
+
     async def until_deleted(self) -> int:
         async with asyncio.timeout(LIMIT_SECONDS):
             while self.ended_as is None:
@@ -232,28 +238,34 @@ async def test_failed_read_is_retried(
     registry.leave(listener, feed)
 
 
-async def change_until_closed(changes: int) -> None:
-    for number in range(changes):
-        await run_sync(
-            topics.set_auto_scale_policy, name=NAME, override={"maxSegments": number + 1}, actor=ACTOR
-        )
-        await asyncio.sleep(0.02)
+async def set_max_segments(count: int) -> None:
+    await run_sync(topics.set_auto_scale_policy, name=NAME, override={"maxSegments": count}, actor=ACTOR)
+
+
+async def stall_after_snapshot(peer: StalledPeer) -> None:
+    peer.flowing.set()
+    await peer.open()
+    await peer.until(lambda sent: any('"type":"snapshot"' in each.get("text", "") for each in sent))
+    peer.flowing.clear()
+    peer.sent.clear()
 
 
 async def test_slow_reader_is_closed_without_blocking_others(no_polling: None, settings: Settings) -> None:
+    settings.SCALABLE_SOCKET_SEND_SECONDS = NEVER_SECONDS
     settings.SCALABLE_WATCH_QUEUE_FRAMES = 8
     await run_sync(create, NAME)
     other, peer = Listener(), StalledPeer(lookup_path(NAME))
     feed = await feeds.join(other, name=NAME, detail=True, session_id="other")
-    await peer.open()
+    await stall_after_snapshot(peer)
     await other.until_epoch(0)
-    await change_until_closed(20)
-    assert len(other.texts) >= 10  # The stalled watcher did not block this one.
+    for count in range(1, 21):
+        await set_max_segments(count)
+        await other.until_frames(1 + count)  # The stalled watcher did not block this one.
     assert len(feed) == 2
     peer.flowing.set()
     await asyncio.wait_for(peer.closed.wait(), LIMIT_SECONDS)
     assert (peer.sent[-1]["code"], peer.sent[-1]["reason"]) == (4408, "reader_too_slow")
-    assert len(peer.sent) <= 4  # The queued frames were discarded.
+    assert len(peer.sent) <= 3  # The queued frames were discarded.
     await peer.session.send(type="websocket.disconnect", code=4408)
     await peer.session.ended()
     feeds.leave(other, feed)
@@ -267,7 +279,8 @@ async def test_stalled_reader_is_removed_from_feed(
     settings.SCALABLE_SOCKET_SEND_SECONDS = 0.5
     await run_sync(create, NAME)
     peer = StalledPeer(lookup_path(NAME))
-    await peer.open()
+    await stall_after_snapshot(peer)
+    await set_max_segments(1)
     await peer.session.ended()
     assert reads  # The watcher had joined a feed.
     assert len(feeds) == 0

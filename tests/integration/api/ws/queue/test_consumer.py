@@ -268,13 +268,13 @@ async def test_sealed_segment_is_done_once_fully_acknowledged(
 
 
 async def test_delayed_message_does_not_block_others(live_node: LiveNode, topic: TopicRecord) -> None:
-    due_ms = now_ms() + 3_000
-    await publish(topic, delayed("late", due_ms), delayed("past", 1), some(2, 2))
-    await run_sync(split, topic)
     async with queue_peer(live_node, "a") as a:
+        due_ms = now_ms() + 3_000
+        await publish(topic, delayed("late", due_ms), delayed("past", 1), some(2, 2))
         await a.attach()
         prompt = await a.take(3)
         assert offsets(prompt) == [1, 2, 3]
+        await run_sync(split, topic)
         await a.acknowledge(*prompt)
         (late,) = await a.take(1)
         assert (late.offset, late.value, late.deliveries) == (0, b"late", 1)
@@ -310,7 +310,7 @@ async def test_burst_is_shared_between_consumers(live_node: LiveNode, topic: Top
 
 
 async def test_stalled_consumer_does_not_block_others(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="1")
+    node = processes.node(SCALABLE_SOCKET_SEND_SECONDS="3")
     topic = await run_sync(make_queue)
     megabyte = batch(any_keys(1), value=bytes(MIB))
     process = psutil.Process(node.process.pid)

@@ -26,7 +26,7 @@ from scalable.wire.frames import (
     QueueDetach,
 )
 from tests.support.topology import append_everywhere
-from tests.support.ws.peers import any_keys, batch, run_sync
+from tests.support.ws.peers import any_keys, batch, run_sync, wait_until_subscribed
 from tests.support.ws.queue_members import (
     QueuePeer,
     ReceivedMessage,
@@ -73,9 +73,11 @@ async def test_disconnect_returns_claims_of_all_segments(small_node: LiveNode) -
 @pytest.mark.parametrize("permits", [0, 1_000], ids=["never-asked", "found-nothing"])
 async def test_idle_segments_do_not_delay_disconnect(processes: ProcessFactory, permits: int) -> None:
     """The idle segments' cursors are locked, so any attempt to return their claims would block."""
-    node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS="600")
     idle = range(1, MAX_CONCURRENT_CALLS + 2)
     topic = await run_sync(make_queue, segments=1 + len(idle))
+    # A late notification of the creation would make the node claim from the locked cursors.
+    node = processes.node(SCALABLE_WATCH_RESYNC_SECONDS="600")
+    wait_until_subscribed(node)
     locked, done = threading.Event(), threading.Event()
     async with queue_peer(node, "b") as b, queue_peer(node, "a") as a:
         for segment_id in idle:

@@ -238,8 +238,9 @@ async def test_handover_timeout_fences_previous_owner(processes: ProcessFactory)
             await attach(from_a, a, segment_id)
         held = a.owned
         async with member(node, "b") as b:
-            ((moving, _),) = (await a.next_assignment()).releasing
-            await b.until_owned(moving)
+            while not b.owned:  # The handover can time out before `a` hears of it.
+                await b.next_assignment()
+            (moving,) = b.owned
             cut_off = await from_a.expect(ErrorFrame)
             assert (cut_off.code, cut_off.segment_id) == ("generation_superseded", moving)
             assert cut_off.generation == held[moving]
@@ -247,7 +248,7 @@ async def test_handover_timeout_fences_previous_owner(processes: ProcessFactory)
             keys = keys_in((LOW, HIGH)[moving], 1)
             await publish(topic, moving, batch(keys))
             await assert_no_delivery(from_a)
-            await from_a.send(Ack(segment_id=moving, generation=a.owned[moving], position=1))
+            await from_a.send(Ack(segment_id=moving, generation=held[moving], position=1))
             assert (await from_a.expect(ErrorFrame)).code == "generation_superseded"
 
 
