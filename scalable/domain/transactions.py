@@ -26,6 +26,7 @@ _CONFLICT_PROBLEMS = {
     "superseded": "a message was delivered before a reassignment, seek, abort or deletion",
     "undelivered": "a message has not been delivered",
     "acknowledged": "a message is already acknowledged or has expired",
+    "skipped": "the acknowledgement would skip messages that were received before an abort",
     "held": "another open transaction has acknowledged the same message or an earlier one",
     "repeated": "the transaction acknowledged two deliveries of one message",
     "dead": "a message has become a dead letter",

@@ -11,6 +11,7 @@ from scalable.client.blocking.portal import Portal
 from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
+from scalable.client.transactions.aborts import current_caller
 from scalable.client.transactions.client import DEFAULT_RETRY_TIMEOUT_SECONDS, AsyncTransactionClient
 from scalable.client.transactions.transaction import AsyncTransaction
 from scalable.client.transactions.work import BaseTransaction, work_of
@@ -26,6 +27,7 @@ class Transaction(BaseTransaction):
 
     def __init__(self, portal: Portal, transaction: AsyncTransaction) -> None:
         self._portal, self._transaction, self._work = portal, transaction, work_of(transaction)
+        self._work.caller = current_caller()
 
     def __enter__(self) -> Self:
         return self

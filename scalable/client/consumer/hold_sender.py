@@ -143,6 +143,7 @@ class HoldSender:
         pending = PendingHold(work.transaction_id)
         pending.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
         work.track(pending.stored)
+        work.has_acknowledgements = True
         if self._failure is None:
             self._unsent[pending.transaction_id] = pending
             self._requests.append(pending)

@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from scalable.client.connection import logger
 from scalable.client.fork import current_process, require_process
+from scalable.client.transactions.aborts import aborts, current_caller
 from scalable.domain.errors import TransactionAborted, TransactionCommitted, TransactionConflict
 from scalable.domain.transactions import parse_transaction_id
 
@@ -24,6 +25,7 @@ class TransactionWork:
     Attributes:
         is_joined: Whether the transaction began elsewhere, so that other processes may have sent in it.
         failure: Why the transaction cannot commit, if that is known.
+        caller: The application's task or thread that began or joined the transaction.
     """
 
     def __init__(self, transaction_id: str, *, attempt: int | None = None, is_joined: bool = False) -> None:
@@ -31,6 +33,8 @@ class TransactionWork:
         self.id_bytes = parse_transaction_id(transaction_id).bytes
         self.state: KnownState = "OPEN"
         self.failure: BaseException | None = None
+        self.caller = current_caller()
+        self.has_acknowledgements = False
         self._process = current_process()
         self._lock = threading.RLock()
         self._is_ending = False
@@ -109,6 +113,8 @@ class TransactionWork:
             self._is_ending = True
 
     def notify_end(self) -> None:
+        if self.state != "COMMITTED":
+            aborts.record(self.caller, is_early=not self.has_acknowledgements)
         callbacks, self._end_callbacks, self._flush_callbacks = self._end_callbacks, {}, {}
         for callback in callbacks:
             try:

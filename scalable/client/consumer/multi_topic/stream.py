@@ -21,6 +21,7 @@ from scalable.client.consumer.stream.group_member import DEFAULT_PREFETCH_MESSAG
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.credentials import Token
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.aborts import aborts
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.wire.frames import Register
@@ -162,6 +163,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         self._initial_position = initial_position
         self._tracker = DeliveryTracker()
         self._holds: WeakSet[StreamHolds] = WeakSet()
+        self._last_abort = aborts.last
         # Validate the options now. Otherwise each topic would fail and retry in the background.
         self._make_consumer(
             TopicName(self.namespace.tenant, self.namespace.namespace, "any"), added_later=False
@@ -272,6 +274,16 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
 
     def _discard_state(self, number: int) -> None:
         self._tracker.discard(number)
+
+    def _take_message(self) -> MultiTopicMessage | None:
+        if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.
+            self._last_abort = aborts.last
+            for holds in self._holds:
+                holds.before_receive()
+        return super()._take_message()
+
+    def _peek_message(self) -> Message | None:
+        return next(filter(None, (consumer._peek_message() for consumer in self._ready)), None)
 
     def _pop_message(self, consumer: AsyncStreamConsumer, number: int) -> MultiTopicMessage | None:
         message = consumer._next_message()

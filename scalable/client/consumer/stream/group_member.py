@@ -30,6 +30,7 @@ from scalable.client.consumer.stream.route import NodeRoute
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import Serializer
+from scalable.client.transactions.aborts import aborts
 from scalable.domain.errors import (
     ConsumerStalled,
     GenerationSuperseded,
@@ -216,9 +217,12 @@ class GroupMember(BaseConsumer[Message]):
     # Messages
 
     def _next_message(self) -> Message | None:
-        if self._holds.outcomes:
-            self._holds.apply_outcomes()
+        if aborts.last or self._holds.is_transactional:  # Checking here saves a call per message.
+            self._holds.before_receive()
         return None if self._leaving else self._receive_queue.next_message()
+
+    def _peek_message(self) -> Message | None:
+        return None if self._leaving else self._receive_queue.peek_message()
 
     def _next_messages(self, limit: int) -> list[Message]:
         return [] if self._leaving else self._receive_queue.next_messages(limit)

@@ -13,6 +13,7 @@ from weakref import WeakSet
 from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, Source, report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
+from scalable.client.transactions.aborts import aborts, current_caller
 from scalable.client.transactions.work import TransactionWork
 
 
@@ -34,9 +35,11 @@ class StreamHolds:
         self._queue, self._sender, self._on_change = queue, sender, on_change
         self._inputs: dict[str, _Input] = {}
         self._rewound: list[OwnedSegment] = []
-        self.outcomes: deque[tuple[_Input, bool]] = deque()
-        """Ended transactions. The consumer must call `apply_outcomes` before it returns another message."""
+        self._outcomes: deque[tuple[_Input, bool]] = deque()
+        """Ended transactions. The consumer must call `before_receive` before it returns another message."""
         self._peers: WeakSet[StreamHolds] = WeakSet([self])
+        self._last_abort = aborts.last
+        self.is_transactional = self._should_redeliver = False
 
     def join(self, peers: WeakSet[StreamHolds]) -> None:
         """Let an abort also rewind the other topics of a multi-topic consumer."""
@@ -51,6 +54,7 @@ class StreamHolds:
         for message in messages:
             source = message.message_id.segment_id, message.bucket, message.generation
             by_source.setdefault(source, []).append(message.message_id.offset)
+        self._notice_aborts()
         self.apply_outcomes()
         pending = self._sender.next_hold(work)
         entry = self._enlist(work)
@@ -83,6 +87,7 @@ class StreamHolds:
         entry = self._inputs.get(work.transaction_id)
         if entry is None:
             entry = _Input(work.transaction_id)
+            self.is_transactional = True
             work.on_end(partial(self._on_end, entry))
             self._inputs[entry.transaction_id] = entry
         return entry
@@ -105,7 +110,38 @@ class StreamHolds:
         others = [held for held in self._holds(segment) if held is not entry.held.get(segment)]
         if any(min(held.offsets) < position or any(map(held.covers, offsets)) for held in others):
             return "held"
+        if position and self._has_aborted_input(segment, before=min(offsets)):
+            return "skipped"
         return None
+
+    def before_receive(self) -> None:
+        """Apply the ended transactions, and redeliver the input that an early abort has left behind."""
+        if self._outcomes:
+            self.apply_outcomes()
+        if self._last_abort != aborts.last:
+            self._notice_aborts()
+        # A consumer that has never used a transaction may be unrelated, and must not get duplicates.
+        if self._should_redeliver and self.is_transactional and not self._inputs:
+            self._should_redeliver = False
+            for segment in filter(self._is_current, self._queue.owned.values()):
+                end = segment.consumed
+                if end == segment.consumed_at_abort and self._has_aborted_input(segment, before=end):
+                    self._queue.rewind(segment)
+                    self._rewound.append(segment)
+            self._sender.call_soon(self._on_change)
+
+    def _notice_aborts(self) -> None:
+        """Mark the consumed messages if a transaction may have aborted before it acknowledged them."""
+        seen, self._last_abort, caller = self._last_abort, aborts.last, current_caller()
+        if max(aborts.last_early, aborts.last_by_caller.get(caller, 0)) > seen:
+            self._should_redeliver |= aborts.last_early_by_caller.get(caller, 0) > seen
+            for segment in self._queue.owned.values():
+                segment.consumed_at_abort = segment.consumed
+
+    def _has_aborted_input(self, segment: OwnedSegment, *, before: int) -> bool:
+        start = max([segment.acknowledged, *(held.position for held in self._holds(segment))])
+        end = min(before, segment.consumed_at_abort)
+        return start < end and self._has_unheld(segment, segment.unacknowledged_between(start, end))
 
     def _has_unheld(self, segment: OwnedSegment, offsets: Iterable[int]) -> bool:
         holds, unacknowledged = self._holds(segment), segment.unacknowledged
@@ -114,7 +150,7 @@ class StreamHolds:
         )
 
     def _on_end(self, entry: _Input, committed: bool) -> None:
-        self.outcomes.append((entry, committed))
+        self._outcomes.append((entry, committed))
         self._sender.call_soon(self._apply_and_notify)
 
     def _on_reported_end(self, transaction_id: str, committed: bool) -> None:
@@ -127,8 +163,8 @@ class StreamHolds:
         self._on_change()
 
     def apply_outcomes(self) -> None:
-        while self.outcomes:
-            entry, committed = self.outcomes.popleft()
+        while self._outcomes:
+            entry, committed = self._outcomes.popleft()
             if self._inputs.get(entry.transaction_id) is not entry:
                 continue
             del self._inputs[entry.transaction_id]

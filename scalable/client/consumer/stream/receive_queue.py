@@ -21,6 +21,9 @@ from scalable.wire.records.bucket_batch import decode_slice
 
 Range = tuple[int, int]
 
+MAX_GAPS = 1_024
+"""How many gaps in its offsets a segment remembers. A forgotten gap can only cause a needless redelivery."""
+
 
 class Sender(Protocol):
     """Sends a segment's permits and acknowledgements."""
@@ -53,6 +56,9 @@ class OwnedSegment:
         self.held_from = maxsize
         """The first offset that a transaction holds. Ordinary acknowledgements wait there for its commit."""
         self._deferred = 0
+        self.consumed_at_abort = 0
+        """The messages before this position may be the input of a transaction that aborted."""
+        self._gaps: deque[Range] = deque(maxlen=MAX_GAPS)
         self.rewound = False
         """Set after an abort. The segment then only waits to be replaced by a new generation."""
         self.has_gap = False
@@ -85,6 +91,14 @@ class OwnedSegment:
         """The offsets that the application has consumed but not acknowledged."""
         return range(self.acknowledged, self.consumed)
 
+    def unacknowledged_between(self, start: int, end: int) -> Iterable[int]:
+        """Return the offsets of the unacknowledged messages in a consumed range, without aborted offsets."""
+        start = max(start, self.acknowledged)
+        for gap_start, gap_end in self._gaps:
+            yield from range(start, min(gap_start, end))
+            start = max(start, gap_end)
+        yield from range(start, end)
+
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer the messages that have not been received before."""
         header = decode_header(delivery.batch)
@@ -96,6 +110,8 @@ class OwnedSegment:
         if kept:
             messages = _decode_messages(delivery, topic, header)
             self._add_messages(messages[start - delivery.base_offset :], header.uncompressed_bytes)
+            if start > self.received:
+                self._gaps.append((self.received, start))
             self.received = end
 
     def _add_messages(self, messages: list[Message], size_bytes: int) -> None:
@@ -399,6 +415,10 @@ class StreamReceiveQueue:
             if was_empty and segment.buffer:
                 self._rotation.append(segment)
 
+    def peek_message(self) -> Message | None:
+        """Return the next prefetched message, if any, and leave it in the buffer."""
+        return self._rotation[0].buffer[0] if self._rotation else None
+
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the segments."""
         if not self._rotation:
@@ -502,6 +522,9 @@ class OwnedBucket(OwnedSegment):
     @property
     def unacknowledged(self) -> Collection[int]:
         return self._outstanding
+
+    def unacknowledged_between(self, start: int, end: int) -> Iterable[int]:
+        return (offset for offset in self._outstanding if start <= offset < end)
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer this bucket's records, except those already received or acknowledged."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -140,6 +142,65 @@ async def test_abort_halfway_through_a_batch_redelivers_all_of_it(
         consumer.acknowledge((await take(consumer, 2))[0], transaction=transaction)
         await transaction.abort()
         assert sorted(numbers(await take(consumer, 2))) == [0, 1]
+
+
+@pytest.mark.parametrize("kind", ORDERED)
+async def test_abort_before_the_acknowledgement_skips_nothing(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
+) -> None:
+    async def abort() -> None:
+        transaction = await transactions.begin()
+        await publish(live_node, topic, range(100, 102), transaction)
+        await transaction.abort()
+
+    async def commit(messages: list[Any]) -> None:
+        async with transactions.transaction() as transaction:
+            consumer.acknowledge_batch(messages, transaction=transaction)
+
+    await publish(live_node, topic, range(3))
+    async with make(kind, live_node, topic) as consumer:
+        await take(consumer, 1)
+        await abort()
+        with pytest.raises(TransactionConflict, match="would skip"):
+            await commit(await take(consumer, 1))
+        assert numbers(await take(consumer, 3)) == [0, 1, 2]
+        await abort()  # The consumer has now used a transaction, so it rewinds by itself.
+        messages = await take(consumer, 3)
+        assert numbers(messages) == [0, 1, 2]
+        await asyncio.create_task(abort())  # A worker fails on the first message.
+        with pytest.raises(TransactionConflict, match="would skip"):
+            await commit(messages[1:])
+        await commit((await take(consumer, 3))[-1:])  # Acknowledgements are still cumulative.
+
+        await publish(live_node, topic, range(3, 5))  # These follow a gap of aborted offsets.
+        messages = await take(consumer, 1)
+        await asyncio.create_task(abort())  # Another task's abort causes no duplicates.
+        messages += await take(consumer, 1)
+        assert numbers(messages) == [3, 4]
+        await abort()
+        await commit(messages)  # A retry skips nothing.
+        assert backlog(admin, topic, kind) == 0
+
+
+def test_blocking_loop_that_acknowledges_last_loses_nothing(live_node: LiveNode, topic: str) -> None:
+    with (
+        client.Producer(live_node.url, topic, live_node.admin_token) as producer,
+        client.TransactionClient(live_node.url, live_node.admin_token) as transactions,
+        make("Stream", live_node, topic, prefix="") as consumer,
+    ):
+        producer.send_batch([("key", b"%d" % value) for value in range(4)])
+        failing = {b"0", b"2", b"3"}
+        committed: list[Any] = []
+        while len(committed) < 4:
+            message = consumer.receive(WAIT_SECONDS)
+            with suppress(KeyError, TransactionConflict):
+                with transactions.transaction() as transaction:
+                    if message.value in failing:
+                        failing.remove(message.value)
+                        raise KeyError
+                    consumer.acknowledge(message, transaction=transaction)
+                committed.append(message)
+        assert numbers(committed) == [0, 1, 2, 3]
 
 
 async def test_timeout_redelivers_whether_or_not_the_hold_was_stored(
