@@ -13,10 +13,13 @@ from itertools import islice
 from math import ceil
 from time import monotonic
 from types import TracebackType
-from typing import Generic, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, Self, TypeVar, cast
+
+import msgspec
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import ConnectionLost
+from scalable.client.consumer.message import Message
 from scalable.client.consumer.poll_timer import DEFAULT_MAX_POLL_INTERVAL_SECONDS, PollTimer
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
@@ -79,6 +82,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def _next_messages(self, limit: int) -> list[MessageT]:
         """Return up to `limit` more prefetched messages for the batch that `_next_message` has begun."""
         return list(islice(iter(self._next_message, None), limit))
+
+    def _peek_message(self) -> Message | None:
+        """Return the next message without taking it. Only consumers that report positions need this."""
+        return None
 
     def _record_progress(self) -> None:
         require_process(self._process, "consumer")
@@ -161,13 +168,27 @@ class BaseConsumer(ABC, Generic[MessageT]):
         if self._serializer is None:
             return [first, *self._next_messages(max_messages - 1)]
         messages = [first]
+        while len(messages) < max_messages and (message := self._next_decodable()) is not None:
+            messages.append(message)
+        return messages
+
+    def _next_decodable(self) -> MessageT | None:
+        """Take and decode one more message for a batch. Return None if the batch must end."""
+        upcoming: Any = self._peek_message()
         try:
-            # Take one at a time, so that the messages after an undecodable one stay buffered.
-            while len(messages) < max_messages and (taken := self._next_messages(1)):
-                messages.append(deserialize(taken[0], self._serializer))
+            decoded = upcoming and deserialize(upcoming, self._serializer)
+        except DeserializationError:
+            return None  # It stays buffered, so no position covers it before the application gets the error.
+        taken: Any = next(iter(self._next_messages(1)), None)
+        if taken is None:
+            return None
+        if upcoming is not None and taken.value is upcoming.value:
+            return cast("MessageT", msgspec.structs.replace(taken, value=decoded.value))
+        try:
+            return cast("MessageT", deserialize(taken, self._serializer))
         except DeserializationError as error:
             self._undecodable = error
-        return messages
+            return None
 
     def _raise_unless_closed(self) -> None:
         if not self._leaving:

@@ -6,9 +6,11 @@ import pytest
 
 from scalable.client import (
     JSON,
+    Admin,
     ConnectionLost,
     DeserializationError,
     KeySharedConsumer,
+    MultiTopicStreamConsumer,
     Producer,
     QueueConsumer,
     Serializer,
@@ -53,6 +55,33 @@ def test_undecodable_message_loses_no_neighbours(live_node: LiveNode, topic: str
         with pytest.raises(DeserializationError):
             consumer.receive_batch(9, TIMEOUT_SECONDS)
         assert [message.value for message in consumer.receive_batch(9, TIMEOUT_SECONDS)] == [3]
+
+
+@pytest.mark.parametrize("multi_topic", [False, True])
+def test_positions_exclude_an_undecodable_message_until_it_is_reported(
+    live_node: LiveNode, admin: Admin, multi_topic: bool
+) -> None:
+    url, token, topic = live_node.url, live_node.admin_token, f"undecodable-{int(multi_topic)}"
+    admin.create_topic(topic, properties={"test": topic})
+    with Producer(url, topic, token) as producer:
+        producer.send_batch([("key", value) for value in ("1", "2", "{", "4")])
+
+    def subscribe() -> Any:
+        if multi_topic:
+            return MultiTopicStreamConsumer(
+                url, "public/default", "s", token, serializer=JSON, properties={"test": topic}
+            )
+        return StreamConsumer(url, topic, "s", token, serializer=JSON)
+
+    values: list[int] = []
+    with subscribe() as consumer:
+        while len(values) < 2:
+            values += [message.value for message in consumer.receive_batch(9, TIMEOUT_SECONDS)]
+        consumer.acknowledge_all()
+        consumer.flush(TIMEOUT_SECONDS)
+    assert values == [1, 2]
+    with subscribe() as consumer, pytest.raises(DeserializationError):
+        consumer.receive(TIMEOUT_SECONDS)
 
 
 def test_consumer_can_be_closed_in_the_middle_of_a_call(live_node: LiveNode, topic: str) -> None:
