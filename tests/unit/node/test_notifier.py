@@ -132,6 +132,8 @@ EVENTS: list[events.Event] = [
     events.OperationChanged("o", 1),
     events.SegmentAppended(1, 2),
     events.SegmentTerminated(1, 2),
+    events.SegmentTrimmed(1, 2),
+    events.StableOffsetsAdvanced(1, (2, 3)),
     events.AssignmentChanged(3, 1),
     events.QueueChanged(3, 2),
     events.AccessChanged(),
