@@ -1,5 +1,6 @@
 """Autoscale ticks with concurrent changes, locked or failing topics, and changed settings."""
 
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -10,6 +11,8 @@ import pytest
 from django.db import connections
 from django.utils import timezone
 
+from scalable.metadata.topics import topics as topic_metadata
+from scalable.metadata.topics.topics import TopicRecord
 from scalable.models import Evaluation, LoadWatermark, Topic
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
@@ -23,7 +26,6 @@ from tests.integration.services.autoscale.test_evaluate import (
     rules,
     topic_with_policy,
 )
-from tests.support.locks import wait_for_lock_waiters
 from tests.support.topology import ACTOR, make_topic
 
 MALFORMED = {"maxSegments": "many"}
@@ -36,19 +38,27 @@ def evaluate_in_thread(topic: TopicRecord) -> None:
         connections.close_all()
 
 
-def test_change_during_lock_wait_is_not_lost(
-    second_connection: Callable[[str], None],
-) -> None:
+@pytest.mark.django_db(transaction=True)
+def test_change_during_evaluation_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """The evaluation reads the old namespace policy, so it must also use the old change counter."""
     topic = make_topic("watched")
-    second_connection(f"SELECT FROM scalable_topic WHERE id = {topic.incarnation} FOR UPDATE")
+    has_read, has_changed = threading.Event(), threading.Event()
+    lock_many = topic_metadata.lock_many
+
+    def lock_and_pause(incarnations: list[int], *, skip_locked: bool) -> list[TopicRecord]:
+        records = lock_many(incarnations, skip_locked=skip_locked)
+        has_read.set()
+        assert has_changed.wait(60)
+        return records
+
+    monkeypatch.setattr(topic_metadata, "lock_many", lock_and_pause)
     with ThreadPoolExecutor(1) as pool:
         evaluation = pool.submit(evaluate_in_thread, topic)
-        wait_for_lock_waiters()
+        assert has_read.wait(60)
         namespace_policies.set_auto_scale_policy(
             tenant="public", namespace="default", override={"enabled": False}, actor=ACTOR
         )
-        second_connection("ROLLBACK")
+        has_changed.set()
         evaluation.result()
     assert rules(topic)[0] != "DISABLED", "the first evaluation must use the old policy"
     assert evaluate_due_topics() == [topic.incarnation]
