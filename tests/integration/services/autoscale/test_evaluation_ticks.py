@@ -12,7 +12,6 @@ from django.db import connections
 from django.utils import timezone
 
 from scalable.metadata.topics import topics as topic_metadata
-from scalable.metadata.topics.topics import TopicRecord
 from scalable.models import Evaluation, LoadWatermark, Topic
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
