@@ -1,6 +1,5 @@
 """Begin, inspect and end transactions. The services decide which transactions a caller may access."""
 
-
 from rest_framework.request import Request
 from rest_framework.response import Response
 
