@@ -127,7 +127,7 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadRequest(NamedTuple):
-    """Where to read. The page ends with the batch that brings it to `max_messages`, unless that is None."""
+    """A read request. Its page ends with the batch that brings it to `max_messages`, unless that is None."""
 
     segment_id: int
     offset: int

@@ -124,7 +124,7 @@ class TransactionWork:
 
 
 class BaseTransaction:
-    """What `Transaction` and `AsyncTransaction` share. Producers and consumers accept either."""
+    """The base of `Transaction` and `AsyncTransaction`. Producers and consumers accept either."""
 
     _work: TransactionWork
 
@@ -138,7 +138,7 @@ class BaseTransaction:
 
     @property
     def state(self) -> KnownState:
-        """What this object has learned: `OPEN`, `COMMITTED`, `ABORTED`, or `UNKNOWN` without a response."""
+        """The last known state: `OPEN`, `COMMITTED`, `ABORTED`, or `UNKNOWN` without a response."""
         return self._work.state
 
     @property

@@ -1,4 +1,4 @@
-"""What readers, backlogs and retention make of open and aborted transactions."""
+"""The effect of open and aborted transactions on readers, backlogs and retention."""
 
 import random
 from typing import Any
