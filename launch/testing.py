@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from launch.processes.process import ROOT
 
-EXTENDED_TIER = "(slow or spark or browser) and not essential"
+EXTENDED_TIER = "(slow or spark or browser or pulsar) and not essential"
 MAX_WORKERS = 8
 
 

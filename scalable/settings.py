@@ -200,12 +200,24 @@ SCALABLE_REDIS_URL = env.str("REDIS_URL", "redis://127.0.0.1:6379/0", validate=u
 SCALABLE_REDIS_PREFIX = "scalable:"
 SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
 
+# Apache Pulsar
+
+PULSAR_URL = env.str("PULSAR_URL", "", validate=url_scheme("pulsar", "pulsar+ssl"))
+PULSAR_ADMIN_URL = env.str("PULSAR_ADMIN_URL", "", validate=validate_node_url).rstrip("/")
+if bool(PULSAR_URL) != bool(PULSAR_ADMIN_URL):
+    raise EnvError("Set both PULSAR_URL and PULSAR_ADMIN_URL, or neither.")
+PULSAR_TOKEN = env.secret("PULSAR_TOKEN")
+PULSAR_TLS_CA = env.file("PULSAR_TLS_CA")
+PULSAR_TLS_CERT = env.file("PULSAR_TLS_CERT")
+PULSAR_TLS_KEY = env.file("PULSAR_TLS_KEY")
+
 # Django
 
 DEBUG = False
 _secret_key = env.secret("SCALABLE_SECRET_KEY")
 SECRET_KEY = _secret_key or secrets.token_urlsafe(48)
 SCALABLE_SECRET_KEY_CONFIGURED = bool(_secret_key)
+SECRET_KEY_FALLBACKS = list(filter(None, [env.secret("SCALABLE_SECRET_KEY_FALLBACK")]))
 _node = urlsplit(SCALABLE_NODE_URL)
 _is_encrypted = _node.scheme == "https"
 # A proxy removes this prefix from requests, and Django adds it to the URLs that it generates.

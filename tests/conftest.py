@@ -19,6 +19,7 @@ from xdist.remote import Producer
 from launch.processes.process import ManagedProcess
 from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
+from tests.support.pulsar import PulsarCluster, start_cluster
 from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
 from tests.support.warm_processes import WarmSandbox
 
@@ -74,6 +75,11 @@ def pytest_unconfigure(config: pytest.Config) -> None:
         config.stash[SANDBOX].stop()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if "pulsar_cluster" in getattr(item, "fixturenames", ()):
+        item.add_marker("pulsar")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Replace Django's flush after each transactional test with the faster `reset_database`."""
     TransactionTestCase._fixture_teardown = lambda _: None  # type: ignore[attr-defined]
@@ -124,6 +130,18 @@ def sandbox(pytestconfig: pytest.Config) -> Sandbox:
     running = pytestconfig.stash[SANDBOX]
     running.start()
     return running
+
+
+@pytest.fixture(scope="session")
+def pulsar_cluster(sandbox: Sandbox) -> PulsarCluster:
+    """The Apache Pulsar broker of this run."""
+    return start_cluster(sandbox)
+
+
+@pytest.fixture
+def pulsar_namespace(pulsar_cluster: PulsarCluster) -> str:
+    """A new namespace in Pulsar, as `tenant/namespace`."""
+    return pulsar_cluster.create_namespace()
 
 
 @pytest.fixture(scope="session")

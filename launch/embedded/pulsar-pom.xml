@@ -1,4 +1,4 @@
-<!-- Lists the official artifacts of an Apache Pulsar standalone. pulsar.py passes the version. -->
+<!-- Resolves an official Apache Pulsar artifact. pulsar.py passes its name and version. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>scalable-topics</groupId>
@@ -29,7 +29,7 @@
   <dependencies>
     <dependency>
       <groupId>org.apache.pulsar</groupId>
-      <artifactId>pulsar-broker</artifactId>
+      <artifactId>${pulsar.artifact}</artifactId>
       <version>${pulsar.version}</version>
       <exclusions>
         <!-- Its test jar does not resolve, and a broker without functions does not use it. -->

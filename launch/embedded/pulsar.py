@@ -119,36 +119,37 @@ def _choose_ports(path: Path) -> list[int]:
     return ports
 
 
-def find_libraries(report: Callable[[str], None]) -> Path:
-    """Return the directory of Pulsar's jars: in PULSAR_HOME, or else in the user's cache, filled by Maven."""
+def find_libraries(report: Callable[[str], None], *, artifact: str = "pulsar-broker") -> Path:
+    """Return the directory of an artifact's jars: in PULSAR_HOME, or else in a cache that Maven fills."""
     if home := os.environ.get("PULSAR_HOME"):
         libraries = Path(home, "lib").resolve()
         if not any(libraries.glob("*pulsar-broker*.jar")):
             raise LaunchError(f"PULSAR_HOME is set, but {libraries} has no Pulsar broker", INSTALL_HINT)
         return libraries
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve()
-    libraries = cache / "scalable-topics" / f"pulsar-{VERSION}"
+    libraries = cache / "scalable-topics" / f"{artifact}-{VERSION}"
     if not libraries.exists():
-        _download(libraries, report)
+        _download(artifact, libraries, report)
     return libraries
 
 
-def _download(libraries: Path, report: Callable[[str], None]) -> None:
+def _download(artifact: str, libraries: Path, report: Callable[[str], None]) -> None:
     if shutil.which("mvn") is None:
         raise LaunchError("neither Apache Pulsar nor Maven was found", INSTALL_HINT)
-    report(f"downloading Apache Pulsar {VERSION} to {libraries} (about 250 MB, first run only)")
+    report(f"downloading Apache Pulsar {VERSION} to {libraries} (up to 250 MB, first run only)")
     libraries.parent.mkdir(parents=True, exist_ok=True)
     # The rename keeps an interrupted download out of the cache.
     with tempfile.TemporaryDirectory(dir=libraries.parent) as project:
         shutil.copy(POM, Path(project, "pom.xml"))
-        _run_maven(project, report)
+        _run_maven(artifact, project, report)
         if not libraries.exists():  # Another process may have finished first.
             Path(project, "lib").rename(libraries)
 
 
-def _run_maven(project: str, report: Callable[[str], None]) -> None:
+def _run_maven(artifact: str, project: str, report: Callable[[str], None]) -> None:
     argv = (
         *("mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", f"-Dpulsar.version={VERSION}"),
+        f"-Dpulsar.artifact={artifact}",
         *("-DoutputDirectory=lib", "-DincludeScope=runtime", "-Dmdep.prependGroupId=true"),
     )
     started = time.monotonic()
@@ -168,3 +169,8 @@ def _run_maven(project: str, report: Callable[[str], None]) -> None:
         finally:
             maven.kill()
     raise LaunchError(f"Maven did not finish within {DOWNLOAD_TIMEOUT_SECONDS} s", "try again to resume")
+
+
+if __name__ == "__main__":  # Download the named artifacts ahead of their first use.
+    for name in sys.argv[1:]:
+        find_libraries(print, artifact=name)

@@ -6,22 +6,30 @@ import pytest
 from xdist.scheduler import LoadFileScheduling
 
 SPARK = "tests/system/spark/"
+PULSAR = "pulsar"
 
 
 class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
-    """Assign files in collection order. All Spark tests go to one worker, where they share a session."""
+    """Assign files in collection order.
+
+    All Spark tests go to one worker, where they share a session. Likewise, all tests with "pulsar" in their
+    id share one worker's broker.
+    """
 
     def _split_scope(self, nodeid: str) -> str:
-        return SPARK if nodeid.startswith(SPARK) else str(super()._split_scope(nodeid))
+        if nodeid.startswith(SPARK):
+            return SPARK
+        return PULSAR if PULSAR in nodeid.lower() else str(super()._split_scope(nodeid))
 
 
 def sort_longest_first(items: list[pytest.Item]) -> None:
-    """Sort Spark tests first, then files with slow tests, then files with many tests."""
+    """Sort Spark tests first, then Pulsar tests, then files with slow tests, then files with many tests."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
+    pulsar = {item.path for item in items if item.get_closest_marker("pulsar")}
     count = Counter(item.path for item in items)
 
-    def rank(item: pytest.Item) -> tuple[bool, bool, int, str]:
+    def rank(item: pytest.Item) -> tuple[bool, bool, bool, int, str]:
         is_spark = item.nodeid.startswith(SPARK)
-        return not is_spark, item.path not in slow, -count[item.path], str(item.path)
+        return not is_spark, item.path not in pulsar, item.path not in slow, -count[item.path], str(item.path)
 
     items.sort(key=rank)  # stable, so the order within a file is kept

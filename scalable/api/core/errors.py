@@ -140,6 +140,8 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     "invalid_initial_segments": ErrorResponse(412, 4412),
     "namespace_protected": ErrorResponse(412, 4412),
     "policy_invalid": ErrorResponse(412, 4412),
+    "pulsar_not_configured": ErrorResponse(412, 4412),
+    "pulsar_refused": ErrorResponse(412, 4412),
     "segment_not_active": ErrorResponse(412, 4412),
     "segment_not_prunable": ErrorResponse(412, 4412),
     "segment_too_narrow": ErrorResponse(412, 4412),
@@ -166,6 +168,7 @@ ERROR_RESPONSES: dict[str, ErrorResponse] = {
     # Redirects and server errors.
     "not_leader": ErrorResponse(421, 4421),
     "no_leader": ErrorResponse(503, 4503),
+    "pulsar_unavailable": ErrorResponse(503, 4503),
     "segment_not_loaded": ErrorResponse(503, 4503),
     "idempotency_keys_full": ErrorResponse(503, 4503),
     "not_supported": ErrorResponse(501, 4501),

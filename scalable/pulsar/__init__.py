@@ -1,0 +1,1 @@
+"""Connections to an Apache Pulsar cluster."""

@@ -1,0 +1,157 @@
+"""An HTTP client for Pulsar's admin API."""
+
+import ssl
+import time
+from collections.abc import Collection, Mapping
+from contextlib import closing
+from http import HTTPStatus
+from typing import Any, Self
+
+import httpx
+
+from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
+from scalable.pulsar.config import PulsarConfig
+
+MAX_REDIRECTS = 5
+MAX_CONNECTIONS = 16
+MAX_RESPONSE_BYTES = 32 * 1024 * 1024
+MAX_REASON_LENGTH = 300
+
+Parameters = Mapping[str, str | int | bool]
+
+
+class PulsarAdmin:
+    """A blocking client that threads can share. Create it after any fork, and close it after use.
+
+    Args:
+        config: The cluster.
+        timeout_seconds: The limit for each network operation. None starts after a call has taken this long.
+
+    Raises:
+        PulsarNotConfigured: A certificate or key cannot be loaded.
+    """
+
+    def __init__(self, config: PulsarConfig, *, timeout_seconds: float = 10) -> None:
+        self._config = config
+        self._timeout_seconds = timeout_seconds
+        # A compressed response could expand far beyond the size limit.
+        self._headers = {"Accept-Encoding": "identity"}
+        if config.token:
+            self._headers["Authorization"] = f"Bearer {config.token}"
+        # httpx.Client would drop the token when a broker redirects to the topic's owner.
+        self._transport = httpx.HTTPTransport(
+            verify=_tls_context(config), limits=httpx.Limits(max_connections=MAX_CONNECTIONS)
+        )
+
+    def get(self, path: str, *, params: Parameters | None = None) -> Any:
+        """Return the decoded JSON of a resource, or None for an empty response. See `request` for errors."""
+        response = self.request("GET", path, params=params)
+        try:
+            return response.json() if response.content else None
+        except ValueError:
+            raise PulsarUnavailable(problem=f"GET {path} did not return JSON") from None
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Parameters | None = None,
+        json: Any = None,
+        allow: Collection[int] = (),
+    ) -> httpx.Response:
+        """Send a request, follow the brokers' redirects and return the complete response.
+
+        Args:
+            method: The HTTP method.
+            path: The URL-encoded path after `/admin/v2/`.
+            params: The query parameters.
+            json: The body, if any.
+            allow: Error statuses to return instead of raising.
+
+        Raises:
+            PulsarUnavailable: There was no usable response, or the status was 429 or 5xx. The request may
+                still have taken effect.
+            PulsarRefused: The response had any other error status.
+        """
+        url = f"{self._config.admin_url.rstrip('/')}/admin/v2/{path.lstrip('/')}"
+        try:
+            target = httpx.URL(url, params=params) if params else httpx.URL(url)
+            response = self._follow_redirects(method, target, json)
+        except httpx.LocalProtocolError:
+            # The message would quote the header that contains the token.
+            raise PulsarNotConfigured(problem="the token is not a valid HTTP header value") from None
+        except (httpx.HTTPError, httpx.InvalidURL) as error:
+            cause = self._redact(str(error)) or type(error).__name__
+            raise PulsarUnavailable(problem=f"{method} {path} failed ({cause})") from None
+        if response.is_success or response.status_code in allow:
+            return response
+        raise self._error(f"{method} {path}", response)
+
+    def _follow_redirects(self, method: str, url: httpx.URL, json: Any) -> httpx.Response:
+        deadline = time.monotonic() + self._timeout_seconds
+        for _ in range(MAX_REDIRECTS + 1):
+            response = self._send(httpx.Request(method, url, headers=self._headers, json=json), deadline)
+            if not response.has_redirect_location:
+                return response
+            target = url.join(response.headers["Location"])
+            if target.scheme != url.scheme:  # A redirect must not expose the token on a plain connection.
+                raise httpx.UnsupportedProtocol(f"redirected from {url.scheme} to {target.scheme}")
+            url = target
+        raise httpx.TooManyRedirects("too many redirects")
+
+    def _send(self, request: httpx.Request, deadline: float) -> httpx.Response:
+        request.extensions["timeout"] = httpx.Timeout(_remaining_seconds(deadline)).as_dict()
+        body = bytearray()
+        with closing(self._transport.handle_request(request)) as response:
+            for chunk in response.iter_raw():
+                body += chunk
+                if len(body) > MAX_RESPONSE_BYTES:
+                    raise httpx.ReadError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
+                _remaining_seconds(deadline)
+        response.headers.pop("Content-Encoding", None)
+        return httpx.Response(
+            response.status_code, headers=response.headers, content=bytes(body), request=request
+        )
+
+    def _error(self, request: str, response: httpx.Response) -> ScalableError:
+        status = response.status_code
+        try:
+            reason = self._redact(str(response.json()["reason"]))
+        except (ValueError, LookupError, TypeError):
+            reason = response.reason_phrase
+        if response.is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
+            return PulsarUnavailable(problem=f"{request} returned status {status} ({reason})")
+        return PulsarRefused(request=request, status=status, problem=reason)
+
+    def _redact(self, text: str) -> str:
+        if self._config.token:
+            text = text.replace(self._config.token, "***")
+        return " ".join(text[:MAX_REASON_LENGTH].split()).rstrip(".")
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def _remaining_seconds(deadline: float) -> float:
+    if (remaining := deadline - time.monotonic()) <= 0:
+        raise httpx.ReadTimeout("timed out")
+    return remaining
+
+
+def _tls_context(config: PulsarConfig) -> ssl.SSLContext:
+    if not config.admin_url.lower().startswith("https:"):
+        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Unused, so skip loading the system's certificates.
+    try:
+        context = ssl.create_default_context(cafile=config.tls_ca or None, cadata=config.tls_ca_pem or None)
+        if config.tls_cert:
+            context.load_cert_chain(config.tls_cert, config.tls_key or None)
+    except (OSError, TypeError) as error:  # TypeError means that the PEM text is not ASCII.
+        raise PulsarNotConfigured(problem=f"a TLS certificate or key cannot be loaded ({error})") from None
+    return context
