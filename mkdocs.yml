@@ -49,8 +49,10 @@ nav:
       - how-to/consume.md
       - how-to/work-queues.md
       - how-to/transactions.md
+      - how-to/replicated-subscriptions.md
       - how-to/manage-topics.md
       - how-to/quotas.md
+      - how-to/pulsar-storage.md
       - how-to/handle-errors.md
       - how-to/console.md
       - how-to/cli.md
@@ -59,6 +61,7 @@ nav:
       - how-to/scale-consumers.md
       - how-to/spark-connector.md
       - how-to/spark-jobs.md
+      - how-to/capacity.md
       - how-to/deployment.md
       - how-to/backup-and-restore.md
       - how-to/nginx.md
@@ -91,13 +94,16 @@ nav:
       - design/segment-dag.md
       - design/operations.md
       - design/storage.md
+      - design/pulsar-storage.md
       - design/group-commit.md
       - design/stream-reads.md
       - design/timelines.md
       - design/producers.md
       - design/subscriptions.md
+      - design/replicated-subscriptions.md
       - design/queues.md
       - design/transactions.md
+      - design/replication.md
       - design/controller.md
       - design/websockets.md
       - design/rest-api.md

@@ -16,6 +16,7 @@ logger = logging.getLogger(__name__)
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
 
 STORE_SWEEP_SECONDS = 60
+REPLICATION_SWEEP_SECONDS = 5
 DISK_SWEEP_SECONDS = 3
 NAMESPACE_SWEEP_SECONDS = 10
 CHANGES_TRIM_SECONDS = 60
@@ -24,6 +25,8 @@ KEYS_SWEEP_SECONDS = 600.0
 PRODUCER_SWEEP_SECONDS = 15.0
 TRANSACTION_ABORT_SECONDS = 2.0
 TRANSACTION_DELETE_SECONDS = 15.0
+PROGRESS_SWEEP_SECONDS = 5.0
+ATTACHED_TICK_SECONDS = min(2.0, settings.SCALABLE_ATTACHED_POLL_SECONDS)
 STATS_SECONDS = 10.0
 ROLL_UP_SECONDS = 20.0
 SPARK_SWEEP_SECONDS = 15.0
@@ -59,6 +62,8 @@ app.conf.beat_schedule = {
     "sweep-stores": _every(STORE_SWEEP_SECONDS, "sweep_stores"),
     "sweep-retention": _every(RETENTION_TICK_SECONDS, "sweep_retention"),
     "sweep-quotas": _every(RETENTION_TICK_SECONDS, "sweep_quotas"),
+    "sweep-replication": _every(REPLICATION_SWEEP_SECONDS, "sweep_replication"),
+    "sweep-pulsar-storage": _every(settings.SCALABLE_RETENTION_SWEEP_SECONDS, "sweep_pulsar_storage"),
     "reclaim-disk-space": _every(DISK_SWEEP_SECONDS, "reclaim_disk_space"),
     "finish-namespace-deletions": _every(NAMESPACE_SWEEP_SECONDS, "finish_namespace_deletions"),
     "trim-topic-changes": _every(CHANGES_TRIM_SECONDS, "trim_topic_changes"),
@@ -67,6 +72,8 @@ app.conf.beat_schedule = {
     "expire-producers": _every(PRODUCER_SWEEP_SECONDS, "expire_producers"),
     "abort-failed-transactions": _every(TRANSACTION_ABORT_SECONDS, "abort_failed_transactions"),
     "delete-expired-transactions": _every(TRANSACTION_DELETE_SECONDS, "delete_expired_transactions"),
+    "sweep-replicated-subscriptions": _every(PROGRESS_SWEEP_SECONDS, "sweep_replicated_subscriptions"),
+    "poll-attached-clusters": _every(ATTACHED_TICK_SECONDS, "poll_attached_clusters"),
     "collect-stats": _every(STATS_SECONDS, "collect_stats"),
     "roll-up-load-history": _every(ROLL_UP_SECONDS, "roll_up_load_history"),
     "sweep-spark-jobs": _every(SPARK_SWEEP_SECONDS, "sweep_spark_jobs"),

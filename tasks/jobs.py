@@ -8,7 +8,8 @@ from typing import ParamSpec
 from celery import shared_task
 from django.conf import settings
 
-from scalable.services import retention
+from scalable.services import pulsar_storage, retention
+from scalable.services.attached import poller
 from scalable.services.audit import idempotency
 from scalable.services.audit import log as audit_log
 from scalable.services.autoscale import evaluate as autoscaler
@@ -16,13 +17,15 @@ from scalable.services.cluster import schedules
 from scalable.services.load import rollups
 from scalable.services.messaging import producers
 from scalable.services.operations import executor, recovery
+from scalable.services.peers import backlogs
 from scalable.services.quotas import sweep as quotas
 from scalable.services.stats import collector
+from scalable.services.subscriptions import replicated
 from scalable.services.topics import namespaces, watch
 from scalable.services.transactions import sweep as transactions
 from scalable.utils import log_context
 from tasks import spark_jobs
-from tasks.app import RETENTION_WORK_SECONDS, app
+from tasks.app import PROGRESS_SWEEP_SECONDS, RETENTION_WORK_SECONDS, app
 from tasks.monitoring import periodic
 from tasks.runner import runner_name
 
@@ -117,9 +120,39 @@ def sweep_quotas() -> None:
 @skip_if_read_only
 @skip_if_running
 @periodic
+def sweep_replication() -> None:
+    """Apply replication rules, measure the lag and enforce the backlog quotas of peers."""
+    backlogs.sweep_links(seconds=RETENTION_WORK_SECONDS)
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
+def sweep_replicated_subscriptions() -> None:
+    """Apply the progress that replicated subscriptions have received, even if the peer is down."""
+    replicated.sweep(seconds=PROGRESS_SWEEP_SECONDS / 2)
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
 def reclaim_disk_space() -> None:
     """Free space if the embedded database's disk is nearly full."""
     quotas.reclaim_disk_space()
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
+def sweep_pulsar_storage() -> None:
+    """Free the space of deleted messages in Pulsar."""
+    pulsar_storage.sweep_storage()
 
 
 @shared_task
@@ -221,6 +254,16 @@ def autoscale_tick() -> None:
 def evaluate(incarnation: int) -> None:
     """Run the autoscaler for a topic whose consumers changed."""
     autoscaler.evaluate_if_due(incarnation=incarnation)
+
+
+@shared_task
+@skip_if_topics_disabled
+@skip_if_read_only
+@skip_if_running
+@periodic
+def poll_attached_clusters() -> None:
+    """Read the topics of the attached Pulsar clusters that are due."""
+    poller.poll_due_clusters()
 
 
 @shared_task

@@ -16,6 +16,7 @@ _PACKAGE = Path(__file__).parents[1]
 SQL_FILES = (
     _PACKAGE / "models/sql/triggers.sql",
     _PACKAGE / "storage/postgres/sql/visibility.sql",
+    _PACKAGE / "storage/postgres/sql/pulsar.sql",
     _PACKAGE / "storage/postgres/sql/log.sql",
     _PACKAGE / "storage/postgres/sql/deduplication.sql",
     _PACKAGE / "storage/postgres/sql/append.sql",
@@ -23,6 +24,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/queue.sql",
     _PACKAGE / "storage/postgres/sql/holds.sql",
     _PACKAGE / "storage/postgres/sql/transactions.sql",
+    _PACKAGE / "storage/postgres/sql/progress.sql",
     _PACKAGE / "models/sql/timelines.sql",
 )
 

@@ -5,6 +5,7 @@ are triggers, defined in `sql/triggers.sql`. Business logic is in `scalable.doma
 """
 
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant
+from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.cluster import Heartbeat, Schedule
@@ -13,7 +14,10 @@ from scalable.models.jobs import SparkJob
 from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
 from scalable.models.login_links import LoginLink
 from scalable.models.operations import Operation, OperationClaim
+from scalable.models.origins import ReplicationSource
+from scalable.models.peers import Installation, Peer, ReplicationGap, ReplicationLink, ReplicationRule
 from scalable.models.presence import ClientConnection
+from scalable.models.progress import OriginProgress, SubscriptionReplication
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, Subscription
 from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, TopicTombstone
@@ -21,6 +25,8 @@ from scalable.models.topics import Namespace, PrunedSegment, Segment, Topic, Top
 __all__ = [
     "AccessStamp",
     "Assignment",
+    "AttachedCluster",
+    "AttachedTopic",
     "AuditEvent",
     "ClientConnection",
     "ConsumerRegistration",
@@ -30,6 +36,7 @@ __all__ = [
     "Grant",
     "Heartbeat",
     "IdempotentRequest",
+    "Installation",
     "LoadProgress",
     "LoadRollup",
     "LoadWatermark",
@@ -38,8 +45,14 @@ __all__ = [
     "Node",
     "Operation",
     "OperationClaim",
+    "OriginProgress",
+    "Peer",
     "PendingRollup",
     "PrunedSegment",
+    "ReplicationGap",
+    "ReplicationLink",
+    "ReplicationRule",
+    "ReplicationSource",
     "RetiredCount",
     "Schedule",
     "Segment",
@@ -48,6 +61,7 @@ __all__ = [
     "SparkJob",
     "Subscription",
     "SubscriptionDelta",
+    "SubscriptionReplication",
     "SubscriptionStats",
     "Tenant",
     "Topic",

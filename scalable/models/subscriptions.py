@@ -12,6 +12,7 @@ class Subscription(models.Model):
     A CHECKPOINT group is a subscription whose cursors follow its last committed checkpoint. Unless
     `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
     before `restored_generation` cannot be committed. `multi_topic` is set once a multi-topic consumer joins.
+    `remote_consumers` is the consumer count that Pulsar reports for an attached topic.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -21,10 +22,12 @@ class Subscription(models.Model):
     )
     key_shared = models.BooleanField(default=False)
     multi_topic = models.BooleanField(db_default=False, default=False)
+    replicated = models.BooleanField(db_default=False, default=False)
     holds_pruning = models.BooleanField(default=True)
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)
     missed_messages = models.PositiveBigIntegerField(db_default=0)
+    remote_consumers = models.PositiveIntegerField(db_default=0, default=0)
     idle_since = models.DateTimeField(null=True)
     created_at = models.DateTimeField()
 
@@ -36,6 +39,9 @@ class Subscription(models.Model):
             models.UniqueConstraint(fields=["topic", "name"], name="subscription_unique"),
             models.CheckConstraint(
                 condition=Q(key_shared=False) | Q(type="STREAM"), name="subscription_key_shared"
+            ),
+            models.CheckConstraint(
+                condition=Q(replicated=False) | ~Q(type="CHECKPOINT"), name="subscription_replicated"
             ),
         ]
 

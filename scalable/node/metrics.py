@@ -26,7 +26,17 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from scalable.node import appender, health_metrics, lag_metrics, pubsub, storage_metrics, transaction_metrics
+from scalable.node import (
+    appender,
+    attached_metrics,
+    health_metrics,
+    lag_metrics,
+    progress_metrics,
+    pubsub,
+    replication_metrics,
+    storage_metrics,
+    transaction_metrics,
+)
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.node.tail_cache import tail_cache
@@ -137,6 +147,9 @@ class ClusterCollector(Collector):
                 *_metrics(read_metrics()),
                 *storage_metrics.cluster_metrics(),
                 *transaction_metrics.cluster_metrics(),
+                *attached_metrics.cluster_metrics(),
+                *progress_metrics.cluster_metrics(),
+                *replication_metrics.cluster_metrics(),
                 *health_metrics.cluster_metrics(),
                 *lag_metrics.cluster_metrics(),
             ]

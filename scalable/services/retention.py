@@ -33,6 +33,7 @@ from scalable.metadata.topics import retention as metadata
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 from scalable.services.policies.retention import resolve_retention
+from scalable.services.progress.collect import preserve
 from scalable.services.subscriptions.cursors import cursors_in
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.provisioning import delete_stores
@@ -232,6 +233,7 @@ def _prunable(layout: Layout, constraints: Constraints) -> Pruning:
 def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
     incarnation = topic.incarnation
     pruned = [segment.segment_id for segment in pruning.segments]
+    preserve(subscriptions.list_for_topic(incarnation))
     ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
     for subscription_id in metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
@@ -280,6 +282,7 @@ def _trim_round(incarnation: int, segment_ids: Sequence[int]) -> list[int]:
     with transaction.atomic():
         topics.lock_row(incarnation)
         constraints, layout = read_constraints(incarnation), subscriptions.read_layout(incarnation)
+        preserve(subscriptions.list_for_topic(incarnation))
         kept = [layout.segments[key] for key in segment_ids if key in layout.segments]
         return [
             segment.segment_id

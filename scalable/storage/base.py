@@ -19,6 +19,7 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.storage.holds import HoldStore
+from scalable.storage.progress import ProgressStore
 from scalable.storage.transactions import TransactionCatalog, TransactionStore
 from scalable.wire.records.header import BatchHeader
 
@@ -72,12 +73,29 @@ class ProducerSequence:
     last_sequence: int
 
 
+class EntryLocation(NamedTuple):
+    """The Pulsar entry that holds a batch's payload. `checksum` is the payload's CRC-32C."""
+
+    topic: str
+    ledger_id: int
+    entry_id: int
+    size_bytes: int
+    checksum: int
+
+    @property
+    def position(self) -> tuple[int, int]:
+        return self.ledger_id, self.entry_id
+
+
 class NewBatch(msgspec.Struct, frozen=True):
     """An encoded batch for a segment. `header` comes from `check_batch`, which verifies the payload."""
 
     segment_id: int
     payload: bytes
     header: BatchHeader
+    origin: str | None = None
+    location: EntryLocation | None = None
+    """Set after an upload. The database then stores it in place of the payload."""
 
 
 class TransactionRef(NamedTuple):
@@ -119,11 +137,17 @@ LockWait = Literal["never", "briefly", "fully"]
 
 
 class StoredBatch(msgspec.Struct, frozen=True, gc=False):
-    """A record batch. `payload` is encoded as described in `scalable.wire.records.batch`."""
+    """A record batch. `payload` is encoded as described in `scalable.wire.records.batch`.
+
+    A replicated batch has an `origin` (see `scalable.domain.origins`). Its sequence ids are source offsets.
+    """
 
     base_offset: int
     count: int
     payload: bytes
+    origin: str | None = None
+    location: EntryLocation | None = None
+    """Set if the payload is empty because it has yet to be read from Pulsar."""
 
 
 class ReadRequest(NamedTuple):
@@ -153,6 +177,7 @@ class BatchSummary(NamedTuple):
     hash_max: int
     stored_at_us: int
     aborted: bool
+    origin: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,6 +306,8 @@ class ClaimedBatch:
     count: int
     payload: bytes
     ranges: tuple[ClaimedRange, ...]
+    location: EntryLocation | None = None
+    """Set if the payload is empty because it has yet to be read from Pulsar."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,7 +408,14 @@ class SegmentLog(Protocol):
 
         The limits apply to all pages together, and only the very first batch may exceed them. The result
         ends early once they are reached.
+
+        Raises PulsarUnavailable or StoredBatchLost. See `scalable.storage.pulsar.payloads` for how it waits.
         """
+
+    def read_index(
+        self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
+    ) -> list[ReadResult | None]:
+        """Like `read_many`, but return the location of a batch in Pulsar instead of its payload."""
 
     def find_ended(self, *, incarnation: int, positions: Mapping[int, int]) -> Sequence[int]:
         """Return the ids of the terminated segments whose given position is at their end."""
@@ -520,6 +554,8 @@ class QueueDispatch(Protocol):
         Redeliveries and delayed messages come first, in the order they became due, followed by new
         messages. If any message is due, at least one is claimed despite the limits. No new messages are
         claimed while the cursor has `MAX_PENDING_RANGES` unacknowledged ranges.
+
+        A batch in Pulsar has a location instead of its payload.
         """
         return self.claim_segments(
             [ClaimRequest(key.segment_id, session, max_messages, lease_seconds)],
@@ -653,6 +689,7 @@ class SegmentStorage(
     TransactionStore,
     TransactionCatalog,
     HoldStore,
+    ProgressStore,
     Protocol,
 ):
     """All storage roles combined."""

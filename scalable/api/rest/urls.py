@@ -4,6 +4,7 @@ from django.urls import URLPattern, path
 
 from scalable.api.rest.views import (
     access,
+    attached,
     audit,
     autoscale,
     cluster,
@@ -15,13 +16,19 @@ from scalable.api.rest.views import (
     namespaces,
     nodes,
     operations,
+    peers,
     producers,
+    pulsar_tools,
     quotas,
     readers,
     redrive,
+    replicated_subscriptions,
+    replication_inbound,
+    replication_rules,
     retention,
     segments,
     stats,
+    storage,
     subscriptions,
     tenants,
     topics,
@@ -41,9 +48,12 @@ TRANSACTIONS = "admin/v2/transactions"
 TRANSACTION = f"{TRANSACTIONS}/<str:transaction_id>"
 HEALTH = "admin/v2/scalable-cluster/health"
 SCHEDULE = "admin/v2/schedules/<str:schedule>"
+ATTACHMENTS = "admin/v2/scalable-attachments"
 LOAD = "admin/v2/scalable-load"
 SEGMENT = "admin/v2/segments/<str:tenant>/<str:namespace>/<str:topic>/<str:descriptor>"
 SEGMENT_SUBSCRIPTION = f"{SEGMENT}/subscription/<str:subscription>"
+TOPIC_RULE = f"{TOPIC}/replication/peers/<str:peer>"
+NAMESPACE_RULE = f"{NAMESPACE}/replication/peers/<str:peer>"
 
 
 def _permissions(
@@ -118,6 +128,10 @@ urlpatterns: list[URLPattern] = [
         retention.NamespaceSessionGraceView.as_view(),
         name="namespace-session-grace",
     ),
+    path(f"{TOPIC}/storagePolicy", storage.TopicStorageView.as_view(), name="storage-policy"),
+    path(
+        f"{NAMESPACE}/storagePolicy", storage.NamespaceStorageView.as_view(), name="namespace-storage-policy"
+    ),
     path(f"{TOPIC}/quota", quotas.TopicQuotaView.as_view(), name="quota"),
     path(f"{NAMESPACE}/quota", quotas.NamespaceQuotaView.as_view(), name="namespace-quota"),
     # Subscriptions
@@ -127,6 +141,11 @@ urlpatterns: list[URLPattern] = [
     path(f"{SUBSCRIPTION}/assignments", subscriptions.AssignmentsView.as_view(), name="assignments"),
     path(f"{SUBSCRIPTION}/seek", subscriptions.SeekView.as_view(), name="seek"),
     path(f"{SUBSCRIPTION}/checkpoint", readers.HoldCheckpointView.as_view(), name="hold-checkpoint"),
+    path(
+        f"{SUBSCRIPTION}/replication",
+        replicated_subscriptions.SubscriptionReplicationView.as_view(),
+        name="subscription-replication",
+    ),
     path(f"{SUBSCRIPTION}/skip-all", subscriptions.SkipAllView.as_view(), name="skip-all"),
     path(f"{SUBSCRIPTION}/skip", subscriptions.SkipView.as_view(), name="skip"),
     path(f"{SUBSCRIPTION}/redrive", redrive.RedriveView.as_view(), name="redrive"),
@@ -147,6 +166,21 @@ urlpatterns: list[URLPattern] = [
     # Segments
     path(f"{TOPIC}/verifyCheckpoint", segments.VerifyCheckpointView.as_view(), name="verify-checkpoint"),
     path(f"{TOPIC}/alignCheckpoint", readers.AlignCheckpointView.as_view(), name="align-checkpoint"),
+    path(
+        f"{TOPIC}/exportCheckpoint",
+        replicated_subscriptions.ExportCheckpointView.as_view(),
+        name="export-checkpoint",
+    ),
+    path(
+        f"{TOPIC}/importCheckpoint",
+        replicated_subscriptions.ImportCheckpointView.as_view(),
+        name="import-checkpoint",
+    ),
+    path(
+        f"{TOPIC}/replication/progress",
+        replicated_subscriptions.ExchangeProgressView.as_view(),
+        name="replication-progress",
+    ),
     path(f"{TOPIC}/positions", segments.PositionsView.as_view(), name="positions"),
     path(f"{TOPIC}/segments/<str:segment_id>/batches", segments.BatchesView.as_view(), name="batches"),
     path(
@@ -171,11 +205,47 @@ urlpatterns: list[URLPattern] = [
     path(f"{LOAD}/reports", load.LoadReportView.as_view(), name="load-reports"),
     path(f"{LOAD}/loadHistory", load.RollupReportView.as_view(), name="load-history-reports"),
     path(f"{LOAD}/progress", load.LoadProgressView.as_view(), name="load-progress"),
+    # Attached Pulsar clusters
+    path(ATTACHMENTS, attached.AttachedClustersView.as_view(), name="attached-clusters"),
+    path(f"{ATTACHMENTS}/<str:cluster>", attached.AttachedClusterView.as_view(), name="attached-cluster"),
+    path(f"{TOPIC}/attachment", attached.AttachmentView.as_view(), name="attachment"),
     # Transactions
     path(TRANSACTIONS, transactions.TransactionsView.as_view(), name="transactions"),
     path(TRANSACTION, transactions.TransactionView.as_view(), name="transaction"),
     path(f"{TRANSACTION}/commit", transactions.CommitTransactionView.as_view(), name="commit-transaction"),
     path(f"{TRANSACTION}/abort", transactions.AbortTransactionView.as_view(), name="abort-transaction"),
+    # Replicated messages
+    path(f"{TOPIC}/replication/open", replication_inbound.OpenReplicaView.as_view(), name="replica-open"),
+    path(f"{TOPIC}/replication/messages", replication_inbound.ShipmentView.as_view(), name="shipment"),
+    # Peers and replication rules
+    path("admin/v2/installation", peers.InstallationView.as_view(), name="installation"),
+    path("admin/v2/peers", peers.PeersView.as_view(), name="peers"),
+    path("admin/v2/peers/<str:peer>", peers.PeerView.as_view(), name="peer"),
+    path(
+        "admin/v2/scalable-replication",
+        replication_rules.ReplicationView.as_view(),
+        name="replication-status",
+    ),
+    path(TOPIC_RULE, replication_rules.RuleView.as_view(), name="replication-rule"),
+    path(f"{TOPIC_RULE}/pause", replication_rules.PauseView.as_view(), name="replication-pause"),
+    path(f"{TOPIC_RULE}/resume", replication_rules.ResumeView.as_view(), name="replication-resume"),
+    path(f"{TOPIC_RULE}/gaps", replication_rules.GapsView.as_view(), name="replication-gaps"),
+    path(NAMESPACE_RULE, replication_rules.NamespaceRuleView.as_view(), name="namespace-replication-rule"),
+    path(
+        f"{NAMESPACE_RULE}/pause",
+        replication_rules.NamespacePauseView.as_view(),
+        name="namespace-replication-pause",
+    ),
+    path(
+        f"{NAMESPACE_RULE}/resume",
+        replication_rules.NamespaceResumeView.as_view(),
+        name="namespace-replication-resume",
+    ),
+    path(
+        f"{NAMESPACE_RULE}/gaps",
+        replication_rules.NamespaceGapsView.as_view(),
+        name="namespace-replication-gaps",
+    ),
     # Tenants and namespaces
     path("admin/v2/namespaces", discovery.NamespaceSearchView.as_view(), name="namespace-search"),
     path("admin/v2/tenants", tenants.TenantsView.as_view(), name="tenants"),
@@ -210,6 +280,11 @@ urlpatterns: list[URLPattern] = [
     path("admin/v2/jobs/<str:job_id>", jobs.JobView.as_view(), name="job"),
     path("admin/v2/jobs/<str:job_id>/cancel", jobs.CancelJobView.as_view(), name="cancel-job"),
     path("admin/v2/jobs/<str:job_id>/files/<str:file>", jobs.JobFileView.as_view(), name="job-file"),
+    # Apache Pulsar's tools
+    path("admin/v2/clusters", pulsar_tools.ClusterNamesView.as_view(), name="cluster-names"),
+    path("admin/v2/brokers/health", pulsar_tools.BrokerHealthView.as_view(), name="broker-health"),
+    path("admin/v2/brokers/version", pulsar_tools.BrokerVersionView.as_view(), name="broker-version"),
+    path(f"{NAMESPACE}/retention", pulsar_tools.PulsarRetentionView.as_view(), name="retention-minutes"),
     # API documentation
     path("openapi.json", docs.SchemaView.as_view(), name="openapi"),
 ]
@@ -223,6 +298,7 @@ def is_topic_route(entry: URLPattern) -> bool:
     )
     return (
         has_topic_prefix
+        or route.startswith(NAMESPACE_RULE)
         or "scalableTopic" in route
-        or route.endswith(("/retentionPolicy", "/sessionGrace", "/quota"))
+        or route.endswith(("/retention", "/retentionPolicy", "/sessionGrace", "/quota", "/storagePolicy"))
     )

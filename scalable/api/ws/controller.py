@@ -220,6 +220,7 @@ class ControllerSocket(TopicSocket):
             kind=kind,
             key_shared=frame.key_shared,
             multi_topic=frame.multi_topic,
+            replicated=frame.replicated,
             incarnation=led.leader.incarnation,
             subscription_id=self._known_subscription_id,
         )

@@ -73,6 +73,7 @@ AnyConsumer = (
     show_default=True,
     help="Where to start, unless the subscription already exists.",
 )
+@click.option("--replicated", is_flag=True, help="Mark the subscription as replicated.")
 @click.option("--name", help="Consumer name. Reuse it to keep the same segments after a restart.")
 @click.option(
     "--max-poll-interval",
@@ -91,6 +92,7 @@ def consume(
     count: int | None,
     idle: float | None,
     start: Any,
+    replicated: bool,
     name: str | None,
     max_poll_interval: float | None,
     ack: bool,
@@ -102,6 +104,8 @@ def consume(
     """
     if kind == "checkpoint" and not ack:
         raise click.UsageError("--no-ack cannot be used with --type checkpoint.")
+    if replicated and (subscription is None or kind == "checkpoint"):
+        raise click.UsageError("--replicated requires a stream, key-shared or queue --subscription.")
     if (topic is None) == (namespace is None):
         raise click.UsageError("Pass either TOPIC or --namespace.")
     if properties and namespace is None:
@@ -111,7 +115,7 @@ def consume(
             raise click.UsageError("--namespace, --type, --name and checkpoints require --subscription.")
         session.output.note(f"Messages consumed: {_browse(session, topic, start, count=count, idle=idle)}")
         return
-    options: dict[str, Any] = {"name": name}
+    options: dict[str, Any] = {"name": name, **({"replicated": True} if replicated else {})}
     if max_poll_interval is not None:
         if not MIN_INTERVAL_SECONDS <= max_poll_interval <= MAX_INTERVAL_SECONDS:
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import Any
+from typing import IO, Any
 
 import click
 
@@ -19,6 +19,7 @@ from scalable.cli.session import Session, with_admin
 from scalable.client import Admin
 from scalable.client.admin import results
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 
 KINDS = click.Choice(["STREAM", "QUEUE", "CHECKPOINT"], case_sensitive=False)
 subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
@@ -35,7 +36,9 @@ def subscriptions() -> None:
 def list_subscriptions(session: Session, admin: Admin, topic: TopicName) -> None:
     """List a topic's subscriptions."""
     rows = admin.list_subscriptions(topic)
-    session.output.rows(rows, ("name", "type", "keyShared", "holdsPruning"), empty="No subscriptions.")
+    session.output.rows(
+        rows, ("name", "type", "keyShared", "holdsPruning", "replicated"), empty="No subscriptions."
+    )
 
 
 @subscriptions.command()
@@ -58,6 +61,7 @@ def get(session: Session, admin: Admin, topic: TopicName, subscription: str) -> 
     default=True,
     help="Keep messages until this subscription has read them (the default).",
 )
+@click.option("--replicated", is_flag=True, help="Share acknowledgements with the topic's peers.")
 @with_admin
 def create(
     session: Session,
@@ -68,10 +72,17 @@ def create(
     start: Any,
     key_shared: bool,
     holds_pruning: bool,
+    replicated: bool,
 ) -> None:
     """Create a subscription if it does not exist."""
     admin.create_subscription(
-        topic, subscription, kind=kind, start=start, key_shared=key_shared, holds_pruning=holds_pruning
+        topic,
+        subscription,
+        kind=kind,
+        start=start,
+        key_shared=key_shared,
+        holds_pruning=holds_pruning,
+        replicated=replicated,
     )
     session.output.done(f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription)
 
@@ -216,6 +227,66 @@ def redrive(
         ),
     )
     session.output.document(result)
+
+
+@subscriptions.group()
+def replication() -> None:
+    """Let consumers move between installations."""
+
+
+@replication.command("get")
+@topic_argument
+@subscription_option
+@with_admin
+def get_replication(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+    """Show a subscription's replication status."""
+    session.output.document(admin.get_subscription_replication(topic, subscription))
+
+
+@replication.command("enable")
+@topic_argument
+@subscription_option
+@with_admin
+def enable_replication(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+    """Share acknowledgements with the topic's peers."""
+    admin.enable_subscription_replication(topic, subscription)
+    session.output.done(f"Enabled replication of {subscription}", topic=str(topic), subscription=subscription)
+
+
+@replication.command("disable")
+@topic_argument
+@subscription_option
+@with_admin
+def disable_replication(session: Session, admin: Admin, topic: TopicName, subscription: str) -> None:
+    """Stop sending and applying acknowledgements."""
+    admin.disable_subscription_replication(topic, subscription)
+    session.output.done(
+        f"Disabled replication of {subscription}", topic=str(topic), subscription=subscription
+    )
+
+
+@subscriptions.command("export-checkpoint")
+@topic_argument
+@click.argument("file", type=click.File(errors="replace"), default="-")
+@with_admin
+def export_checkpoint(session: Session, admin: Admin, topic: TopicName, file: IO[str]) -> None:
+    """Convert a checkpoint for use on a peer.
+
+    Reads a serialized checkpoint from FILE or standard input.
+    """
+    click.echo(admin.export_checkpoint(topic, checkpoint_from_text(file.read())))
+
+
+@subscriptions.command("import-checkpoint")
+@topic_argument
+@click.argument("file", type=click.File(errors="replace"), default="-")
+@with_admin
+def import_checkpoint(session: Session, admin: Admin, topic: TopicName, file: IO[str]) -> None:
+    """Convert an exported checkpoint to a local one.
+
+    Reads the output of export-checkpoint from FILE or standard input.
+    """
+    click.echo(admin.import_checkpoint(topic, file.read()).to_text())
 
 
 def _show_result(session: Session, message: str, preview: results.SeekPreview | None) -> None:

@@ -232,7 +232,7 @@ class RoleGrant(TypedDict):
 
     role: str
     scope: str
-    actions: list[Literal["produce", "consume", "lookup", "admin"]]
+    actions: list[Literal["produce", "consume", "lookup", "admin", "replicate"]]
 
 
 class TokenInfo(TypedDict):
@@ -347,8 +347,14 @@ class Lineage(TypedDict):
     prunedTotal: int
 
 
+class SegmentConsumer(TypedDict):
+    """The owner of a segment or of one of its entry buckets, or a connected queue consumer."""
+
+    consumerName: str
+
+
 class SegmentSubscriptionStats(TypedDict):
-    """A subscription's state in one segment. `consumers` own the segment or one of its entry buckets."""
+    """A subscription's state in one segment. `consumers` are those that read the segment."""
 
     type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
     msgBacklog: int
@@ -356,7 +362,7 @@ class SegmentSubscriptionStats(TypedDict):
     backlogSize: int
     position: int
     endOffset: int
-    consumers: list[str]
+    consumers: list[SegmentConsumer]
 
 
 class SegmentStats(TypedDict):
@@ -438,7 +444,18 @@ class Subscription(TypedDict):
     type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
     keyShared: bool
     holdsPruning: bool
+    replicated: bool
     createdAtMs: int
+
+
+class SubscriptionReplication(TypedDict):
+    """The replication status of a subscription. `conflict` explains why a peer ignores it."""
+
+    replicated: bool
+    createdByPeer: bool
+    exchangedAtMs: int | None
+    conflict: str | None
+    originStreams: int
 
 
 class BlockingAncestor(TypedDict):
@@ -491,6 +508,7 @@ class SubscriptionStats(TypedDict):
     type: Literal["CHECKPOINT", "QUEUE", "STREAM"]
     keyShared: bool
     holdsPruning: bool
+    replicated: bool
     createdAtMs: int
     msgBacklog: int
     backlogExact: bool
@@ -582,6 +600,16 @@ class PeekedMessage(TypedDict):
     deliverAtMs: int
 
 
+class LayoutSegmentLoad(TypedDict):
+    """A segment's reported rates per second. `ageSeconds` is the time since they last changed materially."""
+
+    msgRateIn: float
+    byteRateIn: float
+    msgRateOut: float
+    byteRateOut: float
+    ageSeconds: float
+
+
 class LayoutSegment(TypedDict):
     """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads."""
 
@@ -592,6 +620,7 @@ class LayoutSegment(TypedDict):
     entryBuckets: int
     nodeUrl: str | None
     storageSize: int
+    load: LayoutSegmentLoad | None
 
 
 class Layout(TypedDict):
@@ -616,10 +645,15 @@ class ConnectedProducer(TypedDict):
 
 
 class TopicStats(TypedDict):
-    """Topic statistics, with the load of each active segment and the effective autoscale policy."""
+    """Topic statistics, with the load of each active segment and the effective autoscale policy.
+
+    `controllerBroker` is the leader's URL. `loadKnown` is false if the rates are stale.
+    """
 
     layout: Layout
-    leader: Leader
+    controllerBroker: str | None
+    autoScale: EffectivePolicy
+    loadKnown: bool
     msgRateIn: float
     byteRateIn: float
     msgRateOut: float
@@ -630,8 +664,6 @@ class TopicStats(TypedDict):
     producers: list[ProducerStats]
     connectedProducers: list[ConnectedProducer]
     subscriptions: dict[str, SubscriptionStats]
-    load: Loads
-    autoScalePolicy: EffectivePolicy
 
 
 class Tenant(TypedDict):
@@ -813,6 +845,16 @@ class NamespaceUsage(TypedDict):
     largestTopics: dict[str, int]
 
 
+class StoragePolicy(TypedDict):
+    """The backend for new batches, the level that selects it, and the retained bytes in each backend."""
+
+    backend: Literal["postgres", "pulsar"]
+    source: Literal["topic", "namespace", "server", "system"]
+    pulsarConfigured: bool
+    postgresBytes: int
+    pulsarBytes: int
+
+
 class QuotaStatus(TypedDict):
     """A topic's own and effective limits, its usage, and the limits that now reject producers."""
 
@@ -981,7 +1023,9 @@ class Backlogs(TypedDict):
 class Component(TypedDict):
     """A component's state. If it is unhealthy, `detail` gives the effect and the remedy."""
 
-    kind: Literal["node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "disk"]
+    kind: Literal[
+        "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
+    ]
     name: str
     status: Literal["healthy", "stalled", "down", "paused", "failing", "full"]
     lastSeenAtMs: int | None
@@ -1065,3 +1109,104 @@ class TransactionInfo(TypedDict):
     endedAtMs: int | None
     ageMs: int
     topics: list[TransactionTopic]
+
+
+class Installation(TypedDict):
+    """This installation. `installationId` changes after a restore, and `lineageId` does not."""
+
+    installationId: str
+    lineageId: str
+
+
+class Peer(TypedDict):
+    """A peer. `links` counts its topics by state. The state, lag and quota ratio are the worst of any."""
+
+    name: str
+    url: str
+    lineageId: str
+    caCertificate: str
+    clientCertificate: str
+    updatedAtMs: int
+    state: Literal["replicating", "unreachable", "stopped", "waiting", "paused", "gap"] | None
+    links: dict[str, int]
+    linksWithGaps: int
+    msgRate: float
+    byteRate: float
+    backlogMessages: int
+    backlogBytes: int
+    lagSeconds: float
+    quotaRatio: float
+
+
+class ReplicationRule(TypedDict):
+    """A rule. `scope` is `tenant/namespace` or `tenant/namespace/topic`."""
+
+    scope: str
+    peer: str
+    paused: bool
+    backlogQuotaBytes: int
+
+
+class ReplicationGap(TypedDict):
+    """A difference between the two sides. `messages` is an upper bound, or 0 if the number is unknown."""
+
+    cause: str
+    messages: int
+    detail: str
+    firstAtMs: int
+    lastAtMs: int
+
+
+class ReplicationLink(TypedDict):
+    """The replication of one topic to one peer. The backlog and the lag date from `measuredAtMs`."""
+
+    topic: str
+    peer: str
+    state: Literal["replicating", "unreachable", "stopped", "waiting", "paused", "gap"]
+    reason: str
+    msgRate: float
+    byteRate: float
+    replicatedMessages: int
+    backlogMessages: int
+    backlogBytes: int
+    backlogQuotaBytes: int
+    lagSeconds: float
+    measuredAtMs: int | None
+    gaps: list[ReplicationGap]
+
+
+class Replication(TypedDict):
+    """A page of rules by name, and a page of links with the most urgent states first."""
+
+    rules: list[ReplicationRule]
+    links: list[ReplicationLink]
+    nextOffset: int | None
+
+
+class AttachedCluster(TypedDict):
+    """An attached Pulsar cluster. `managedTopics` counts the topics taken over from its autoscaler."""
+
+    name: str
+    adminUrl: str
+    hasToken: bool
+    namespaces: list[str]
+    mode: Literal["observe", "advise", "manage"]
+    state: Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
+    polledAtMs: int | None
+    error: str | None
+    topics: int
+    staleTopics: int
+    managedTopics: int
+
+
+class Attachment(TypedDict):
+    """An attached topic. It is `managed` while the server may change its layout."""
+
+    cluster: str
+    remoteName: str
+    mode: Literal["observe", "advise", "manage"]
+    topicMode: Literal["observe", "advise", "manage"] | None
+    managed: bool
+    stale: bool
+    polledAtMs: int | None
+    error: str | None

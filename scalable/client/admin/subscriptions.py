@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Literal, cast
 
 from scalable.client.admin import results
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
+from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.strict_json import load_shallow_json
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
 Kind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
 Edge = Literal["earliest", "latest"]
@@ -27,8 +30,9 @@ class SubscriptionAdmin(RestClient):
         start: Edge | int | Checkpoint = "earliest",
         key_shared: bool = False,
         holds_pruning: bool = True,
+        replicated: bool = False,
     ) -> None:
-        """Create a subscription. An existing subscription is left unchanged.
+        """Create a subscription. Only `replicated` changes an existing subscription.
 
         Args:
             topic: The topic name.
@@ -38,6 +42,7 @@ class SubscriptionAdmin(RestClient):
                 from a checkpoint start at their beginning.
             key_shared: Whether a STREAM subscription is consumed by key-shared consumers.
             holds_pruning: Whether messages are retained until this subscription has consumed them.
+            replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
 
         Raises:
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
@@ -51,6 +56,8 @@ class SubscriptionAdmin(RestClient):
             params["keyShared"] = "true"
         if not holds_pruning:
             params["holdsPruning"] = "false"
+        if replicated:
+            params["replicated"] = "true"
         params |= _timestamp_params(start)
         self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(start))
 
@@ -107,6 +114,65 @@ class SubscriptionAdmin(RestClient):
         """
         body = self._json("PUT", _path(topic, subscription, "checkpoint"), json=checkpoint.to_json())
         return list(body["skippedSegmentIds"])
+
+    def get_subscription_replication(
+        self, topic: TopicName | str, subscription: str
+    ) -> results.SubscriptionReplication:
+        """Return whether a subscription is replicated, and when it last exchanged progress with a peer.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
+        return self._result(results.SubscriptionReplication, "GET", _path(topic, subscription, "replication"))
+
+    def enable_subscription_replication(self, topic: TopicName | str, subscription: str) -> None:
+        """Share a subscription's acknowledgements with the topic's peers, which create it if necessary.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionTypeMismatch: It is a CHECKPOINT group. Use `export_checkpoint` instead.
+            InvalidParameter: The topic already has 256 replicated subscriptions.
+        """
+        self._call("PUT", _path(topic, subscription, "replication"))
+
+    def disable_subscription_replication(self, topic: TopicName | str, subscription: str) -> None:
+        """Stop sending and applying a subscription's acknowledgements. The peers keep their subscriptions.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
+        self._call("DELETE", _path(topic, subscription, "replication"))
+
+    def export_checkpoint(self, topic: TopicName | str, checkpoint: Checkpoint) -> str:
+        """Convert a checkpoint to text that `import_checkpoint` accepts on any replica of the topic.
+
+        Raises:
+            InvalidParameter: A position is past the end of its segment.
+            TopicDeleted: The topic was recreated.
+            DatabaseRolledBack: Messages before the checkpoint were lost.
+        """
+        portable = self._json("POST", topic_path(topic, "exportCheckpoint"), json=checkpoint.to_json())
+        return json.dumps(portable, separators=(",", ":"))
+
+    def import_checkpoint(self, topic: TopicName | str, exported: str) -> Checkpoint:
+        """Convert the result of `export_checkpoint` to a checkpoint of this installation.
+
+        Each position is the segment's first unread message. A reader can repeat later messages.
+
+        Raises:
+            InvalidParameter: `exported` is not JSON.
+            MalformedBody: It is not an exported checkpoint.
+        """
+        try:
+            request: Json = {"portable": load_shallow_json(exported)}
+        except ValueError as error:
+            problem = "it must be the text that the export returned"
+            raise InvalidParameter(parameter="exported", value=exported[:100], problem=problem) from error
+        while not (body := self._json("POST", topic_path(topic, "importCheckpoint"), json=request))[
+            "complete"
+        ]:
+            request["start"] = body["checkpoint"]
+        return checkpoint_from_json(body["checkpoint"])
 
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False

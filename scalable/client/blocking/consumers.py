@@ -163,6 +163,7 @@ class StreamConsumer(_BlockingGroupMember):
             the session grace period keeps its assignment.
         initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
             Unix time in milliseconds or a `Checkpoint`.
+        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         prefetch_messages: How many messages to buffer per segment.
         receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
         max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
@@ -191,6 +192,7 @@ class StreamConsumer(_BlockingGroupMember):
         serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
+        replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -204,6 +206,7 @@ class StreamConsumer(_BlockingGroupMember):
             serializer=serializer,
             name=name,
             initial_position=initial_position,
+            replicated=replicated,
             prefetch_messages=prefetch_messages,
             receive_buffer_bytes=receive_buffer_bytes,
             max_poll_interval_seconds=max_poll_interval_seconds,
@@ -285,6 +288,7 @@ class KeySharedConsumer(_BlockingGroupMember):
             the session grace period keeps its assignment.
         initial_position: Where a new subscription starts: `"earliest"`, `"latest"`, an aware `datetime`,
             Unix time in milliseconds or a `Checkpoint`.
+        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         prefetch_messages: How many messages to buffer per entry bucket.
         receive_buffer_bytes: How many bytes to buffer in total. One batch can exceed the limit.
         max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
@@ -313,6 +317,7 @@ class KeySharedConsumer(_BlockingGroupMember):
         serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
+        replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -326,6 +331,7 @@ class KeySharedConsumer(_BlockingGroupMember):
             serializer=serializer,
             name=name,
             initial_position=initial_position,
+            replicated=replicated,
             prefetch_messages=prefetch_messages,
             receive_buffer_bytes=receive_buffer_bytes,
             max_poll_interval_seconds=max_poll_interval_seconds,
@@ -529,6 +535,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         name: The consumer name; random by default.
         start: Where a new subscription starts: `"earliest"`, `"latest"`, Unix time in milliseconds or a
             `Checkpoint`.
+        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
         max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
@@ -564,6 +571,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
         serializer: Serializer | None = None,
         name: str | None = None,
         start: Edge | int | Checkpoint = "earliest",
+        replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
@@ -581,6 +589,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage]):
             serializer=serializer,
             name=name,
             start=start,
+            replicated=replicated,
             ack_timeout_seconds=ack_timeout_seconds,
             max_deliveries=max_deliveries,
             dead_letter_topic=dead_letter_topic,
@@ -708,6 +717,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             the session grace period keeps its assignment.
         initial_position: Where new subscriptions start: `"earliest"`, `"latest"`, an aware `datetime` or
             Unix time in milliseconds. For topics that appear later, `"latest"` means `"earliest"`.
+        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         prefetch_messages: How many messages to buffer across all topics (at least one per segment).
         receive_buffer_bytes: How many bytes to buffer in total. One batch per topic can exceed the limit.
         max_poll_interval_seconds: If the application calls neither `receive` nor `acknowledge` for
@@ -736,6 +746,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
+        replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -750,6 +761,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage]):
             properties=properties,
             name=name,
             initial_position=initial_position,
+            replicated=replicated,
             prefetch_messages=prefetch_messages,
             receive_buffer_bytes=receive_buffer_bytes,
             max_poll_interval_seconds=max_poll_interval_seconds,
@@ -836,6 +848,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         name: The consumer name; random by default.
         start: Where new subscriptions start: `"earliest"`, `"latest"` or Unix time in milliseconds. For
             topics that appear later, `"latest"` means `"earliest"`.
+        replicated: Mark the subscription as replicated, so that consumers can move to a peer installation.
         ack_timeout_seconds: The minimum time to process a message before it is redelivered, from 0.1
             seconds to 12 hours. Defaults to the server's setting.
         max_deliveries: Move a message to the dead-letter topic after this many failed attempts. Unlimited
@@ -871,6 +884,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         start: Edge | int = "earliest",
+        replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
@@ -889,6 +903,7 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
             properties=properties,
             name=name,
             start=start,
+            replicated=replicated,
             ack_timeout_seconds=ack_timeout_seconds,
             max_deliveries=max_deliveries,
             dead_letter_topic=dead_letter_topic,

@@ -44,7 +44,7 @@ _OWNER_COLUMNS = ("owner", "next_owner", "generation", "release_deadline")
 
 _SUBSCRIPTIONS = """
 SELECT id, topic_id, name, type, assignment_generation, created_at, key_shared, holds_pruning,
-       restored_generation, multi_topic
+       restored_generation, multi_topic, replicated
   FROM scalable_subscription
 """
 _OWNERSHIPS = f"""
@@ -79,6 +79,7 @@ class SubscriptionRecord:
     holds_pruning: bool = True
     restored_generation: int = 0
     multi_topic: bool = False
+    replicated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

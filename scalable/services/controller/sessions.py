@@ -142,6 +142,7 @@ def find_or_create(
     initial_position: Start = "earliest",
     key_shared: bool = False,
     multi_topic: bool = False,
+    replicated: bool = False,
     kind: SubscriptionType = SubscriptionType.STREAM,
     incarnation: int | None = None,
     subscription_id: int | None = None,
@@ -160,6 +161,7 @@ def find_or_create(
             kind=kind,
             start=initial_position,
             key_shared=key_shared,
+            replicated=replicated,
             incarnation=incarnation,
         )
     else:

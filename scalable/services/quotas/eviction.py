@@ -15,11 +15,14 @@ from sys import maxsize
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.peers import GapCause
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.peers import gaps, links
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.topics import quotas as metadata
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.quotas import QuotaRecord
+from scalable.services.progress.collect import preserve
 from scalable.services.quotas.usage import measure_topic
 from scalable.services.retention import read_constraints
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
@@ -125,6 +128,8 @@ def _delete(incarnation: int, offsets: Offsets, counter: str) -> int:
     """Delete and count messages of a locked topic. Return how many were unacknowledged."""
     storage, records = get_storage(), subscriptions.list_for_topic(incarnation)
     subscriptions.lock_many([record.subscription_id for record in records])
+    replicated = links.lock_for_topic(incarnation)
+    preserve(records)
     trimmed = {}
     for segment_id, offset in sorted(offsets.items()):  # Lock every log before any cursor.
         key = SegmentKey(incarnation, segment_id)
@@ -142,5 +147,9 @@ def _delete(incarnation: int, offsets: Offsets, counter: str) -> int:
         unacknowledged += max(in_segment.values(), default=visible)
     deleted = sum(end - start for start, end, _ in trimmed.values())
     metadata.add_missed(incarnation, missed)
+    for link in replicated:
+        if count := missed[link.subscription]:
+            detail = "The topic's quota or message TTL deleted messages before they were replicated."
+            gaps.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
     metadata.increment(incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged})
     return unacknowledged

@@ -5,6 +5,7 @@ import logging
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.peers import is_reserved
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import presence
 from scalable.metadata.clock import database_now, milliseconds
@@ -26,9 +27,11 @@ def expire_subscriptions(topic: QuotaRecord) -> None:
     if topic.quota.subscription_expiry_seconds is None:
         return
     for subscription in subscriptions.list_for_topic(topic.incarnation):
+        if is_reserved(subscription.name):
+            continue
         if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
             continue  # This subscription keeps the next redrive from publishing duplicates.
-        if _has_consumers(subscription):
+        if subscription.replicated or _has_consumers(subscription):  # The consumers may be on a peer.
             activity.mark_active(subscription.subscription_id)
         elif _is_overdue(subscription, topic):
             _expire(subscription)

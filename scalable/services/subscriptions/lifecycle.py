@@ -1,7 +1,7 @@
 """Create, find and delete subscriptions, and verify segment ownership."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from django.db import transaction
@@ -15,13 +15,15 @@ from scalable.domain.errors import (
     SessionSuperseded,
     SubscriptionInUse,
     SubscriptionNotFound,
+    SubscriptionTypeMismatch,
     TopicDeleted,
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.peers import reject_reserved
 from scalable.domain.subscriptions.assignment import BucketKey, SubscriptionType
 from scalable.domain.subscriptions.ownership import Ownership
-from scalable.metadata.subscriptions import checkpoints
+from scalable.metadata.subscriptions import checkpoints, progress
 from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
@@ -33,6 +35,7 @@ from scalable.services.subscriptions.positions import Start, read_extents, resol
 from scalable.services.subscriptions.reconcile import find_bucket, find_cursor_name
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
+from scalable.wire.progress import MAX_REPLICATED_SUBSCRIPTIONS
 
 InitialPosition = Literal["earliest", "latest"]
 MAX_OWNER_LOOKUPS = 4
@@ -76,16 +79,17 @@ def create_subscription(
     start: Start = "earliest",
     key_shared: bool = False,
     holds_pruning: bool = True,
+    replicated: bool = False,
     incarnation: int | None = None,
 ) -> SubscriptionRecord:
-    """Create a subscription with cursors in every segment, or return the existing one unchanged.
+    """Create a subscription with cursors in every segment, or return the existing one.
 
-    If `incarnation` is set, the topic must match it.
+    Only `replicated` changes an existing one. If `incarnation` is set, the topic must match it.
 
     Raises TopicNotFound, InvalidName, InvalidParameter, SubscriptionTypeMismatch, TopicDeleted,
     SegmentNotFound or PositionInvalid.
     """
-    validate_part(subscription, "subscription")
+    reject_reserved(validate_part(subscription, "subscription"))
     if key_shared and kind is not SubscriptionType.STREAM:
         raise InvalidParameter(
             parameter="keyShared",
@@ -93,13 +97,53 @@ def create_subscription(
             problem=f"key sharing requires a STREAM subscription, not {kind.value}",
         )
     found = metadata.find(_resolve_incarnation(name, incarnation), subscription)
-    if found is None:
+    if found is None or (replicated and not found.replicated):
         with transaction.atomic():
             topic = topics.lock(name)
             _check_incarnation(topic.incarnation, name, incarnation)
             found = _create(topic, subscription, kind, start, key_shared, holds_pruning)
+            if replicated and found.type is kind:
+                found = set_replicated(name=name, subscription=subscription, replicated=True)
     metadata.check_type(found, kind)
     return found
+
+
+@transaction.atomic
+def set_replicated(
+    *, name: TopicName, subscription: str, replicated: bool, created_by_peer: bool = False
+) -> SubscriptionRecord:
+    """Start or stop sharing a subscription's progress with the topic's peers.
+
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or InvalidParameter.
+    """
+    topic = topics.lock(name)
+    found = metadata.lock(_find(name, subscription, topic.incarnation, None).subscription_id)
+    if replicated:
+        _check_replicable(found)
+        progress.enable(found.subscription_id, created_by_peer=created_by_peer)
+    else:
+        progress.disable(found.subscription_id)
+    if replicated != found.replicated:
+        audit_log.record(
+            "subscription.replication",
+            f"{name}/subscriptions/{subscription}",
+            before={"replicated": found.replicated},
+            after={"replicated": replicated},
+        )
+    return replace(found, replicated=replicated)
+
+
+def _check_replicable(subscription: SubscriptionRecord) -> None:
+    if subscription.type is SubscriptionType.CHECKPOINT:
+        raise SubscriptionTypeMismatch(
+            subscription=subscription.name,
+            current_type=subscription.type.value,
+            requested_type="STREAM or QUEUE",
+        )
+    count = sum(each.replicated for each in metadata.list_for_topic(subscription.incarnation))
+    if not subscription.replicated and count >= MAX_REPLICATED_SUBSCRIPTIONS:
+        problem = f"a topic can have at most {MAX_REPLICATED_SUBSCRIPTIONS} replicated subscriptions"
+        raise InvalidParameter(parameter="replicated", value=True, problem=problem)
 
 
 def _resolve_incarnation(name: TopicName, incarnation: int | None) -> int:
@@ -165,7 +209,7 @@ def find_acknowledging(
 def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionRecord:
-    validate_part(subscription, "subscription")
+    reject_reserved(validate_part(subscription, "subscription"))
     found = metadata.find(_resolve_incarnation(name, incarnation), subscription)
     if found is None or subscription_id not in {None, found.subscription_id}:
         _resolve_incarnation(name, incarnation)  # If the topic has just been deleted, report that instead.
@@ -178,7 +222,7 @@ def delete_subscription(*, name: TopicName, subscription: str, force: bool = Fal
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionInUse.
     """
-    validate_part(subscription, "subscription")
+    reject_reserved(validate_part(subscription, "subscription"))
     with transaction.atomic():
         topic = topics.lock(name)
         found = metadata.find(topic.incarnation, subscription)

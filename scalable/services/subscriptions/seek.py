@@ -21,7 +21,9 @@ from scalable.metadata.subscriptions import subscriptions as metadata
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.topics import TopicRecord
+from scalable.pulsar.config import is_configured
 from scalable.services.audit import log as audit_log
+from scalable.services.progress import collect
 from scalable.services.subscriptions.backlog import (
     Backlog,
     BatchScanner,
@@ -33,6 +35,7 @@ from scalable.services.subscriptions.cursors import Cursor, Move, cursors_in, mo
 from scalable.services.subscriptions.positions import AtTime, Extent, Start, resolve_start
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
 from scalable.storage.base import Ranges, SegmentKey
+from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 
 SKIP_BYTES = 64 * 1024 * 1024
@@ -146,6 +149,16 @@ def _is_end(start: Start) -> bool:
 
 
 def _move(name: TopicName, subscription: str, planner: _Planner, *, verb: str, preview: bool) -> SeekResult:
+    with payloads.retain():
+        if is_configured() and not preview:
+            # A key-shared plan reads messages. The transaction cannot wait for Pulsar, so read them first.
+            _plan_and_move(name, subscription, planner, verb=verb, preview=True)
+        return _plan_and_move(name, subscription, planner, verb=verb, preview=preview)
+
+
+def _plan_and_move(
+    name: TopicName, subscription: str, planner: _Planner, *, verb: str, preview: bool
+) -> SeekResult:
     validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
@@ -158,6 +171,7 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, verb: str, p
         locked = metadata.lock(record.subscription_id)
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
+        collect.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         move_cursors(plan.moves)
         activity.mark_active(locked.subscription_id)
         if locked.type is SubscriptionType.STREAM:
@@ -171,6 +185,16 @@ def _move(name: TopicName, subscription: str, planner: _Planner, *, verb: str, p
         )
         mark_active_on_commit(topic.incarnation)
         return _build_result(topic, backlog, plan, applied=True)
+
+
+def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
+    """Return the end of each segment that a seek does not move forward. No peer may cut its replay short."""
+    ends = {}
+    for cursor, move in plan.moves.items():
+        entry = backlog.segments[cursor.key.segment_id]
+        if not move.forward_only and not move.skip_count and move.position <= entry.position:
+            ends[cursor.key.segment_id] = entry.stable_offset
+    return ends
 
 
 def _require_seekable(record: SubscriptionRecord | None, name: str) -> SubscriptionRecord:

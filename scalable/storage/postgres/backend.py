@@ -5,6 +5,7 @@ from scalable.storage.postgres.holds import PostgresHoldStore
 from scalable.storage.postgres.lifecycle import PostgresSegmentLifecycle
 from scalable.storage.postgres.log import PostgresSegmentLog
 from scalable.storage.postgres.producers import PostgresProducerStore
+from scalable.storage.postgres.progress import PostgresProgressStore
 from scalable.storage.postgres.queue import PostgresQueueDispatch
 from scalable.storage.postgres.stats import PostgresStorageStats
 from scalable.storage.postgres.transaction_catalog import PostgresTransactionCatalog
@@ -21,5 +22,6 @@ class PostgresStorage(
     PostgresTransactionStore,
     PostgresTransactionCatalog,
     PostgresHoldStore,
+    PostgresProgressStore,
 ):
     """A `SegmentStorage` in the default Django database. It is stateless and thread-safe."""

@@ -39,6 +39,8 @@ class Register(Frame, frozen=True, tag="register"):
     key_shared: bool = False
     multi_topic: bool = False
     """Balance the subscription together with those of the same name in the namespace."""
+    replicated: bool = False
+    """Mark the subscription as replicated, even if it exists."""
 
 
 class Released(Frame, frozen=True, tag="released"):

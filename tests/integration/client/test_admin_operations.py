@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from scalable.api.rest.views import pulsar_tools, replication_inbound
 from scalable.api.rest.views.docs import openapi_schema
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import InvalidName
@@ -74,6 +75,12 @@ CALLS: dict[str, Call] = {
     "getNamespaceQuota": lambda admin: admin.get_namespace_quota(NAMESPACE),
     "setNamespaceQuota": lambda admin: admin.set_namespace_quota(NAMESPACE, storage_bytes=2**30),
     "removeNamespaceQuota": lambda admin: admin.remove_namespace_quota(NAMESPACE),
+    "getStoragePolicy": lambda admin: admin.get_storage_policy(TOPIC),
+    "setStoragePolicy": lambda admin: admin.set_storage_policy(TOPIC, "postgres"),
+    "removeStoragePolicy": lambda admin: admin.remove_storage_policy(TOPIC),
+    "getNamespaceStoragePolicy": lambda admin: admin.get_namespace_storage_policy(NAMESPACE),
+    "setNamespaceStoragePolicy": lambda admin: admin.set_namespace_storage_policy(NAMESPACE, "postgres"),
+    "removeNamespaceStoragePolicy": lambda admin: admin.remove_namespace_storage_policy(NAMESPACE),
     "getSessionGrace": lambda admin: admin.get_session_grace(TOPIC),
     "setSessionGrace": lambda admin: admin.set_session_grace(TOPIC, 1),
     "removeSessionGrace": lambda admin: admin.remove_session_grace(TOPIC),
@@ -137,6 +144,13 @@ CALLS: dict[str, Call] = {
     "listUsers": lambda admin: admin.list_users("u"),
     "createUser": lambda admin: admin.create_user("u", "password"),
     "updateUser": lambda admin: admin.update_user("u", active=False),
+    "attachCluster": lambda admin: admin.attach_cluster("c", "http://pulsar:8080"),
+    "updateAttachedCluster": lambda admin: admin.update_attached_cluster("c", mode="advise"),
+    "detachCluster": lambda admin: admin.detach_cluster("c", force=True),
+    "listAttachedClusters": lambda admin: admin.list_attached_clusters(),
+    "getAttachedCluster": lambda admin: admin.get_attached_cluster("c"),
+    "getAttachment": lambda admin: admin.get_attachment("t"),
+    "setAttachmentMode": lambda admin: admin.set_attachment_mode("t", None),
     "deleteUser": lambda admin: admin.delete_user("u"),
     "listTokens": lambda admin: admin.list_tokens(),
     "mintToken": lambda admin: admin.mint_token("r"),
@@ -162,6 +176,13 @@ CALLS: dict[str, Call] = {
     "getMetrics": lambda admin: admin.get_metrics(),
     "reportLoads": lambda admin: admin.report_loads({}),
     "reportLoadProgress": lambda admin: admin.report_load_progress({}),
+    "getSubscriptionReplication": lambda admin: admin.get_subscription_replication(TOPIC, SUBSCRIPTION),
+    "enableSubscriptionReplication": lambda admin: admin.enable_subscription_replication(TOPIC, SUBSCRIPTION),
+    "disableSubscriptionReplication": lambda admin: admin.disable_subscription_replication(
+        TOPIC, SUBSCRIPTION
+    ),
+    "exportCheckpoint": lambda admin: admin.export_checkpoint(TOPIC, Checkpoint(1, {0: 1})),
+    "importCheckpoint": lambda admin: admin.import_checkpoint(TOPIC, '{"timelines": {}, "streams": {}}'),
     "alignCheckpoint": lambda admin: admin.align_checkpoint(TOPIC, Checkpoint(1, {0: 1})),
     "holdCheckpoint": lambda admin: admin.hold_checkpoint(TOPIC, "s", Checkpoint(1, {0: 1})),
     "reportLoadHistory": lambda admin: admin.report_load_history([]),
@@ -177,6 +198,7 @@ CALLS: dict[str, Call] = {
 SPECIAL_BODIES = {
     "batches": b"",
     "backlog": b"0",
+    "importCheckpoint": b'{"checkpoint": {"incarnation": 1, "positions": {}}, "complete": true}',
     "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',
     "checkpoint": b'{"skippedSegmentIds": []}',
 }
@@ -184,6 +206,8 @@ OPERATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
     operation["operationId"]: (method.upper(), path, operation)
     for path, methods in openapi_schema()["paths"].items()
     for method, operation in methods.items()
+    if pulsar_tools.TAG not in operation["tags"]  # These are for Apache's clients.
+    if replication_inbound.TAG not in operation["tags"]  # Only a replicator calls these.
 }
 
 

@@ -29,12 +29,16 @@ SKIPPED_IF_READ_ONLY = [
     "daily_load_report",
     "evaluate",
     "expire_producers",
+    "sweep_replicated_subscriptions",
     "abort_failed_transactions",
     "delete_expired_transactions",
     "finish_namespace_deletions",
     "sweep_retention",
     "sweep_quotas",
+    "poll_attached_clusters",
+    "sweep_replication",
     "reclaim_disk_space",
+    "sweep_pulsar_storage",
 ]
 RUN_IF_READ_ONLY = [
     "run_requested",

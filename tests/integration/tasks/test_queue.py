@@ -57,7 +57,9 @@ def test_beat_schedules_only_registered_tasks() -> None:
     assert scheduled == {
         f"tasks.jobs.{name}"
         for name in (
+            "sweep_pulsar_storage",
             *("sweep_operations", "sweep_stores", "sweep_retention", "sweep_quotas", "reclaim_disk_space"),
+            "sweep_replication",
             *(
                 "finish_namespace_deletions",
                 "trim_topic_changes",
@@ -67,8 +69,10 @@ def test_beat_schedules_only_registered_tasks() -> None:
                 "daily_load_report",
                 "sweep_spark_jobs",
                 "collect_stats",
+                "poll_attached_clusters",
                 "roll_up_load_history",
                 "expire_producers",
+                "sweep_replicated_subscriptions",
                 "abort_failed_transactions",
                 "delete_expired_transactions",
             ),

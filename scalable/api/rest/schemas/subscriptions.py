@@ -1,5 +1,6 @@
 """Request and response types for subscriptions (PIP-468, Admin API)."""
 
+import time
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -8,8 +9,10 @@ from typing import Annotated, Any, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.schemas.autoscale import EffectivePolicyBody
 from scalable.api.rest.schemas.common import MAX_BIGINT, Identifier, TimeMs
 from scalable.domain.keyspace import HashRange
+from scalable.domain.load.rates import LoadRecord
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.cursors import bucket_ranges
@@ -43,6 +46,7 @@ class CreateSubscriptionQuery(Query):
     type: SubscriptionKind = "STREAM"
     key_shared: bool = False
     holds_pruning: bool = True
+    replicated: bool = False
     initial_position: Literal["earliest", "latest"] | UnsetType = UNSET
     timestamp: TimeMs | UnsetType = UNSET
 
@@ -87,6 +91,7 @@ class SubscriptionBody(Body):
     type: SubscriptionKind
     key_shared: bool
     holds_pruning: bool
+    replicated: bool
     created_at_ms: int
 
 
@@ -146,6 +151,7 @@ class SubscriptionStatsBody(Body):
     type: SubscriptionKind
     key_shared: bool
     holds_pruning: bool
+    replicated: bool
     created_at_ms: int
     msg_backlog: int
     backlog_exact: bool
@@ -162,6 +168,16 @@ class LeaderBody(Body):
     url: str | None
 
 
+class LayoutSegmentLoadBody(Body):
+    """A segment's reported rates per second. `ageSeconds` is the time since they last changed materially."""
+
+    msg_rate_in: float
+    byte_rate_in: float
+    msg_rate_out: float
+    byte_rate_out: float
+    age_seconds: float
+
+
 class LayoutSegmentBody(Body):
     """A segment in the layout. `storageSize` is in bytes. `nodeUrl` serves its stream reads."""
 
@@ -172,6 +188,7 @@ class LayoutSegmentBody(Body):
     entry_buckets: int
     node_url: str | None
     storage_size: int
+    load: LayoutSegmentLoadBody | None
 
 
 class LayoutBody(Body):
@@ -199,11 +216,14 @@ class TopicStatsBody(Body):
     """A topic's layout, rates, sizes in bytes and subscriptions (PIP-483, ScalableTopicStats).
 
     `backlogSize` is the sum of each segment's largest backlog. `producers`, `connectedProducers` and the
-    queue consumers are each limited to the first 1,000 by name.
+    queue consumers are each limited to the first 1,000 by name. `controllerBroker` is the leader's URL.
+    `loadKnown` is false if the rates are stale.
     """
 
     layout: LayoutBody
-    leader: LeaderBody
+    controller_broker: str | None
+    auto_scale: EffectivePolicyBody
+    load_known: bool
     msg_rate_in: float
     byte_rate_in: float
     msg_rate_out: float
@@ -297,6 +317,7 @@ def serialize_subscription(record: SubscriptionRecord) -> dict[str, Any]:
         "type": record.type.value,
         "keyShared": record.key_shared,
         "holdsPruning": record.holds_pruning,
+        "replicated": record.replicated,
         "createdAtMs": record.created_at_ms,
     }
 
@@ -386,7 +407,7 @@ def _serialize_consumer(name: str, state: SessionState, registered_at_ms: int) -
 def serialize_topic_stats(
     stats: TopicStats, sessions: Callable[[SubscriptionRecord], SessionLookup]
 ) -> dict[str, Any]:
-    """Serialize topic statistics under the field names of PIP-483."""
+    """Serialize topic statistics under the field names of Pulsar 5.0."""
     topic = stats.topic
     segments = {
         str(key): {
@@ -397,18 +418,21 @@ def serialize_topic_stats(
             "entryBuckets": len(segment.entry_bucket_splits) + 1,
             "nodeUrl": stats.node_urls.get(key),
             "storageSize": stats.sizes.get(key, 0),
+            "load": _serialize_load(stats.loads.loads.get(key)),
         }
         for key, segment in sorted(topic.layout.segments.items())
     }
     return {
         "layout": {"epoch": topic.epoch, "segments": segments},
-        "leader": {"term": stats.term, "url": stats.leader_url},
+        "controllerBroker": stats.leader_url,
+        "autoScale": stats.policy.to_json(),
+        "loadKnown": stats.loads.known,
         "msgRateIn": _total_rate(stats, "msgRateIn"),
         "byteRateIn": _total_rate(stats, "bytesRateIn"),
         "msgRateOut": _total_rate(stats, "msgRateOut"),
         "byteRateOut": _total_rate(stats, "bytesRateOut"),
         "averageMsgSize": _average_size(stats),
-        "storageSize": sum(stats.sizes.values()),
+        "storageSize": stats.storage_bytes,
         "backlogSize": _backlog_bytes(stats),
         "producers": [
             {"producerName": name, "lastSequence": last} for name, last in stats.last_sequences.items()
@@ -421,6 +445,18 @@ def serialize_topic_stats(
             each.subscription.name: serialize_subscription_stats(each, sessions(each.subscription))
             for each in stats.subscriptions
         },
+    }
+
+
+def _serialize_load(load: LoadRecord | None) -> dict[str, float] | None:
+    if load is None:
+        return None
+    return {
+        "msgRateIn": load.rates.msg_rate_in,
+        "byteRateIn": load.rates.bytes_rate_in,
+        "msgRateOut": load.rates.msg_rate_out,
+        "byteRateOut": load.rates.bytes_rate_out,
+        "ageSeconds": round(max(0.0, time.time() - load.modified_at_ms / 1000), 3),
     }
 
 

@@ -7,7 +7,6 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from scalable.api.core.endpoint import Endpoint
-from scalable.api.rest.schemas.stats import ExtendedStatsBody, serialize_autoscale_stats
 from scalable.api.rest.schemas.subscriptions import (
     AssignmentsBody,
     CreateSubscriptionQuery,
@@ -22,6 +21,7 @@ from scalable.api.rest.schemas.subscriptions import (
     StartPositionsBody,
     SubscriptionsBody,
     SubscriptionStatsBody,
+    TopicStatsBody,
     serialize_assignments,
     serialize_peek_result,
     serialize_seek_preview,
@@ -36,9 +36,11 @@ from scalable.domain.errors import (
     DatabaseRolledBack,
     InvalidParameter,
     PositionInvalid,
+    PulsarUnavailable,
     ScalableError,
     SegmentNotFound,
     SegmentStoreMissing,
+    StoredBatchLost,
     SubscriptionInUse,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
@@ -120,6 +122,7 @@ class SubscriptionView(EndpointView):
             start=_parse_start(request, query) or "earliest",
             key_shared=query.key_shared,
             holds_pruning=query.holds_pruning,
+            replicated=query.replicated,
         )
         return Response(status=204)
 
@@ -221,7 +224,7 @@ class SkipView(EndpointView):
             permission=Permission.CONSUME,
             query=SkipQuery,
             responses={200: SeekPreviewBody, 204: None},
-            errors=SEEK_ERRORS,
+            errors=(*SEEK_ERRORS, PulsarUnavailable, StoredBatchLost),
         ),
     }
 
@@ -246,7 +249,7 @@ class PeekView(EndpointView):
             permission=Permission.CONSUME,
             query=PeekQuery,
             responses={200: PeekResultBody},
-            errors=(TopicNotFound, SubscriptionNotFound),
+            errors=(TopicNotFound, SubscriptionNotFound, PulsarUnavailable, StoredBatchLost),
         ),
     }
 
@@ -263,7 +266,7 @@ class TopicStatsView(EndpointView):
             operation_id="getStats",
             summary="Get a topic's layout, rates and subscription statistics",
             permission=Permission.LOOKUP,
-            responses={200: ExtendedStatsBody},
+            responses={200: TopicStatsBody},
             errors=(TopicNotFound,),
         ),
     }
@@ -274,8 +277,7 @@ class TopicStatsView(EndpointView):
         forwarded = forward_to_leader(request, stats.leader_url)
         if forwarded is not None:
             return forwarded
-        extension = serialize_autoscale_stats(stats.loads, stats.policy)
-        return Response(serialize_topic_stats(stats, _session_lookup) | extension)
+        return Response(serialize_topic_stats(stats, _session_lookup))
 
 
 def _session_lookup(subscription: SubscriptionRecord) -> SessionLookup:

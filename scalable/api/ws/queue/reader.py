@@ -4,20 +4,24 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple, Protocol
 
+from django.conf import settings
+
 from scalable.api.ws.core.send_queue import ExpiringFrame, SendQueue
 from scalable.api.ws.core.send_window import SendWindow
-from scalable.domain.errors import BatchInvalid
+from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging import queues
+from scalable.services.progress.delivery import DeliveryFilter
 from scalable.storage.base import ClaimedBatch, ClaimRequest, ClaimResult
+from scalable.storage.pulsar import payloads
 from scalable.wire.frames import DeliveredRange, QueueDelivery, encode_queue_delivery
 from scalable.wire.records.selection import select_records
 
@@ -26,6 +30,10 @@ logger = logging.getLogger(__name__)
 PAGE_BYTES = 1024 * 1024
 MAX_LEASE_FRACTION = 1 / 2
 """The fraction of a lease that may pass before delivery. The client's timer only starts on receipt."""
+DOWNLOAD_LEASE_FRACTION = 1 / 4
+"""The fraction of a lease to wait for Pulsar. An expired claim would count as a delivery."""
+UNAVAILABLE_RETRY_SECONDS = 1.0
+LOST_RETRY_SECONDS = 30.0
 
 
 @dataclass(slots=True, eq=False)
@@ -49,6 +57,8 @@ class ConsumerSocket(Protocol):
 
     def segment_drained(self, segment_id: int) -> None: ...
 
+    def send_error(self, error: ScalableError) -> None: ...
+
     def claim_failed(self, error: Exception) -> None: ...
 
 
@@ -56,6 +66,12 @@ class _Claim(NamedTuple):
     attachment: Attachment
     delivery: QueueDelivery
     messages: int
+
+
+class _Batch(NamedTuple):
+    attachment: Attachment
+    incarnation: int
+    batch: ClaimedBatch
 
 
 class QueueReader:
@@ -81,13 +97,15 @@ class QueueReader:
         """Claim with one statement and queue one frame. Never waits for the consumer."""
         async with self._claiming:
             try:
-                claimed_at, results, claims = await node.call(
+                claimed_at, results, claims, incomplete = await node.call(
                     self._claim_in_thread, attachments, max_messages
                 )
             except Exception:
                 for attachment in attachments:
                     attachment.may_hold = True
                 raise
+            if incomplete:
+                claims = await self._download(incomplete)
             if claims:
                 self._deliver(claims, claimed_at)
         for attachment in attachments:
@@ -110,7 +128,8 @@ class QueueReader:
 
     def _claim_in_thread(
         self, attachments: Sequence[Attachment], max_messages: int
-    ) -> tuple[float, Mapping[int, ClaimResult], list[_Claim]]:
+    ) -> tuple[float, Mapping[int, ClaimResult], list[_Claim], list[_Batch]]:
+        """Return the claimed batches ready to send, or else uncut if any payload is in Pulsar."""
         claimed_at = monotonic()
         results = queues.claim(
             topic=self.socket.topic,
@@ -126,13 +145,54 @@ class QueueReader:
         for segment_id, outcome in results.items():
             if outcome.drained:
                 queues.publish_drained(subscription=self.socket.subscription, segment_id=segment_id)
-        claims = [
-            _cut(attachment, result.incarnation, batch)
+        batches = [
+            _Batch(attachment, result.incarnation, batch)
             for attachment in attachments
             if (result := results.get(attachment.segment_id))
             for batch in result.batches
         ]
-        return claimed_at, results, claims
+        if any(each.batch.location for each in batches):
+            return claimed_at, results, [], batches
+        return claimed_at, results, self._cut_all(batches), []
+
+    def _cut_all(self, batches: Sequence[_Batch]) -> list[_Claim]:
+        """Build the deliveries. This uses the database if the subscription is replicated."""
+        if self.socket.subscription.replicated:
+            offsets = [(each.attachment.segment_id, each.batch.base_offset) for each in batches]
+            apply = DeliveryFilter(self.socket.subscription, offsets).filter_claim
+            batches = [
+                _Batch(attachment, incarnation, apply(attachment.segment_id, incarnation, batch))
+                for attachment, incarnation, batch in batches
+            ]
+        return [_cut(*each) for each in batches if each.batch.ranges]
+
+    async def _download(self, batches: Sequence[_Batch]) -> list[_Claim]:
+        """Read payloads from Pulsar. Return the claims of unreadable batches without counting a delivery."""
+        wait_seconds = min(each.attachment.lease_seconds for each in batches) * DOWNLOAD_LEASE_FRACTION
+        entries = await payloads.download_async(
+            [each.batch.location for each in batches if each.batch.location],
+            timeout_seconds=min(wait_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS),
+        )
+        loaded: list[_Batch] = []
+        failed: dict[type[ScalableError], list[_Claim]] = {}
+        for attachment, incarnation, batch in batches:
+            attachment.may_hold = True
+            try:
+                payload = payloads.get_payload(attachment.segment_id, batch, entries)
+            except ScalableError as error:
+                if type(error) not in failed:
+                    self.socket.send_error(error)
+                failed.setdefault(type(error), []).append(_cut(attachment, incarnation, batch))
+            else:
+                loaded.append(_Batch(attachment, incarnation, replace(batch, payload=payload)))
+        if lost := failed.get(StoredBatchLost):
+            self._pause_for(self._return_unsent(lost, delay_seconds=LOST_RETRY_SECONDS), self._returning)
+        if unavailable := failed.get(PulsarUnavailable):
+            self._pause_for(self._return_unsent(unavailable), self._returning)
+            self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
+        if self.socket.subscription.replicated:
+            return await node.call(self._cut_all, loaded)
+        return self._cut_all(loaded)
 
     def _deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
         socket, sent, unsent = self.socket, [], []
@@ -174,18 +234,23 @@ class QueueReader:
         held = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
         self._pause_for(self._return_unsent(held), self._returning)
 
-    async def _return_unsent(self, claims: Sequence[_Claim]) -> None:
+    async def _return_unsent(self, claims: Sequence[_Claim], *, delay_seconds: float = 0) -> None:
         ranges: dict[Attachment, list[tuple[int, int]]] = {}
         for attachment, delivery, _ in claims:
             ranges.setdefault(attachment, []).extend((each.first, each.end) for each in delivery.ranges)
         try:
             for attachment, unsent in ranges.items():
-                await self._release(attachment, unsent, count_delivery=False)
+                await self._release(attachment, unsent, count_delivery=False, delay_seconds=delay_seconds)
         except Exception as error:
             logger.info("Could not return unsent messages. Their claims will expire: %r", error)
 
     async def _release(
-        self, attachment: Attachment, ranges: queues.Ranges | None, *, count_delivery: bool
+        self,
+        attachment: Attachment,
+        ranges: queues.Ranges | None,
+        *,
+        count_delivery: bool,
+        delay_seconds: float = 0,
     ) -> None:
         await node.call(
             queues.release,
@@ -193,6 +258,7 @@ class QueueReader:
             segment_id=attachment.segment_id,
             session=attachment.session,
             ranges=ranges,
+            delay_seconds=delay_seconds,
             count_delivery=count_delivery,
         )
 

@@ -9,6 +9,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
+from django.conf import settings
+
 from scalable.api.ws.core.send_queue import SendQueue
 from scalable.api.ws.core.send_window import SendWindow
 from scalable.api.ws.stream.ownership import OwnershipVerifier
@@ -20,8 +22,10 @@ from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services.messaging import streams
+from scalable.services.progress.delivery import filter_pages
 from scalable.services.subscriptions.lifecycle import OwnershipClaim
 from scalable.storage.base import ReadRequest, ReadResult, StoredBatch
+from scalable.storage.pulsar import payloads
 from scalable.wire.frames import (
     Acked,
     Attach,
@@ -78,6 +82,7 @@ class Dispatcher:
         self.window = SendWindow()
         self._topic, self._incarnation = topic, ownership.subscription.incarnation
         self._ownership, self._send_queue, self._on_error = ownership, send_queue, on_error
+        self._is_replicated = ownership.subscription.replicated
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
         self._skipping: set[SegmentReader] = set()
@@ -184,6 +189,8 @@ class Dispatcher:
             self.retry_held()
 
     def _is_cached(self, reader: SegmentReader) -> bool:
+        if self._is_replicated:  # Its batches must pass the filter.
+            return False
         return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset) is not None
 
     async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
@@ -209,8 +216,8 @@ class Dispatcher:
 
     async def _read_pages(self, requests: Sequence[ReadRequest]) -> Sequence[ReadResult | ScalableError]:
         try:
-            return await node.call(
-                streams.read_many,
+            pages = await node.call(
+                streams.read_index,
                 name=self._topic,
                 incarnation=self._incarnation,
                 requests=requests,
@@ -219,6 +226,21 @@ class Dispatcher:
             )
         except ScalableError as error:
             return [error] * len(requests)
+        if locations := payloads.find_locations(pages):
+            timeout_seconds = settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
+            entries = await payloads.download_async(locations, timeout_seconds=timeout_seconds)
+            for index, page in enumerate(pages):
+                if isinstance(page, ReadResult):
+                    try:
+                        pages[index] = payloads.fill_page(requests[index].segment_id, page, entries)
+                    except ScalableError as error:
+                        pages[index] = error
+        if self._is_replicated:
+            try:
+                return await node.call(filter_pages, self._ownership.subscription, requests, pages)
+            except ScalableError as error:
+                return [error] * len(requests)
+        return pages
 
     def _deliver_round(
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]

@@ -49,6 +49,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         start: Edge | int = "earliest",
+        replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
@@ -69,6 +70,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             receive_buffer_bytes=receive_buffer_bytes,
         )
         self._start_position = start
+        self._replicated = replicated
         self._max_poll_interval_seconds = max_poll_interval_seconds
         self._isolation = SuspectIsolation()
         self._held_back: dict[int, None] = {}
@@ -120,6 +122,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
             self._token,
             name=self.name,
             start="earliest" if late else self._start_position,
+            replicated=self._replicated,
             ack_timeout_seconds=self._ack_timeout_seconds,
             max_deliveries=self._max_deliveries,
             dead_letter_topic=self._dead_letter_topic,

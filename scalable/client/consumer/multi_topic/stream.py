@@ -144,6 +144,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
         properties: Mapping[str, str] | None = None,
         name: str | None = None,
         initial_position: Literal["earliest", "latest"] | datetime | int = "earliest",
+        replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -161,6 +162,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
             max_poll_interval_seconds=max_poll_interval_seconds,
         )
         self._initial_position = initial_position
+        self._replicated = replicated
         self._tracker = DeliveryTracker()
         self._holds: WeakSet[StreamHolds] = WeakSet()
         self._last_abort = aborts.last
@@ -267,6 +269,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage, As
             self._token,
             name=self.name,
             initial_position="earliest" if late else self._initial_position,
+            replicated=self._replicated,
             prefetch_messages=self._prefetch,
         )
         consumer._holds.join(self._holds)

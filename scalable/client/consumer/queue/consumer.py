@@ -84,6 +84,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         serializer: Serializer | None = None,
         name: str | None = None,
         start: Edge | int | Checkpoint = "earliest",
+        replicated: bool = False,
         ack_timeout_seconds: float | None = None,
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
@@ -103,6 +104,7 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = ServiceAddress(url, token)
         self._start_position = start
+        self._replicated = replicated
         self._max_deliveries = max_deliveries
         self._negative_ack_backoff = _validate_backoff(negative_ack_backoff)
         self._receive_queue = QueueReceiveQueue(self._membership, max_deliveries=max_deliveries)
@@ -176,7 +178,13 @@ class AsyncQueueConsumer(BaseConsumer[QueueMessage]):
 
     def _create_by_rest(self) -> None:
         with Admin(self._address.urls, self._address.token) as admin:
-            admin.create_subscription(self.topic, self.subscription, kind="QUEUE", start=self._start_position)
+            admin.create_subscription(
+                self.topic,
+                self.subscription,
+                kind="QUEUE",
+                start=self._start_position,
+                replicated=self._replicated,
+            )
 
     def _run(self) -> None:
         self._hold_sender.start()

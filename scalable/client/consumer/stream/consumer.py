@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Self
 
+import msgspec
+
 from scalable.client.connection import Connection, Urls
 from scalable.client.consumer.base import (
     DEFAULT_RECEIVE_BUFFER_BYTES,
@@ -82,6 +84,7 @@ class AsyncStreamConsumer(GroupMember):
         serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
+        replicated: bool = False,
         prefetch_messages: int | Prefetch = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -97,7 +100,7 @@ class AsyncStreamConsumer(GroupMember):
             receive_buffer_bytes=receive_buffer_bytes,
             max_poll_interval_seconds=max_poll_interval_seconds,
         )
-        self._register = registration(initial_position)
+        self._register = msgspec.structs.replace(registration(initial_position), replicated=replicated)
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its segment.

@@ -42,6 +42,7 @@ class AsyncKeySharedConsumer(GroupMember):
         serializer: Serializer | None = None,
         name: str | None = None,
         initial_position: Start = "earliest",
+        replicated: bool = False,
         prefetch_messages: int = DEFAULT_PREFETCH_MESSAGES,
         receive_buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES,
         max_poll_interval_seconds: float = DEFAULT_MAX_POLL_INTERVAL_SECONDS,
@@ -57,7 +58,9 @@ class AsyncKeySharedConsumer(GroupMember):
             receive_buffer_bytes=receive_buffer_bytes,
             max_poll_interval_seconds=max_poll_interval_seconds,
         )
-        self._register = msgspec.structs.replace(registration(initial_position), key_shared=True)
+        self._register = msgspec.structs.replace(
+            registration(initial_position), key_shared=True, replicated=replicated
+        )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and all earlier messages in its entry bucket.

@@ -34,6 +34,7 @@ STEPS: list[tuple[str, str, object, str, str]] = [
     ("DELETE", f"{TOPIC}/autoScalePolicy", None, "topic.policy", NAME),
     ("POST", f"{TOPIC}/retentionPolicy", {"retentionSeconds": 60}, "topic.retention", NAME),
     ("POST", f"{TOPIC}/quota", {"messageTtlSeconds": 5}, "topic.quota", NAME),
+    ("POST", f"{TOPIC}/storagePolicy", {"backend": "postgres"}, "topic.storage", NAME),
     ("POST", f"{TOPIC}/sessionGrace", {"sessionGraceSeconds": 5}, "topic.session_grace", NAME),
     ("PUT", f"{TOPIC}/subscriptions/s?type=QUEUE", None, "subscription.create", f"{NAME}/subscriptions/s"),
     (
@@ -155,6 +156,8 @@ LOAD_REPORTS = {"POST-load-reports", "POST-load-progress", "POST-load-history-re
 PREVIEWS = {
     "POST-verify-checkpoint",
     "POST-align-checkpoint",
+    "POST-export-checkpoint",
+    "POST-import-checkpoint",
     "POST-policy-simulation",
     "POST-namespace-policy-preview",
     "POST-decision-preview",

@@ -20,8 +20,11 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.progress import HashPositions
 from scalable.metadata import stats_schedule
+from scalable.metadata.replication import sources
 from scalable.metadata.stats import measurements
+from scalable.metadata.subscriptions import progress
 from scalable.metadata.topics import retention
 from scalable.models import Namespace, Topic
 from scalable.services import retention as pruning
@@ -76,6 +79,7 @@ def make(name: str, namespace: str = "default") -> TopicRecord:
 def populate(topic: TopicRecord, node_id: Any) -> None:
     """Create rows for the topic in every table that can refer to one."""
     leader = elect_leader(topic, node_id)
+    sources.insert(topic.incarnation, "peer")
     name = topic.name
     grants.grant(
         scope=Scope(name.tenant, name.namespace, name.name), role="r", actions=["produce"], actor=ACTOR
@@ -83,6 +87,8 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     for kind in SubscriptionType:
         subscribe(topic, kind.value, kind=kind)
     subscribe(topic, "shared", key_shared=True)
+    replicated = subscriptions.set_replicated(name=name, subscription="shared", replicated=True)
+    progress.merge(replicated.subscription_id, {"peer:1:0": HashPositions(((0, 1),))})
     for subscription in (SubscriptionType.STREAM.value, "shared"):
         found = subscriptions.find_subscription(
             name=topic.name, subscription=subscription, kind=SubscriptionType.STREAM

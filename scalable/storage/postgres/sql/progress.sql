@@ -1,0 +1,66 @@
+-- Replicated subscriptions. See docs/design/replicated-subscriptions.md.
+
+-- List up to max_batches batches (NULL: all) for each range of offsets [first, end).
+CREATE FUNCTION segment_list_origins(
+    p_incarnation bigint, segment_ids bigint[], firsts bigint[], ends bigint[], max_batches integer
+) RETURNS TABLE (
+    segment bigint, base_offset bigint, end_offset bigint, origin text, first_sequence bigint, last_sequence bigint,
+    hash_min integer, hash_max integer, aborted boolean
+)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    target_id bigint;
+BEGIN
+    FOR i IN 1 .. cardinality(segment_ids) LOOP
+        SELECT l.log_id INTO target_id FROM segment_log l
+        WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
+        RETURN QUERY
+        SELECT segment_ids[i], b.base_offset, b.base_offset + b.count, b.origin, b.first_sequence, b.last_sequence,
+               b.hash_min, b.hash_max,
+               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS NOT DISTINCT FROM 'aborted'
+        FROM segment_batch b
+        WHERE b.log_id = target_id AND b.base_offset >= (SELECT segment_batch_at(target_id, firsts[i]))
+          AND b.base_offset < ends[i] AND b.base_offset + b.count > firsts[i]
+        ORDER BY b.base_offset LIMIT max_batches;
+    END LOOP;
+END
+$$;
+
+-- Move a subscription's cursors forward, but not past an unexpired claim or a hold. The fencing tokens stay.
+-- The function never waits for a lock, so it cannot deadlock with a transaction that changes several cursors.
+CREATE FUNCTION segment_follow(p_incarnation bigint, p_subscription text, segment_ids bigint[], positions bigint[])
+RETURNS TABLE (segment bigint, cursor_position bigint) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    log       segment_log;
+    cursor    segment_cursor;
+    target_id bigint;
+    target    bigint;
+BEGIN
+    FOR i IN 1 .. cardinality(segment_ids) LOOP
+        segment := segment_ids[i];
+        SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment;
+        FOR target_id IN
+            SELECT c.cursor_id FROM segment_cursor c
+            WHERE c.log_id = log.log_id AND split_part(c.subscription, '/', 1) = p_subscription
+        LOOP
+            SELECT * INTO cursor FROM segment_cursor c WHERE c.cursor_id = target_id FOR NO KEY UPDATE SKIP LOCKED;
+            cursor_position := (segment_current_position(target_id)).position;
+            IF cursor.cursor_id IS NOT NULL THEN
+                target := least(positions[i], segment_stable_offset(log), (
+                    SELECT min(lower(h.offsets)) FROM transaction_hold h
+                    WHERE h.cursor_id = target_id AND h.cursor_incarnation = cursor.incarnation
+                ), (
+                    SELECT min(p.first_offset) FROM segment_pending p
+                    WHERE p.cursor_id = target_id AND p.first_offset BETWEEN cursor_position AND positions[i]
+                      AND p.session IS NOT NULL AND p.due_at > clock_timestamp()));
+                cursor_position := (segment_acknowledge(
+                    p_incarnation, segment, cursor.subscription, cursor.generation, NULL, target)).cursor_position;
+            END IF;
+            RETURN NEXT;
+        END LOOP;
+    END LOOP;
+END
+$$;

@@ -1,0 +1,77 @@
+"""The JSON documents that carry subscription progress between installations."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from scalable.domain.origins import Origin
+from scalable.domain.subscriptions.progress import HashPositions, Progress
+
+MAX_REPLICATED_SUBSCRIPTIONS = 256
+"""The limit per topic."""
+
+Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Text = Annotated[str, Meta(max_length=512, pattern=r"^[^\x00]*$")]
+Streams = dict[Text, tuple[tuple[Number, Number], ...]]
+
+
+def encode_progress(progress: Progress) -> Streams:
+    return {stream: positions.steps for stream, positions in progress.items()}
+
+
+def decode_progress(streams: Streams) -> dict[str, HashPositions]:
+    """Raises ValueError if the name or the steps of a stream are invalid."""
+    return {str(Origin.parse(stream)): HashPositions(steps) for stream, steps in streams.items()}
+
+
+class _Document(Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
+    pass
+
+
+class SubscriptionProgress(_Document, kw_only=True):
+    """The streams of a replicated subscription that have changed, up to `version`.
+
+    Each stream has [first hash, position] pairs. Versions are comparable only while `stateId` stays the same.
+    With `create`, the receiver creates the subscription if it is missing.
+    """
+
+    name: Text
+    type: Literal["STREAM", "QUEUE"]
+    key_shared: bool
+    create: bool
+    state_id: Text
+    version: Number
+    streams: Streams
+
+    def __post_init__(self) -> None:
+        decode_progress(self.streams)
+
+
+class ProgressReport(_Document, kw_only=True):
+    """An installation's replicated subscriptions of one topic.
+
+    `timelines` has, by installation id, the sender's timeline and those from which it has received messages.
+    `conflicts` explains, by name, which subscriptions of the previous report the sender has ignored.
+    """
+
+    installation_id: Text
+    timelines: dict[Text, Number]
+    subscriptions: Annotated[list[SubscriptionProgress], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)]
+    conflicts: dict[Text, Text]
+
+
+class ProgressRequest(_Document, kw_only=True):
+    """A report, and the versions of the receiver's progress that the sender already has, by state id."""
+
+    report: ProgressReport
+    since: dict[Text, Number]
+
+
+class PortableCheckpoint(_Document, kw_only=True):
+    """A checkpoint that is valid on every installation that has a replica of the topic."""
+
+    timelines: dict[Text, Number]
+    streams: Streams
+
+    def __post_init__(self) -> None:
+        decode_progress(self.streams)

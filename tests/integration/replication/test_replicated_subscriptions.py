@@ -1,0 +1,341 @@
+"""A subscription that moves between two installations skips nothing and repeats nothing that was reported."""
+
+from typing import Any
+
+import pytest
+
+from scalable.client import Admin, Checkpoint
+from scalable.metadata.subscriptions import progress, subscriptions
+from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.node.progress_metrics import cluster_metrics
+from scalable.replicator import link as link_module
+from scalable.services import retention
+from scalable.services.access.authorization import mint_token
+from scalable.services.progress import streams
+from scalable.services.progress.delivery import filter_pages
+from scalable.services.quotas import eviction
+from scalable.services.subscriptions import exchange, replicated, seek
+from scalable.storage.base import ReadRequest, ReadResult, SegmentKey
+from scalable.storage.registry import get_storage
+from scalable.wire.records.batch import decode_batch
+from tests.support.replication import TOPIC, Link, Message, Site, by_key
+from tests.support.services.aged_topics import acknowledge, set_retention
+from tests.support.services.consumer_group import Group
+from tests.support.services.transactional_writes import abort, commit
+from tests.support.services.transactions import begin, hold_first_message, write
+from tests.support.topology import append
+
+
+@pytest.fixture(autouse=True)
+def exchange_in_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_module, "EXCHANGE_SECONDS", 0)
+
+
+def admin(site: Site) -> Admin:
+    return Admin(site.url, mint_token(role="admin"))
+
+
+def subscribe(site: Site, **options: Any) -> None:
+    admin(site).create_subscription(TOPIC, "s", replicated=True, **options)
+
+
+def run(*links: Link, steps: int = 3) -> None:
+    for link in links * steps:
+        link.step()
+        assert not link.row.reason
+
+
+def record(site: Site) -> SubscriptionRecord:
+    with site:
+        found = subscriptions.find(site.topic.incarnation, "s")
+    assert found is not None
+    return found
+
+
+def positions(site: Site) -> dict[int, int]:
+    with site:
+        rows = get_storage().backlogs(incarnation=site.topic.incarnation, subscription="s")
+    return {row.segment_id: row.next_offset for row in sorted(rows, key=lambda row: -row.next_offset)}
+
+
+def backlog(site: Site) -> int:
+    return admin(site).get_subscription(TOPIC, "s")["msgBacklog"]
+
+
+def deliverable(site: Site) -> list[Message]:
+    """Return what a consumer would receive."""
+    requests = [ReadRequest(*each) for each in sorted(positions(site).items())]
+    subscription, messages = record(site), []
+    with site:
+        for request in requests:
+            key = SegmentKey(subscription.incarnation, request.segment_id)
+            stored = get_storage().read(key, offset=request.offset, max_bytes=2**30, max_batches=1_000)
+            (page,) = filter_pages(subscription, [request], [stored])
+            assert isinstance(page, ReadResult)
+            for batch in page.batches:
+                records = decode_batch(batch.payload)[max(0, request.offset - batch.base_offset) :]
+                messages += [Message(each.key, each.value) for each in records]
+    return by_key(messages)
+
+
+def consume(site: Site, targets: dict[int, int] | None = None) -> None:
+    """Acknowledge up to an offset in some segments, or else everything."""
+    topic = site.topic
+    with site:
+        for row in get_storage().backlogs(incarnation=topic.incarnation, subscription="s"):
+            position = row.stable_offset if targets is None else targets.get(row.segment_id, 0)
+            acknowledge(topic, position, cursor=row.cursor, segment_id=row.segment_id)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"key_shared": True}, {"kind": "QUEUE"}], ids=["stream", "key-shared", "queue"]
+)
+def test_failover_and_failback_over_one_link(
+    east: Site, west: Site, link: Link, options: dict[str, Any]
+) -> None:
+    west.create_topic(segments=3)
+    subscribe(east, **options)
+    sent = east.produce(100)
+    link.step()
+    assert (record(west).type, record(west).key_shared) == (record(east).type, record(east).key_shared)
+    east.split(0)
+    west.merge(0, 1)
+    sent += east.produce(60)
+    consume(east, {0: 30})
+    run(link)
+    assert deliverable(west) == by_key(sent[30:])
+    assert backlog(west) == 130
+
+    consume(west, {2: positions(west)[2] + 5})
+    run(link, steps=1)
+    assert deliverable(east) == deliverable(west)
+    assert len(deliverable(east)) == 125
+
+    consume(west)
+    with west:  # Retention deletes the batches before the next exchange.
+        set_retention(west.topic, 0)
+        retention.prune_topic(incarnation=west.topic.incarnation)
+        retention.trim_topic(incarnation=west.topic.incarnation)
+    assert not west.batches()
+    run(link, steps=2)
+    assert backlog(east) == 0
+
+
+def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site, link: Link) -> None:
+    west.create_topic()
+    subscribe(east)
+    only_west = west.produce(3)
+    east.produce(50)
+    consume(east)
+    run(link)
+    assert (backlog(west), deliverable(west)) == (53, by_key(only_west))
+
+    run(west.replicate_to(east))
+    assert deliverable(east) == by_key(only_west)
+    consume(east)
+    with east:
+        set_retention(east.topic, 0)
+        retention.trim_topic(incarnation=east.topic.incarnation)
+    run(link)
+    assert backlog(west) == 0
+
+
+def test_progress_applies_to_later_messages_without_the_peer(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    sent = east.produce(20)
+    consume(east, {0: 15})
+    link.step()
+    assert (backlog(west), deliverable(west)) == (20, by_key(sent[15:]))
+    with west:
+        replicated.sweep(seconds=60)
+    assert backlog(west) == 5
+
+
+def test_keyless_and_aborted_messages_do_not_stall_failback(east: Site, west: Site, link: Link) -> None:
+    west.create_topic(segments=4)
+    subscribe(east)
+    with east:
+        for end in (commit, abort, commit):
+            append(east.topic, 0, "keyless")
+            write(transaction_id := begin(), east.topic)
+            end(transaction_id)
+    run(link)
+    assert backlog(east) == backlog(west) == 5
+    consume(west)
+    run(link, steps=2)
+    assert backlog(east) == 0
+
+
+def test_lowest_bucket_decides_and_evicted_messages_do_not_count(east: Site, west: Site, link: Link) -> None:
+    subscribe(east, key_shared=True)
+    sent = east.produce(20)
+    with east:
+        rows = get_storage().backlogs(incarnation=east.topic.incarnation, subscription="s")
+        assert len(rows) > 1
+        acknowledge(east.topic, 20, cursor=rows[0].cursor)
+    run(link)
+    admin(east).set_quota(TOPIC, storage_bytes=1, action="drop_oldest")
+    with east:
+        eviction.enforce_size(east.topic.incarnation)
+    assert positions(east) == {0: 20}
+    run(link)
+    assert deliverable(west) == by_key(sent)
+
+
+def test_backward_seek_stays_local(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subscribe(east)
+    sent = east.produce(20)
+    consume(east)
+    admin(east).seek(TOPIC, "s", 0)
+    run(link)
+    assert (deliverable(east), backlog(west)) == (by_key(sent), 0)
+
+    sent += east.produce(5)
+    consume(east)
+    link.step()
+    plan = streams.TopicStreams.pass_covered
+
+    def seek_after_planning(*arguments: Any) -> object:
+        planned = plan(*arguments)
+        assert planned == ({0: 25}, True)
+        seek.seek(name=TOPIC, subscription="s", start="earliest")
+        return planned
+
+    with west, monkeypatch.context() as patch:
+        patch.setattr(streams.TopicStreams, "pass_covered", seek_after_planning)
+        replicated.sweep(seconds=60)
+    run(link)
+    assert (backlog(east), deliverable(west)) == (0, by_key(sent))
+
+
+def test_cursor_respects_owners_and_holds(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    east.produce(20)
+    run(link)
+    with west:
+        group = Group(west.topic)
+        group.join("a")
+        owned = group.owned("a")
+        hold_first_message(transaction_id := begin(), west.topic)
+        consume(east, {0: 10})
+        run(link, steps=1)
+        assert positions(west) == {0: 0}
+        commit(transaction_id)
+        run(link, steps=1)
+        assert (positions(west), group.owned("a")) == ({0: 10}, owned)
+
+        west.split(0)
+        consume(east)
+        run(link, steps=1)
+        assert group.owned("a") == owned
+        group.leave("a")
+        run(link, steps=1)
+        assert subscriptions.ownerships(group.subscription_id).drained == {0}
+
+
+def test_cursor_stops_at_a_claim(east: Site, west: Site, link: Link) -> None:
+    subscribe(east, kind="QUEUE")
+    east.produce(20)
+    run(link)
+    consume(east)
+    with west:
+        storage, key = get_storage(), SegmentKey(west.topic.incarnation, 0)
+        claim = storage.claim(
+            key,
+            subscription="s",
+            consumer="a",
+            session="a",
+            max_messages=5,
+            max_bytes=10**6,
+            lease_seconds=3600,
+        )
+        storage.return_claims(key, subscription="s", session="a", ranges=[(0, 2)])
+        run(link, steps=1)
+        assert positions(west) == {0: 2}
+        storage.acknowledge_ranges(
+            key, subscription="s", generation=None, ranges=[(2, 5)], incarnation=claim.incarnation
+        )
+    run(link, steps=1)
+    assert backlog(west) == 0
+
+
+def test_peer_reports_a_conflict_until_its_subscription_is_replicated(
+    east: Site, west: Site, link: Link
+) -> None:
+    west.create_topic()
+    admin(west).create_subscription(TOPIC, "s")
+    subscribe(east)
+    east.produce(20)
+    consume(east)
+    run(link)
+    assert "is not replicated" in str(admin(east).get_subscription_replication(TOPIC, "s")["conflict"])
+    with east:
+        assert [metric.samples[0].value for metric in cluster_metrics()] == [0, 1]
+    assert backlog(west) == 20
+
+    for repair in (admin(west).enable_subscription_replication, admin(west).delete_subscription):
+        repair(TOPIC, "s")
+        run(link)
+        status = admin(east).get_subscription_replication(TOPIC, "s")
+        assert (backlog(west), status["conflict"], bool(status["exchangedAtMs"])) == (0, None, True)
+
+    admin(east).delete_subscription(TOPIC, "s")
+    run(link)
+    assert "s" not in [each["name"] for each in admin(east).list_subscriptions(TOPIC)]
+
+
+def test_reports_and_stored_progress_are_bounded(
+    east: Site, west: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exchange, "REPORT_STREAMS", 1)
+    monkeypatch.setattr(progress, "MAX_STREAMS", 3)
+    east.create_topic(segments=2)
+    link = east.replicate_to(west)
+    subscribe(east)
+    for segment_id in (0, 1):
+        east.produce(32)
+        consume(east)
+        run(link, steps=4)
+        assert backlog(west) == 0
+        east.split(segment_id)
+    assert admin(west).get_subscription_replication(TOPIC, "s")["originStreams"] == 3
+
+
+@pytest.mark.parametrize("replicated_before_restore", [True, False])
+def test_old_progress_does_not_cover_reused_offsets(
+    east: Site, west: Site, link: Link, replicated_before_restore: bool
+) -> None:
+    subscribe(east)
+    run(link)
+    back = west.replicate_to(east)
+    east.back_up()
+    east.produce(20)
+    consume(east)
+    run(link if replicated_before_restore else back)
+    east.restore()
+    east.restart()
+    sent = east.produce(10)
+    back.take_over()
+    run(back)
+    assert deliverable(east) == by_key(sent)
+    if not replicated_before_restore:  # The installation keeps its id.
+        link.take_over()
+        run(link, back)
+        assert deliverable(east) == deliverable(west) == by_key(sent)
+
+
+def test_checkpoint_moves_there_and_back(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streams, "PASS_BATCHES", 1)
+    monkeypatch.setattr(streams, "SCAN_MESSAGES", 20)
+    west.create_topic(segments=3)
+    sent = [message for _ in range(10) for message in east.produce(16)]
+    run(link)
+    original = Checkpoint(east.topic.incarnation, {0: 135})
+    moved = admin(west).import_checkpoint(TOPIC, admin(east).export_checkpoint(TOPIC, original))
+    admin(west).create_subscription(TOPIC, "s", start=moved)
+    assert deliverable(west) == by_key(sent[135:])
+    assert admin(east).import_checkpoint(TOPIC, admin(west).export_checkpoint(TOPIC, moved)) == original
