@@ -53,9 +53,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
     )
     if bench.quick:  # The recorded values are from a full run.
         return
-    if not BASELINE_FILE.exists():
-        bench.report("  The previous job has no recorded values, so its comparisons are omitted.")
-        return
     baseline = msgspec.json.decode(BASELINE_FILE.read_bytes(), type=Baseline)
     yield Comparison(
         label="Active segments sustained at 10 s samples",
