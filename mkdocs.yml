@@ -52,6 +52,7 @@ nav:
       - how-to/replicated-subscriptions.md
       - how-to/manage-topics.md
       - how-to/quotas.md
+      - how-to/geo-replication.md
       - how-to/pulsar-storage.md
       - how-to/handle-errors.md
       - how-to/console.md
@@ -59,6 +60,7 @@ nav:
       - how-to/messages.md
       - how-to/autoscaling.md
       - how-to/scale-consumers.md
+      - how-to/attach-pulsar.md
       - how-to/spark-connector.md
       - how-to/spark-jobs.md
       - how-to/capacity.md
@@ -113,6 +115,7 @@ nav:
       - design/stats.md
       - design/autoscaling.md
       - design/load-pipeline.md
+      - design/attached-clusters.md
       - design/console.md
       - design/health.md
       - design/launcher.md

@@ -18,11 +18,11 @@ from launch.ports import free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.sandbox import ProcessFactory
 from scalable.domain.names import TopicName
-from scalable.node.sampling.publisher import MAX_SAMPLES
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.base import SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.samples import MAX_SAMPLES
 
 INTERVAL_MS = 10_000
 WINDOW_MS = 60_000

@@ -31,6 +31,7 @@ from scalable.utils.env import (
     validate_networks,
     validate_node_url,
     validate_origins,
+    validate_pulsar_url,
 )
 from scalable.wire.records.header import MAX_BATCH_BYTES
 
@@ -138,6 +139,7 @@ if SCALABLE_NODE_HEARTBEAT_SECONDS >= SCALABLE_NODE_TIMEOUT_SECONDS:
         f"SCALABLE_NODE_HEARTBEAT_SECONDS={SCALABLE_NODE_HEARTBEAT_SECONDS:g} must be less than"
         f" SCALABLE_NODE_TIMEOUT_SECONDS={SCALABLE_NODE_TIMEOUT_SECONDS:g}."
     )
+SCALABLE_REPLICATION_LEASE_SECONDS = env.float("SCALABLE_REPLICATION_LEASE_SECONDS", 10, validate=_POSITIVE)
 SCALABLE_OPERATION_LEASE_SECONDS = env.float("SCALABLE_OPERATION_LEASE_SECONDS", 30, validate=_POSITIVE)
 SCALABLE_OPERATION_SWEEP_SECONDS = env.float("SCALABLE_OPERATION_SWEEP_SECONDS", 5, validate=_POSITIVE)
 SCALABLE_OPERATION_WAIT_SECONDS = env.float("SCALABLE_OPERATION_WAIT_SECONDS", 30, validate=_NON_NEGATIVE)
@@ -202,7 +204,7 @@ SPARK_MASTER = env.str("SPARK_MASTER", "local[2]")
 
 # Apache Pulsar
 
-PULSAR_URL = env.str("PULSAR_URL", "", validate=url_scheme("pulsar", "pulsar+ssl"))
+PULSAR_URL = env.str("PULSAR_URL", "", validate=validate_pulsar_url)
 PULSAR_ADMIN_URL = env.str("PULSAR_ADMIN_URL", "", validate=validate_node_url).rstrip("/")
 if bool(PULSAR_URL) != bool(PULSAR_ADMIN_URL):
     raise EnvError("Set both PULSAR_URL and PULSAR_ADMIN_URL, or neither.")
@@ -210,6 +212,29 @@ PULSAR_TOKEN = env.secret("PULSAR_TOKEN")
 PULSAR_TLS_CA = env.file("PULSAR_TLS_CA")
 PULSAR_TLS_CERT = env.file("PULSAR_TLS_CERT")
 PULSAR_TLS_KEY = env.file("PULSAR_TLS_KEY")
+SCALABLE_ATTACHED_POLL_SECONDS = env.float(
+    "SCALABLE_ATTACHED_POLL_SECONDS", 10, validate=validate.Range(1, 30)
+)
+SCALABLE_STORAGE_BACKEND = env.choice("SCALABLE_STORAGE_BACKEND", "postgres", ("postgres", "pulsar"))
+if SCALABLE_STORAGE_BACKEND == "pulsar" and not PULSAR_URL:
+    raise EnvError("SCALABLE_STORAGE_BACKEND=pulsar requires PULSAR_URL and PULSAR_ADMIN_URL.")
+SCALABLE_PULSAR_NAMESPACE = env.str(
+    "SCALABLE_PULSAR_NAMESPACE",
+    "scalable/segments",
+    validate=validate.Regexp(
+        r"\w[\w.-]*/\w[\w.-]*\Z", re.ASCII, error="Must have the form tenant/namespace."
+    ),
+)
+SCALABLE_PULSAR_INLINE_BYTES = env.int("SCALABLE_PULSAR_INLINE_BYTES", 4_096, validate=_NON_NEGATIVE_INT)
+SCALABLE_PULSAR_TIMEOUT_SECONDS = env.int(
+    "SCALABLE_PULSAR_TIMEOUT_SECONDS", 10, validate=validate.Range(1, 600)
+)
+SCALABLE_PULSAR_CACHE_BYTES = env.int(
+    "SCALABLE_PULSAR_CACHE_BYTES", 64 * MIB, validate=validate.Range(16 * MIB, 2**40)
+)
+SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS = env.int(
+    "SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS", 172_800, validate=_NON_NEGATIVE_INT
+)
 
 # Django
 
@@ -393,12 +418,15 @@ REST_TAGS = (
     "Subscriptions",
     "Messages",
     "Transactions",
+    "Replication",
     "Load",
     "Nodes",
     "Jobs",
     "Tenants and namespaces",
+    "Attached Pulsar clusters",
     "Access",
     "Segments (system)",
+    "Pulsar tools",
 )
 SPECTACULAR_SETTINGS = {
     "TITLE": "Scalable Topics",

@@ -13,6 +13,8 @@ class Page:
     has_time_range: bool = False
     needs_topics: bool = True
     """False if the page also works with SCALABLE_TOPICS_ENABLED=false."""
+    needs_storage: bool = False
+    """True for a tab that the topics of an attached Pulsar cluster do not have."""
 
 
 SIDEBAR = {
@@ -29,6 +31,8 @@ SIDEBAR = {
     ),
     "Administration": (
         Page("cluster", "Cluster", "server", needs_topics=False),
+        Page("replication", "Replication", "globe"),
+        Page("pulsar", "Pulsar clusters", "plug"),
         Page("tenants", "Tenants", "folder-tree", needs_topics=False),
         Page("access", "Access", "key-round", needs_topics=False),
         Page("audit", "Audit log", "scroll-text", needs_topics=False),
@@ -43,10 +47,10 @@ TOPIC_TABS = (
     Page("overview", "Overview", has_time_range=True),
     Page("topology", "Topology", has_time_range=True),
     Page("segments", "Segments"),
-    Page("messages", "Messages"),
+    Page("messages", "Messages", needs_storage=True),
     Page("subscriptions", "Subscriptions", has_time_range=True),
     Page("autoscaling", "Autoscaling", has_time_range=True),
     Page("activity", "Activity"),
-    Page("connect", "Connect"),
+    Page("connect", "Connect", needs_storage=True),
     Page("settings", "Settings"),
 )

@@ -26,6 +26,8 @@ class Viewer(Protocol):
 
     def can_open(self, page: str) -> bool: ...
 
+    def is_attached(self, name: str) -> bool: ...
+
     def default_namespace(self) -> str | None: ...
 
     def to_json(self) -> dict[str, Any]: ...
@@ -52,6 +54,8 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
     def view(request: HttpRequest, **path: str) -> HttpResponse:
         if page.needs_topics and not settings.SCALABLE_TOPICS_ENABLED:
             return render(request, "webui/errors/topics_disabled.html", status=404)
+        if page.needs_storage and _viewer(request).is_attached(path["tenant"]):
+            return redirect(reverse("webui:topic-overview", kwargs=path))
         context = _shell_context(request, page, path) | {"module": f"webui/js/{directory}/{page.slug}.js"}
         return render(request, f"webui/{directory}/{page.slug}.html", context)
 
@@ -95,8 +99,11 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
     viewer, topic = _viewer(request), path.get("topic")
     namespace = f"{path['tenant']}/{path['namespace']}" if path else request.GET.get("namespace", "")
     query = {"namespace": namespace} if namespace else None
+    attached = viewer.is_attached(namespace)
+    tabs = [tab for tab in TOPIC_TABS if topic and not (attached and tab.needs_storage)]
     return {
         "page": page,
+        "attached": attached,
         "topic": topic,
         "namespace": namespace,
         "section": "topics" if topic else "tenants" if path else page.slug,
@@ -108,13 +115,14 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
             ]
             for heading, entries in SIDEBAR.items()
         },
-        "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path)) for tab in TOPIC_TABS if topic],
+        "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path)) for tab in tabs],
         "config": viewer.to_json()
         | {
             "root": reverse("webui:home"),
             "csrfCookie": settings.CSRF_COOKIE_NAME,
             "chartLibrary": static("unfold/js/chart/chart.js"),
             "namespace": namespace or None,
+            "attached": attached,
             "topic": topic and f"{namespace}/{topic}",
         },
     }

@@ -19,14 +19,18 @@ from scalable.cli.commands import (
     namespaces,
     nodes,
     operations,
+    peers,
     permissions,
     produce,
     producers,
+    pulsar,
     quotas,
+    replication,
     retention,
     schedules,
     segments,
     stats,
+    storage,
     subscriptions,
     tenants,
     tokens,
@@ -156,11 +160,15 @@ command.add_command(produce.produce)
 command.add_command(retention.retention)
 command.add_command(retention.session_grace)
 command.add_command(quotas.quotas)
+command.add_command(storage.storage)
+command.add_command(peers.peers)
+command.add_command(replication.replication)
 command.add_command(segments.segments)
 command.add_command(subscriptions.subscriptions)
 command.add_command(tenants.tenants)
 command.add_command(tokens.tokens)
 command.add_command(users.users)
+command.add_command(pulsar.pulsar)
 command.add_command(topics.topics)
 
 

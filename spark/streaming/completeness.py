@@ -5,6 +5,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from scalable.wire.samples import POLLER_PREFIX
+
 CLOCK_TOLERANCE_MS = 60_000
 """A message is rejected if its timestamp is further in the future than this."""
 MISSED_HEARTBEATS = 3
@@ -51,7 +53,8 @@ class Completeness(msgspec.Struct):
     def accept(self, header: Header, faults: Counter[str], *, now_ms: int) -> bool:
         """Record a message and return whether its samples count. Pass a node's messages in sequence order."""
         if header.at_ms > now_ms + CLOCK_TOLERANCE_MS:
-            self.ahead[header.node] = now_ms + header.timeout_ms
+            if not header.node.startswith(POLLER_PREFIX):
+                self.ahead[header.node] = now_ms + header.timeout_ms
             faults["future"] += 1
             return False
         self.ahead.pop(header.node, None)
@@ -69,11 +72,13 @@ class Completeness(msgspec.Struct):
     def advance(self, *, now_ms: int) -> None:
         """Move the watermark to the slowest live node, and evict nodes that have long been silent."""
         self.ahead = {name: until_ms for name, until_ms in self.ahead.items() if until_ms > now_ms}
+        # A slow Pulsar cluster must not delay the rates of other topics.
+        nodes = [node for name, node in self.nodes.items() if not name.startswith(POLLER_PREFIX)]
         # Without the samples of a node whose clock is ahead, its topics would look idle.
-        if not self.nodes or (self.ahead and self.watermark_ms):
+        if not nodes or (self.ahead and self.watermark_ms):
             return
         # The cap keeps a slightly fast clock from making the other nodes look dead.
-        times = [(min(node.complete_ms, now_ms), node.timeout_ms) for node in self.nodes.values()]
+        times = [(min(node.complete_ms, now_ms), node.timeout_ms) for node in nodes]
         newest_ms = max(at_ms for at_ms, _ in times)
         slowest_ms = min(at_ms for at_ms, timeout_ms in times if newest_ms - at_ms <= timeout_ms)
         self.watermark_ms = max(self.watermark_ms, slowest_ms)

@@ -18,10 +18,11 @@ from numpy.typing import NDArray
 
 from scalable import estimation
 from scalable.domain.load.rates import DEFAULT_CHANGE_THRESHOLD, METRICS
+from scalable.wire.samples import POLLER_PREFIX
 from spark.streaming.completeness import RETENTION_MS, Completeness, Header
 from spark.streaming.samples import COUNTS
 
-STATE_VERSION = 3
+STATE_VERSION = 4
 """Increase this when the state of either query changes. The job then starts a new checkpoint."""
 REFRESH_MS = 30_000
 """How often unchanged loads are sent again, in case the server ignored or lost them."""
@@ -32,6 +33,7 @@ _TIMES = ("born_ms", "seen_ms", "complete_ms", "every_ms", "window_ms")
 _SEGMENT = np.dtype(
     [
         *((name, "<i8") for name in ("incarnation", "segment_id", *_TIMES)),
+        ("polled", "<i8"),
         ("reported", "<f8", estimation.ESTIMATE_WIDTH),
     ]
 )
@@ -88,7 +90,7 @@ class Shard:
     Attributes:
         topics: Topic names by incarnation.
         segments: One record per segment. Its samples span `born_ms` to `seen_ms`, and its window ends at
-            `complete_ms`.
+            `complete_ms`. `polled` is 1 if a poller is its only source.
         samples: The samples that a window still needs. `segment` is an index into `segments`.
     """
 
@@ -120,10 +122,13 @@ class Shard:
         kinds = rows["kind"].to_numpy()
         message_faults = Counter[str]()
         accepted = self._accept(rows[kinds == RowKind.HEADER], message_faults, now_ms)
-        new = rows[(kinds == RowKind.SAMPLE) & np.isin(rows["message"], accepted)]
+        new = rows[(kinds == RowKind.SAMPLE) & np.isin(rows["message"], list(accepted))]
+        polled = [message for message, node in accepted.items() if node.startswith(POLLER_PREFIX)]
+        is_polled = np.isin(new["message"], polled)
         if len(new):
             # A fixed order makes the floating-point sums repeatable.
-            self._add(new.take(np.lexsort((new["message"], new["atMs"]))))
+            order = np.lexsort((new["message"], new["atMs"]))
+            self._add(new.take(order), is_polled[order])
         self.completeness.advance(now_ms=now_ms)
         watermark_ms = self.completeness.watermark_ms
         loads = []
@@ -133,21 +138,22 @@ class Shard:
             )
             self._evict()
         sample_faults = Counter(
-            malformed=int(np.sum(kinds == RowKind.MALFORMED)), late=int(np.sum(new["atMs"] < before_ms))
+            malformed=int(np.sum(kinds == RowKind.MALFORMED)),
+            late=int(np.sum((new["atMs"] < before_ms) & ~is_polled)),
         )
         return ShardUpdate(watermark_ms, loads, message_faults, sample_faults)
 
-    def _accept(self, headers: pd.DataFrame, faults: Counter[str], now_ms: int) -> list[int]:
-        """Return the messages that are neither duplicates nor dated in the future."""
+    def _accept(self, headers: pd.DataFrame, faults: Counter[str], now_ms: int) -> dict[int, str]:
+        """Return the node of each message that is neither a duplicate nor dated in the future."""
         names = ("node", "sequence", "message", "atMs", "heartbeatMs", "complete")
         ordered = sorted(zip(*(headers[name].tolist() for name in names), strict=True))
-        return [
-            message
+        return {
+            message: node
             for node, sequence, message, *rest in ordered
             if self.completeness.accept(Header(node, sequence, *rest), faults, now_ms=now_ms)
-        ]
+        }
 
-    def _add(self, rows: pd.DataFrame) -> None:
+    def _add(self, rows: pd.DataFrame, is_polled: estimation.Mask) -> None:
         new = np.zeros(len(rows), _SAMPLE)
         new["segment"] = index = self._find_or_add_segments(rows)
         new["end_ms"] = rows["atMs"]
@@ -162,6 +168,19 @@ class Shard:
         self.segments["window_ms"][index[newest]] = rows["windowMs"].to_numpy()[newest]
         topics = rows.drop_duplicates("incarnation", keep="last")
         self.topics.update(zip(topics["incarnation"].tolist(), topics["topic"].tolist(), strict=True))
+        if is_polled.any():
+            self.segments["polled"][index[is_polled]] = 1
+            self._restart_after_gaps()
+
+    def _restart_after_gaps(self) -> None:
+        """Treat a polled segment as new after a gap in its samples, which would otherwise count as idle."""
+        samples = self.samples[self.segments["polled"][self.samples["segment"]] == 1]
+        samples = samples[np.lexsort((samples["start_ms"], samples["segment"]))]
+        before, after = samples[:-1], samples[1:]
+        resumed = after[(after["segment"] == before["segment"]) & (after["start_ms"] > before["end_ms"])]
+        resumed = resumed[resumed["start_ms"] > self.segments["born_ms"][resumed["segment"]]]
+        np.maximum.at(self.segments["born_ms"], resumed["segment"], resumed["start_ms"])
+        self.segments["reported"][resumed["segment"]] = np.nan
 
     def _find_or_add_segments(self, rows: pd.DataFrame) -> estimation.Integers:
         """Return the index of each row's segment."""
@@ -180,6 +199,7 @@ class Shard:
         segments, watermark_ms = self.segments, self.completeness.watermark_ms
         # Nodes sample a topic at multiples of its interval, so later traffic is not yet published.
         sampled_ms = watermark_ms - watermark_ms % segments["every_ms"]
+        sampled_ms = np.where(segments["polled"], segments["seen_ms"], sampled_ms)
         segments["complete_ms"] = np.maximum(segments["complete_ms"], sampled_ms)
         current = estimation.estimate_loads(
             estimation.Samples(*(self.samples[name] for name in estimation.Samples._fields)),
@@ -191,7 +211,8 @@ class Shard:
             segments["reported"], current, change_threshold
         )
         if refresh:
-            recent = watermark_ms - segments["seen_ms"] <= REFRESH_IDLE_MS + segments["every_ms"]
+            idle_ms = np.where(segments["polled"], 0, REFRESH_IDLE_MS)
+            recent = watermark_ms - segments["seen_ms"] <= idle_ms + segments["every_ms"]
             due |= estimation.is_known(current) & recent
         incarnations = segments["incarnation"][due].tolist()
         columns = (
@@ -206,8 +227,10 @@ class Shard:
 
     def _evict(self) -> None:
         window_start_ms = self.segments["complete_ms"] - self.segments["window_ms"]
-        self.samples = self.samples[self.samples["end_ms"] > window_start_ms[self.samples["segment"]]]
-        kept = self.segments["seen_ms"] >= window_start_ms - RETENTION_MS
+        # The window of a polled segment stops moving with its last sample.
+        horizon_ms = np.where(self.segments["polled"], self.completeness.watermark_ms, window_start_ms)
+        kept, index = self.segments["seen_ms"] >= horizon_ms - RETENTION_MS, self.samples["segment"]
+        self.samples = self.samples[(self.samples["end_ms"] > window_start_ms[index]) & kept[index]]
         if not kept.all():
             self.samples["segment"] = (np.cumsum(kept) - 1)[self.samples["segment"]]
             self.segments = self.segments[kept]

@@ -15,6 +15,7 @@ from scalable.api.core import errors
 from scalable.api.core.authentication import user_to_subject
 from scalable.api.rest.schemas.discovery import serialize_identity
 from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.attached.names import is_attached
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden, ScalableError
 from scalable.services.access import authorization, discovery
@@ -30,6 +31,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "topics": Permission.AUTHENTICATED,
     "subscriptions": Permission.AUTHENTICATED,
     "transactions": Permission.AUTHENTICATED,
+    "replication": Permission.AUTHENTICATED,
     "autoscaler": Permission.AUTHENTICATED,
     "operations": Permission.AUTHENTICATED,
     "tenants": Permission.AUTHENTICATED,
@@ -37,6 +39,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "watch": Permission.AUTHENTICATED,
     "schedules": Permission.SUPERUSER,
     "cluster": Permission.SUPERUSER,
+    "pulsar": Permission.SUPERUSER,
     "access": Permission.SUPERUSER,
     "audit": Permission.SUPERUSER,
     "namespace": Permission.LOOKUP,
@@ -91,6 +94,10 @@ class Viewer:
 
     def can_open(self, page: str) -> bool:
         return authorization.has_permission(subject=self.subject, permission=PAGE_PERMISSIONS[page])
+
+    def is_attached(self, name: str) -> bool:
+        """Return whether a tenant or namespace mirrors one of an attached Pulsar cluster."""
+        return is_attached(name)
 
     def default_namespace(self) -> str | None:
         """Return the user's only namespace, or None if they can see several or none."""

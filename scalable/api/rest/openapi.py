@@ -9,13 +9,15 @@ from drf_spectacular.openapi import AutoSchema
 from drf_spectacular.plumbing import ResolvedComponent
 from rest_framework.exceptions import UnsupportedMediaType
 
+from scalable.api.core.attached import ATTACHED_OPERATIONS
 from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, IDEMPOTENCY_ERRORS, Endpoint
 from scalable.api.core.errors import ERROR_RESPONSES
 from scalable.api.rest.schemas.common import ErrorBody
-from scalable.domain.errors import MalformedBody, ScalableError
+from scalable.domain.errors import MalformedBody, OwnedByPulsar, ScalableError
 
 JSON_TYPE = "application/json"
 BINARY_TYPE = "application/octet-stream"
+BINARY_CONTENT = {BINARY_TYPE: {"schema": {"type": "string", "format": "binary"}}}
 TEXT_TYPE = "text/plain"
 REF_TEMPLATE = "#/components/schemas/{name}"
 SECURITY: list[dict[str, list[str]]] = [{"bearerToken": []}, {"dashboardSession": []}]
@@ -34,6 +36,7 @@ PATH_PARAMETERS = {
     "role": "A token's subject, or `user:<username>` for a dashboard user.",
     "username": "The name of a console user.",
     "token_id": "The token id (its `jti` claim).",
+    "cluster": "The name of an attached Pulsar cluster.",
     "job_id": "The job id.",
     "transaction_id": "The transaction id.",
     "schedule": "The name of a periodic task.",
@@ -101,6 +104,8 @@ class EndpointSchema(AutoSchema):
     def _get_request_body(self, direction: Any = "request") -> _Schema | None:
         if self.endpoint.body is None:
             return None
+        if self.endpoint.body is bytes:
+            return {"content": BINARY_CONTENT, "required": True}
         return {
             "content": {JSON_TYPE: {"schema": self._register_type(self.endpoint.body)}},
             "required": self.endpoint.body_required,
@@ -112,6 +117,8 @@ class EndpointSchema(AutoSchema):
         }
         extra_errors = BODY_ERRORS if self.endpoint.body is not None else ()
         extra_errors += IDEMPOTENCY_ERRORS if self.endpoint.accepts_idempotency_key(str(self.method)) else ()
+        if "{tenant}" in self.path and self.endpoint.operation_id not in ATTACHED_OPERATIONS:
+            extra_errors += (OwnedByPulsar,)
         for status, errors in _group_by_status(
             (*COMMON_ERRORS, *extra_errors, *self.endpoint.errors)
         ).items():
@@ -128,7 +135,7 @@ class EndpointSchema(AutoSchema):
                 for name, text in self.endpoint.headers.items()
             }
         if shape is bytes:
-            definition["content"] = {BINARY_TYPE: {"schema": {"type": "string", "format": "binary"}}}
+            definition["content"] = BINARY_CONTENT
         elif shape is str:
             definition["content"] = {TEXT_TYPE: {"schema": {"type": "string"}}}
         elif shape is not None:

@@ -11,15 +11,18 @@ import msgspec
 
 from scalable.client.admin import results
 from scalable.client.admin.access import AccessAdmin
+from scalable.client.admin.attached import AttachmentAdmin
 from scalable.client.admin.cluster import ClusterAdmin
 from scalable.client.admin.http import LOAD_ROOT, ROOT, Json, decode_body, join_path, page_items, topic_path
 from scalable.client.admin.jobs import JobAdmin
 from scalable.client.admin.layout import LayoutAdmin
 from scalable.client.admin.messages import MessageAdmin
+from scalable.client.admin.peers import PeerAdmin
 from scalable.client.admin.quotas import QuotaAdmin
 from scalable.client.admin.scaling import ScalingAdmin
 from scalable.client.admin.segments import SegmentAdmin
 from scalable.client.admin.stats import StatsAdmin
+from scalable.client.admin.storage import StorageAdmin
 from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.topology import TopologyAdmin
@@ -65,9 +68,12 @@ class Admin(
     SubscriptionAdmin,
     AccessAdmin,
     UserAdmin,
+    AttachmentAdmin,
     LayoutAdmin,
     TenantAdmin,
     QuotaAdmin,
+    StorageAdmin,
+    PeerAdmin,
     ScalingAdmin,
     StatsAdmin,
     TopologyAdmin,

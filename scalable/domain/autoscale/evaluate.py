@@ -57,6 +57,8 @@ def decide(snapshot: Snapshot, now_ms: int) -> Decision:
     """Decide which segments to split, merge or rebucket. An invalid policy yields a guard, not an error."""
     problems = _violations(snapshot.policy)
     context = EvaluationContext(snapshot, now_ms)
+    if snapshot.suspended_by:
+        return _blocked_decision(context, Guard(snapshot.suspended_by, ALL_RULES))
     if problems:
         return _blocked_decision(
             context, Guard(GuardCode.POLICY_INVALID, ALL_RULES, detail="; ".join(problems))

@@ -34,6 +34,8 @@ class Snapshot:
             from before the segment was created.
         merged_for_ms: For each segment that was split from a merged segment, the lifetime of that parent.
         lagging: The lag in seconds of each lagging subscription that has consumers.
+        suspended_by: The reason why no rule may run for an attached topic.
+        halves_only: Whether segments can be split only at their midpoint.
     """
 
     layout: Layout
@@ -54,6 +56,8 @@ class Snapshot:
     max_buckets: int = buckets.MAX_PER_SEGMENT
     backoffs: FailureBackoffs = field(default_factory=dict)
     lagging: Mapping[str, float] = field(default_factory=dict)
+    suspended_by: GuardCode | None = None
+    halves_only: bool = False
 
 
 class EvaluationContext:

@@ -63,7 +63,8 @@ def propose_scheduled_splits(context: EvaluationContext) -> list[Proposal]:
                 schedule.min_segments,
                 schedule.label,
             )
-            proposals.append(Proposal(SCHEDULE_RULE, Split(segment.segment_id, cuts), margin))
+            split = Split(segment.segment_id, () if context.snapshot.halves_only else cuts)
+            proposals.append(Proposal(SCHEDULE_RULE, split, margin))
     return proposals
 
 

@@ -1,5 +1,13 @@
 """Errors shared by the server and the SDK. Each has a stable code, named fields, a message and a hint."""
 
+from scalable.domain.errors.attached import (
+    AttachedClusterNotFound,
+    AttachmentConflict,
+    ChangeUnsupported,
+    OwnedByPulsar,
+    TopicNotAttached,
+    TopicNotManaged,
+)
 from scalable.domain.errors.base import (
     BY_CODE,
     Internal,
@@ -42,6 +50,7 @@ from scalable.domain.errors.messaging import (
     TooManyRequests,
     Unauthenticated,
 )
+from scalable.domain.errors.origins import ReplicationConflict, ReplicationRejected
 from scalable.domain.errors.peers import (
     CredentialUnreadable,
     PeerInUse,
@@ -52,7 +61,12 @@ from scalable.domain.errors.peers import (
     SecretKeyRequired,
     SubscriptionReserved,
 )
-from scalable.domain.errors.pulsar import PulsarNotConfigured, PulsarRefused, PulsarUnavailable
+from scalable.domain.errors.pulsar import (
+    PulsarNotConfigured,
+    PulsarRefused,
+    PulsarUnavailable,
+    StoredBatchLost,
+)
 from scalable.domain.errors.quotas import DiskFull, QuotaExceeded
 from scalable.domain.errors.requests import (
     ClusterNotFound,
@@ -129,11 +143,14 @@ from scalable.domain.errors.users import UserExists, UserNotFound, UserProtected
 __all__ = [
     "BY_CODE",
     "AccessQuotaExceeded",
+    "AttachedClusterNotFound",
+    "AttachmentConflict",
     "BatchInvalid",
     "BatchPartlyDuplicate",
     "BatchTooLarge",
     "BodyTooSlow",
     "BucketCountUnchanged",
+    "ChangeUnsupported",
     "CheckpointSuperseded",
     "ClusterNotFound",
     "ConsumerStalled",
@@ -186,6 +203,7 @@ __all__ = [
     "OperationNotFound",
     "OperationNotRetriable",
     "OperationWaitLimit",
+    "OwnedByPulsar",
     "PeerInUse",
     "PeerInvalid",
     "PeerNotFound",
@@ -199,8 +217,10 @@ __all__ = [
     "QuotaExceeded",
     "ReadOnly",
     "ReaderTooSlow",
+    "ReplicationConflict",
     "ReplicationNotFound",
     "ReplicationPending",
+    "ReplicationRejected",
     "ScalableError",
     "ScheduleNotFound",
     "SecretKeyRequired",
@@ -216,6 +236,7 @@ __all__ = [
     "SegmentsNotAdjacent",
     "SegmentsProtected",
     "SessionSuperseded",
+    "StoredBatchLost",
     "StreamBroken",
     "SubscriptionInUse",
     "SubscriptionNotFound",
@@ -233,7 +254,9 @@ __all__ = [
     "TopicDeleted",
     "TopicExists",
     "TopicInUse",
+    "TopicNotAttached",
     "TopicNotFound",
+    "TopicNotManaged",
     "TopicsDisabled",
     "TransactionAborted",
     "TransactionCommitted",

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, OuterRef, QuerySet, Subquery
+from django.db.models import Count, F, OuterRef, QuerySet, Subquery
 
 from scalable.domain.autoscale.decision import BLOCKED_KEY_PATTERN, DecisionKind
 from scalable.domain.autoscale.evaluate import Decision
@@ -73,6 +73,7 @@ class NewDecision:
     operation_ids: tuple[str, ...] = ()
     rejected: tuple[Mapping[str, Any], ...] = ()
     flaps: int = 0
+    advisory: bool = False
 
 
 def count_consumers(incarnations: Collection[int]) -> dict[int, ConsumerCounts]:
@@ -82,7 +83,7 @@ def count_consumers(incarnations: Collection[int]) -> dict[int, ConsumerCounts]:
     """
     rows = Subscription.objects.filter(topic_id__in=incarnations).exclude(type="QUEUE")
     by_topic: dict[int, ConsumerCounts] = {}
-    counted = rows.annotate(count=Count("consumers"))
+    counted = rows.annotate(count=Count("consumers") + F("remote_consumers"))
     for topic_id, name, key_shared, count in counted.values_list("topic_id", "name", "key_shared", "count"):
         counts = by_topic.setdefault(topic_id, ConsumerCounts())
         counts.assigned[name] = count
@@ -152,6 +153,8 @@ def _row(entry: NewDecision) -> DecisionRow:
         "rejected": [dict(error) for error in entry.rejected],
         "flaps": entry.flaps,
     }
+    if entry.advisory:
+        outcome["advisory"] = True
     return DecisionRow(
         topic_id=entry.incarnation,
         at=to_datetime(decision.at_ms),

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from scalable.domain.attached.names import TENANT_PREFIX
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import SegmentState
@@ -47,6 +48,7 @@ def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
     """Yield active segments whose row id is greater than `above`, in order, excluding system topics."""
     rows = Segment.objects.filter(pk__gt=above, state=SegmentState.ACTIVE)
     rows = rows.exclude(topic__namespace__tenant=UNSAMPLED_TENANT).select_related("topic__namespace")
+    rows = rows.exclude(topic__namespace__tenant__startswith=TENANT_PREFIX)  # The poller samples these.
     for row in rows.order_by("pk")[:limit]:
         yield SampledSegment(row.pk, row.segment_id, _topic(row.topic, [row]))
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from django.db.models import Count, F, Max, QuerySet, Sum
 
 from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.attached.names import is_attached
 from scalable.domain.stats import LAGGING_MS, Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.sizing import Consumption
@@ -89,7 +90,7 @@ def list_subscriptions(
     rows = rows.order_by(order, "name", "pk")
     page = list(rows.defer("stats__acknowledged")[offset : offset + limit])
     consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
-    return [_to_summary(row, consumers.get(row.pk, 0)) for row in page]
+    return [_to_summary(row, consumers.get(row.pk, row.remote_consumers)) for row in page]
 
 
 def most_lagging(*, limit: int) -> list[SubscriptionSummary]:
@@ -151,6 +152,7 @@ def count_consumers(
 
 def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
     stats: SubscriptionStats | None = getattr(row, "stats", None)
+    local = None if is_attached(row.topic.namespace.tenant) else stats  # Pulsar reports only the backlog.
     return SubscriptionSummary(
         subscription_id=row.pk,
         name=row.name,
@@ -159,8 +161,8 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         key_shared=row.key_shared,
         consumers=consumers,
         backlog=stats.backlog if stats else None,
-        lag_ms=stats.lag_ms if stats else None,
-        ack_rate=stats.ack_rate if stats else None,
+        lag_ms=local.lag_ms if local else None,
+        ack_rate=local.ack_rate if local else None,
         consumer_capacity=stats.consumer_capacity if stats else 0,
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,

@@ -14,9 +14,11 @@ from scalable.models import Subscription, SubscriptionStats, Topic, TopicStats
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
 
 
-def count_segments(incarnations: Collection[int]) -> dict[int, int]:
-    """Return the number of active segments of each topic that exists."""
-    return dict(Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments"))
+def count_segments(incarnations: Collection[int]) -> tuple[dict[int, int], dict[int, int]]:
+    """Return the number of active segments of each local topic, and of each attached one."""
+    rows = list(Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments", "attachment"))
+    local = {key: count for key, count, attachment in rows if attachment is None}
+    return local, {key: count for key, count, _ in rows if key not in local}
 
 
 @transaction.atomic

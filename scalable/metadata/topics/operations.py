@@ -280,6 +280,11 @@ def advance(lease: OperationLease, operation: OperationRecord, *, seconds: float
     _fenced_update(lease, f"{_SET_PROGRESS}, {_SET_EXPIRY}", *_progress(operation), seconds)
 
 
+def write_plan(lease: OperationLease, plan: LayoutChange) -> None:
+    """Replace the predicted children with those that Pulsar created, or raise LeaseLost."""
+    _fenced_update(lease, "plan = %s", Jsonb(plan.to_json()))
+
+
 def succeed(lease: OperationLease, operation: OperationRecord) -> None:
     """Record success and release the segment claims, or raise LeaseLost."""
     _fenced_update(lease, f"{_SET_PROGRESS}, {_SET_OUTCOME}", *_progress(operation), Outcome.SUCCEEDED.value)

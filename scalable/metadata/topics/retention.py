@@ -23,7 +23,8 @@ _TAKE_DUE = """
 UPDATE scalable_topic SET next_sweep_at = clock_timestamp() + make_interval(secs => %(seconds)s)
 WHERE id = ANY(ARRAY(
     SELECT id FROM scalable_topic
-    WHERE next_sweep_at IS NULL OR next_sweep_at <= clock_timestamp()
+    WHERE (next_sweep_at IS NULL OR next_sweep_at <= clock_timestamp())
+      AND NOT EXISTS (SELECT FROM scalable_attachedtopic WHERE topic_id = scalable_topic.id)
     ORDER BY next_sweep_at NULLS FIRST LIMIT %(limit)s
     FOR NO KEY UPDATE SKIP LOCKED
 ))
@@ -43,7 +44,7 @@ RetentionAndGrace = tuple[int | None, float | None]
 def take_due(*, limit: int, interval_seconds: float) -> dict[int, int]:
     """Claim topics that are due for a sweep by rescheduling them `interval_seconds` from now.
 
-    Return each topic's number of consecutive idle sweeps. Locked topics are skipped.
+    Return each topic's number of consecutive idle sweeps. Locked and attached topics are skipped.
     """
     with connection.cursor() as cursor:
         cursor.execute(_TAKE_DUE, {"seconds": interval_seconds, "limit": limit})

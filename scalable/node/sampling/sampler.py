@@ -21,12 +21,13 @@ from scalable.domain.stats import Traffic
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
 from scalable.node.sampling.hot_keys import HotKeySampler
-from scalable.node.sampling.publisher import KeyCounts, Sample, SamplePublisher
+from scalable.node.sampling.publisher import SamplePublisher
 from scalable.node.sampling.traffic import TrafficReporter
 from scalable.services.messaging import load_samples
 from scalable.services.messaging.load_samples import UNSAMPLED_TENANT, NewSegment, TopicSampling
 from scalable.wire.frames import PARTS, Publish
 from scalable.wire.records.header import BatchHeader
+from scalable.wire.samples import KeyCounts, Sample
 
 MAX_SPANS = 64
 IDLE_INTERVAL_MS = IDLE_INTERVAL_SECONDS * 1_000

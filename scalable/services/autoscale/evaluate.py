@@ -72,8 +72,8 @@ class _Evaluation:
 
     @property
     def is_new(self) -> bool:
-        """Whether the decision has actions or differs from the previous one, and so must be recorded."""
-        return bool(self.decision.actions) or self.decision.key != self.begun.decision_key
+        """Whether the decision was acted on or differs from the previous one, and so must be recorded."""
+        return bool(self.operations or self.rejected) or self.decision.key != self.begun.decision_key
 
 
 def evaluate_due_topics() -> list[int]:
@@ -193,7 +193,8 @@ def _evaluate(incarnations: Collection[int], *, skip_locked: bool) -> list[_Eval
         _decide(topic_inputs, begun[topic_inputs.topic.incarnation], now_ms) for topic_inputs in inputs
     ]
     for result in results:
-        _act(result)
+        if not result.inputs.advisory:
+            _act(result)
     _record_decisions([result for result in results if result.is_new])
     evaluations.finish(_final_state(result, now) for result in results)
     return results
@@ -272,6 +273,7 @@ def _entry(result: _Evaluation) -> metadata.NewDecision:
         decision=result.decision,
         operation_ids=tuple(operation.operation_id for operation in result.operations),
         rejected=tuple(error.to_json() for error in result.rejected),
+        advisory=result.inputs.advisory,
         flaps=result.flaps,
     )
 

@@ -10,6 +10,8 @@ from itertools import accumulate, groupby
 import numpy as np
 from django.conf import settings
 
+from scalable.domain.attached.control import restrict_policy
+from scalable.domain.attached.names import is_attached
 from scalable.domain.autoscale.policy import MAX_SECONDS, parse_override, validate
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.keyspace import HashRange
@@ -58,6 +60,8 @@ def simulate_policy(*, name: TopicName, override: object, window_seconds: int) -
     current = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy).policy
     proposed = resolve(topic=parsed, namespace=topic.namespace_policy).policy
     validate(proposed)
+    if is_attached(name.tenant):
+        current, proposed = restrict_policy(current), restrict_policy(proposed)
     with _cpu_budget(window_seconds) as check_budget:
         history = _read_rollups(topic.incarnation, window_seconds)
         if not history:

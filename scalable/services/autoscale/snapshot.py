@@ -1,18 +1,22 @@
 """Read the autoscaler's inputs for many topics with a constant number of queries."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django.conf import settings
 
+from scalable.domain.attached.control import Attachment, restrict_policy
+from scalable.domain.attached.names import is_attached
 from scalable.domain.autoscale.backoff import FailureBackoffs
+from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.flapping import merged_for_ms
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.load.history import RecentLoad
 from scalable.domain.load.rates import stale_after_seconds
 from scalable.domain.topics.segment import Segment
+from scalable.metadata.attached import mirrors
 from scalable.metadata.autoscale import decisions as metadata
 from scalable.metadata.autoscale.decisions import ConsumerCounts
 from scalable.metadata.clock import to_datetime
@@ -29,12 +33,16 @@ ErrorHandler = Callable[[TopicRecord, Exception], None]
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """A topic's snapshot. Its loads are valid until the watermark is `stale_after_seconds` old."""
+    """A topic's snapshot. Its loads are valid until the watermark is `stale_after_seconds` old.
+
+    If `advisory` is set, the decision is recorded but not carried out.
+    """
 
     topic: TopicRecord
     snapshot: Snapshot
     stale_after_seconds: float
     uses_rollups: bool
+    advisory: bool = False
 
 
 def read_inputs(topics: Sequence[TopicRecord], *, now_ms: int, on_error: ErrorHandler) -> list[Inputs]:
@@ -60,6 +68,7 @@ class _BatchData:
     backoffs: Mapping[int, FailureBackoffs]
     lagging: Mapping[int, Mapping[str, float]]
     merged_for_ms: Mapping[int, Mapping[int, int]]
+    attachments: Mapping[int, Attachment]
 
 
 def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[int, AutoScalePolicy]:
@@ -89,6 +98,7 @@ def _read_batch(
         backoffs=operations.backoffs(keys, actor=metadata.AUTOSCALER),
         lagging=lists.lagging_with_consumers([key for key in keys if policies[key].merge_waits_for_lag]),
         merged_for_ms=_reverted_merges(topics, policies, now_ms=now_ms),
+        attachments=mirrors.read_many([each.incarnation for each in topics if is_attached(each.name.tenant)]),
     )
 
 
@@ -120,7 +130,20 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         lagging=data.lagging.get(key, {}),
         merged_for_ms=data.merged_for_ms.get(key, {}),
     )
-    return Inputs(topic, snapshot, stale_after, policy.uses_history)
+    inputs = Inputs(topic, snapshot, stale_after, policy.uses_history)
+    return _for_attached(inputs, data.attachments[key]) if key in data.attachments else inputs
+
+
+def _for_attached(inputs: Inputs, attachment: Attachment) -> Inputs:
+    stale = GuardCode.CLUSTER_STALE if attachment.stale else None
+    snapshot = replace(
+        inputs.snapshot,
+        policy=restrict_policy(inputs.snapshot.policy),
+        halves_only=True,
+        bucket_consumers=None,  # All of Pulsar's stream consumers can share entry buckets.
+        suspended_by=GuardCode.OBSERVE_ONLY if attachment.mode == "observe" else stale,
+    )
+    return replace(inputs, snapshot=snapshot, advisory=not attachment.managed)
 
 
 def _unknown_since(watermark_ms: int | None, stale_after_seconds: float, known: bool) -> int | None:

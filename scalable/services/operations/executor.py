@@ -21,6 +21,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.attached.names import is_attached
 from scalable.domain.errors import (
     LayoutCorrupt,
     LeaseLost,
@@ -28,13 +29,16 @@ from scalable.domain.errors import (
     ScalableError,
     SegmentNotActive,
     SegmentNotFound,
+    TopicDeleted,
     TopicNotFound,
+    TopicNotManaged,
 )
 from scalable.domain.topics.operations import WRITE_PAUSE, Phase, may_abort
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.operations import OperationLease, OperationRecord
+from scalable.services.attached.changes import apply_in_pulsar
 from scalable.services.operations.requests import publish_progress
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.storage.base import NewStore, SegmentKey
@@ -46,7 +50,7 @@ RENEWALS_PER_LEASE = 3
 MAX_ATTEMPTS = 10
 MAX_RETRY_SECONDS = 60
 MAX_REASON_CHARACTERS = 500
-PERMANENT_ERRORS = (SegmentNotFound, SegmentNotActive, LayoutCorrupt)
+PERMANENT_ERRORS = (SegmentNotFound, SegmentNotActive, LayoutCorrupt, TopicDeleted, TopicNotManaged)
 """Errors that a retry of the same plan cannot fix."""
 SUPERSEDED_ERRORS = (LeaseLost, OperationNotFound, TopicNotFound)
 """Errors raised after the operation was taken over, aborted or deleted with its topic."""
@@ -95,6 +99,7 @@ class _Attempt:
         self.operation = operation
         self.lease = lease
         self.probe = probe
+        self.is_attached = is_attached(operation.topic.tenant)
         self.renewed_at = monotonic()
 
     def run(self) -> None:
@@ -103,7 +108,10 @@ class _Attempt:
                 # A worker that crashes cannot record a failure, so its successor enforces the limit.
                 if self.operation.attempts > MAX_ATTEMPTS:
                     raise AttemptsExhausted(f"The operation did not commit in {MAX_ATTEMPTS} attempts.")
-                self._commit()
+                if self.is_attached:
+                    self._commit_in_pulsar()
+                else:
+                    self._commit()
             self._notify()
         except SUPERSEDED_ERRORS:
             raise
@@ -145,10 +153,21 @@ class _Attempt:
         self.operation = replace(operation, timings={**operation.timings, **timings})
         self.probe(Phase.COMMITTED, ProbePoint.AFTER_RECORDING)
 
+    def _commit_in_pulsar(self) -> None:
+        started_at = perf_counter()
+        operation = _with_phase(apply_in_pulsar(self.operation, self.lease), Phase.COMMITTED, started_at)
+        with transaction.atomic():
+            revision = topics.increment_revision(operation.incarnation)
+            metadata.write_plan(self.lease, operation.plan)
+            metadata.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
+            publish_progress(operation, revision)
+        self.operation = operation
+
     def _notify(self) -> None:
         started_at = perf_counter()
         self.probe(Phase.NOTIFIED, ProbePoint.BEFORE_EFFECT)
-        reconcile_subscriptions(topic_id=self.operation.incarnation)
+        if not self.is_attached:
+            reconcile_subscriptions(topic_id=self.operation.incarnation)
         with transaction.atomic():
             self.probe(Phase.NOTIFIED, ProbePoint.AFTER_EFFECT)
             revision = topics.increment_revision(self.operation.incarnation)

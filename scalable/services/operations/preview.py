@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from scalable.domain.attached.control import check_supported
+from scalable.domain.attached.names import is_attached
 from scalable.domain.autoscale.split_points import balanced_cuts
 from scalable.domain.errors import SegmentsProtected
 from scalable.domain.load.projection import (
@@ -106,6 +108,8 @@ def _preview(name: TopicName, planner: Planner, expected_epoch: int | None) -> P
         raise SegmentsProtected(topic=str(name))
     topic.check_epoch(expected_epoch)
     plan, now_ms = planner(topic.layout), milliseconds(database_now())
+    if is_attached(name.tenant):
+        check_supported(plan, topic.layout)
     after = topic.layout.apply(plan, now_ms)
     children, basis = _children(topic, plan, now_ms)
     assigned = [record for record in subscriptions.list_for_topic(topic.incarnation) if _is_assigned(record)]

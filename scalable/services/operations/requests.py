@@ -1,6 +1,7 @@
 """Request, list, retry and abort layout operations.
 
-A request that is identical to an unfinished operation returns that operation.
+A request that is identical to an unfinished operation returns that operation. A request for an attached
+topic can also raise TopicNotManaged or ChangeUnsupported.
 """
 
 from collections.abc import Callable, Sequence
@@ -9,6 +10,8 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.attached.control import check_supported
+from scalable.domain.attached.names import is_attached
 from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotRetriable,
@@ -19,10 +22,12 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics import buckets
 from scalable.domain.topics.layout import Layout, LayoutChange
 from scalable.domain.topics.operations import OperationKind, Outcome, Phase, may_abort
+from scalable.metadata.attached import mirrors
 from scalable.metadata.autoscale.decisions import SYSTEM_TENANT
 from scalable.metadata.topics import operations as metadata
 from scalable.metadata.topics import topics
 from scalable.metadata.topics.operations import OperationRecord
+from scalable.metadata.topics.retention import trim_operations
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.services.audit import log as audit_log
 
@@ -186,7 +191,11 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
     """Store the operation and reserve its child ids. Ids are never reused, even after an abort."""
     if plan.kind is OperationKind.REBUCKET:
         topic.layout.check_buckets(plan, _pending_plans(topic))
-    revision = topics.reserve(topic, topic.layout.reserve(plan))
+    if is_attached(topic.name.tenant):
+        _check_attached(topic, plan)
+        revision = topics.increment_revision(topic.incarnation)  # Pulsar allocates the ids.
+    else:
+        revision = topics.reserve(topic, topic.layout.reserve(plan))
     operation = metadata.insert(
         incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
     )
@@ -199,6 +208,15 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
     events.publish(events.OperationRequested(operation.operation_id))
     publish_progress(operation, revision)
     return operation
+
+
+def _check_attached(topic: TopicRecord, plan: LayoutChange) -> None:
+    mirrors.read(topic.incarnation).check_managed()
+    check_supported(plan, topic.layout)
+    # Concurrent changes in Pulsar could choose the same child ids.
+    for running in metadata.unfinished([topic.incarnation]):
+        raise SegmentClaimed(segment_id=running.plan.parent_ids[0], operation_id=running.operation_id)
+    trim_operations(topic.incarnation)  # The retention sweep does this for local topics.
 
 
 def _pending_plans(topic: TopicRecord) -> list[LayoutChange]:

@@ -23,6 +23,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import history, measurements
 from scalable.metadata.subscriptions import subscriptions
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
+from scalable.services.stats import attached
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.storage.base import SegmentLag
 from scalable.storage.registry import get_storage
@@ -68,13 +69,14 @@ def measure(incarnations: list[int], *, now_ms: int) -> dict[int, Measurement]:
     for record in records:
         segments = lags[record.incarnation, record.name]
         progress[record.incarnation][record.subscription_id] = _progress(record, segments, now_ms)
-    return {
+    counts, attached_counts = measurements.count_segments(incarnations)
+    return attached.measure(attached_counts, records) | {
         key: Measurement(
             traffic.get(key, Traffic()).rates(RATE_WINDOW_MS),
             Levels(sum(each.backlog for each in progress[key].values()), sizes.get(key, 0), active_segments),
             progress[key],
         )
-        for key, active_segments in measurements.count_segments(incarnations).items()
+        for key, active_segments in counts.items()
     }
 
 

@@ -1,14 +1,17 @@
 """Topic and subscription stats: backlogs, blocked segments and assignments."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.conf import settings
 
+from scalable.domain.attached.names import is_attached
+from scalable.domain.attached.stats import RemoteStats
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.metadata import presence
+from scalable.metadata.attached import mirrors
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.controller import leases
 from scalable.metadata.controller.leases import ControllerLeaseRecord
@@ -23,6 +26,7 @@ from scalable.services.controller.membership import Membership, membership
 from scalable.services.controller.placement import current_placement
 from scalable.services.load.reports import TopicLoads, loads_for_decision
 from scalable.services.policies.autoscale import resolve
+from scalable.services.stats import attached
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentUsage,
@@ -67,6 +71,7 @@ class TopicStats:
     policy: EffectivePolicy
     loads: TopicLoads
     sizes: Mapping[int, int]
+    storage_bytes: int
     node_urls: Mapping[int, str]
     last_sequences: Mapping[str, int]
     connected_producers: Sequence[ConnectedClient]
@@ -83,7 +88,8 @@ def topic_stats(*, name: TopicName) -> TopicStats:
     storage = get_storage()
     usages = by_cursor(storage.usage(incarnation=topic.incarnation))
     policy = resolve(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
-    return TopicStats(
+    sizes = storage.sizes(incarnation=topic.incarnation)
+    stats = TopicStats(
         topic=topic,
         term=lease.term,
         leader_url=_url(lease),
@@ -93,7 +99,8 @@ def topic_stats(*, name: TopicName) -> TopicStats:
             rate_window_seconds=policy.policy.rate_window_seconds,
             now_ms=milliseconds(database_now()),
         ),
-        sizes=storage.sizes(incarnation=topic.incarnation),
+        sizes=sizes,
+        storage_bytes=sum(sizes.values()),
         node_urls=current_placement(topic),
         last_sequences={
             producer.name: producer.last_sequence
@@ -112,11 +119,35 @@ def topic_stats(*, name: TopicName) -> TopicStats:
             for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
         ),
     )
+    return _with_pulsar_stats(stats) if is_attached(name.tenant) else stats
+
+
+def _with_pulsar_stats(stats: TopicStats) -> TopicStats:
+    remote = mirrors.read_observation(stats.topic.incarnation).stats
+    return replace(
+        stats,
+        storage_bytes=remote.storage_size,
+        node_urls={},
+        connected_producers=[ConnectedClient(each.producer_name, 0) for each in remote.producers],
+        subscriptions=tuple(
+            _from_pulsar(stats.topic, each.subscription, remote) for each in stats.subscriptions
+        ),
+    )
+
+
+def _from_pulsar(topic: TopicRecord, record: SubscriptionRecord, stats: RemoteStats) -> SubscriptionStats:
+    remote = attached.find_subscription(stats, record)
+    backlog = attached.to_backlog(remote, topic.layout)
+    return SubscriptionStats(
+        record, backlog, attached.to_usage(remote), attached.to_consumers(remote), (), None
+    )
 
 
 def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionStats:
     """Return a subscription's stats. Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
     topic, found = _find(name, subscription)
+    if is_attached(name.tenant):
+        return _from_pulsar(topic, found, mirrors.read_observation(topic.incarnation).stats)
     consumers = assignment_rows.list_consumers(topic.incarnation)
     queue_consumers = presence.list_queue_consumers(topic.incarnation, subscription_id=found.subscription_id)
     backlog = read_backlog(found, topic.layout)

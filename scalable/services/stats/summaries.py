@@ -6,11 +6,13 @@ from dataclasses import dataclass, replace
 from django.conf import settings
 
 from scalable.domain.access import Subject
+from scalable.domain.attached.names import is_attached
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import Measurement
 from scalable.metadata import presence
 from scalable.metadata.access import visibility
+from scalable.metadata.attached import mirrors
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import lists
 from scalable.metadata.stats.lists import SubscriptionFilter, SubscriptionSummary, Totals
@@ -42,6 +44,9 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
         for each in stored
         if (progress := measured.subscriptions.get(each.subscription_id))
     ]
+    if is_attached(name.tenant):
+        producers = len(mirrors.read_observation(incarnation).stats.producers)
+        return StatsSummary(measured, producers, [replace(each, lag_ms=None) for each in current])
     return StatsSummary(measured, presence.count_clients(incarnation).producers, current)
 
 

@@ -10,9 +10,11 @@ from dataclasses import dataclass, replace
 from django.conf import settings
 from django.utils import timezone
 
+from scalable.domain.attached.names import is_attached
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics.segment import Segment
+from scalable.metadata.attached import mirrors
 from scalable.metadata.autoscale import decisions
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.load.sampling import UNSAMPLED_TENANT
@@ -69,7 +71,7 @@ def find_incarnation(*, name: TopicName) -> int:
     if incarnation is not None:
         return incarnation
     may_create = settings.SCALABLE_AUTO_CREATE_TOPICS and not settings.SCALABLE_READ_ONLY
-    if may_create and name.tenant != UNSAMPLED_TENANT:
+    if may_create and name.tenant != UNSAMPLED_TENANT and not is_attached(name.tenant):
         return ensure_topic(name=name, actor=LOOKUP_ACTOR)
     raise TopicNotFound(topic=str(name))
 
@@ -203,6 +205,7 @@ def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
         loads=rates["segments"],
         loadKnown=rates["known"],
         policy=policy.to_json(),
+        attachment=mirrors.read(incarnation).summary() if is_attached(head.name.tenant) else None,
     )
 
 

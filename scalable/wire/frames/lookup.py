@@ -35,6 +35,7 @@ class TopicDetail(msgspec.Struct, frozen=True, kw_only=True):
     loads: dict[str, dict[str, object]] = {}
     loadKnown: bool = False
     policy: dict[str, object] = {}
+    attachment: dict[str, object] | None = None
 
 
 class Snapshot(ServerSent, frozen=True, tag="snapshot"):

@@ -22,7 +22,7 @@ NODE = "00000000-0000-4000-8000-000000000001"
 TODAY = datetime.now(UTC).date().isoformat()
 BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
-    b'"users": [], "grants": [], "transactions": [], '
+    b'"users": [], "peers": [], "grants": [], "transactions": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "schedules": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -69,6 +69,24 @@ CALLS: dict[str, Call] = {
     "getNamespaceRetention": lambda admin: admin.get_namespace_retention(NAMESPACE),
     "setNamespaceRetention": lambda admin: admin.set_namespace_retention(NAMESPACE, 1),
     "removeNamespaceRetention": lambda admin: admin.remove_namespace_retention(NAMESPACE),
+    "getInstallation": lambda admin: admin.get_installation(),
+    "listPeers": lambda admin: admin.list_peers(),
+    "getPeer": lambda admin: admin.get_peer("west"),
+    "setPeer": lambda admin: admin.set_peer("west", url="http://127.0.0.1:1", token="t"),
+    "deletePeer": lambda admin: admin.delete_peer("west", force=True),
+    "getReplication": lambda admin: admin.get_replication(NAMESPACE),
+    "enableReplication": lambda admin: admin.enable_replication(TOPIC, "west"),
+    "pauseReplication": lambda admin: admin.pause_replication(TOPIC, "west"),
+    "resumeReplication": lambda admin: admin.resume_replication(TOPIC, "west"),
+    "removeReplication": lambda admin: admin.remove_replication(TOPIC, "west"),
+    "acknowledgeReplicationGaps": lambda admin: admin.acknowledge_replication_gaps(TOPIC, "west"),
+    "enableNamespaceReplication": lambda admin: admin.enable_replication(NAMESPACE, "west"),
+    "pauseNamespaceReplication": lambda admin: admin.pause_replication(NAMESPACE, "west"),
+    "resumeNamespaceReplication": lambda admin: admin.resume_replication(NAMESPACE, "west"),
+    "removeNamespaceReplication": lambda admin: admin.remove_replication(NAMESPACE, "west"),
+    "acknowledgeNamespaceReplicationGaps": lambda admin: admin.acknowledge_replication_gaps(
+        NAMESPACE, "west"
+    ),
     "getQuota": lambda admin: admin.get_quota(TOPIC),
     "setQuota": lambda admin: admin.set_quota(TOPIC, storage_bytes=2**30),
     "removeQuota": lambda admin: admin.remove_quota(TOPIC),

@@ -13,6 +13,7 @@ from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from scalable.api.core.access_log import ROUTE_KEY
+from scalable.api.core.attached import ATTACHED_OPERATIONS
 from scalable.api.core.authentication import BearerAuthentication, HasPermission, RoleThrottle
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.core.parsing import Query, read_body, read_query
@@ -21,8 +22,10 @@ from scalable.api.rest.audit_names import audit_action, audit_target
 from scalable.api.rest.openapi import JSON_TYPE, EndpointSchema
 from scalable.api.rest.schemas.common import MAX_BIGINT
 from scalable.api.rest.views import idempotency
+from scalable.domain.attached.names import require_local
 from scalable.domain.errors import InvalidParameter, MalformedBody, ReadOnly
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.peers import reject_reserved
 from scalable.services.audit import log as audit_log
 from scalable.utils import log_context
 
@@ -67,10 +70,14 @@ class EndpointView(APIView):
         record_route(request)
         super().initial(request, *args, **kwargs)
         check_path(request._request)
+        if self.endpoint.operation_id not in ATTACHED_OPERATIONS:
+            require_local(kwargs.get("tenant", ""))
         check_query(request.META.get("QUERY_STRING", ""))
         self._query = read_query(request.query_params, self.endpoint.query)
         if settings.SCALABLE_READ_ONLY and self.endpoint.changes(str(request.method), self._query):
             raise ReadOnly
+        if "subscription" in kwargs and self.endpoint.changes(str(request.method), self._query):
+            reject_reserved(kwargs["subscription"])
         if self.endpoint.body is None and request._request.body:
             raise MalformedBody(problem="this endpoint does not accept a body")
         if self.endpoint.accepts_idempotency_key(str(request.method)):

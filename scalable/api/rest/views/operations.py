@@ -24,6 +24,7 @@ from scalable.api.rest.views.waiting import run_operation
 from scalable.domain.access import Permission
 from scalable.domain.errors import (
     BucketCountUnchanged,
+    ChangeUnsupported,
     EpochMismatch,
     InvalidBoundaries,
     InvalidBucketCount,
@@ -42,6 +43,7 @@ from scalable.domain.errors import (
     TooManyParts,
     TopicDeleted,
     TopicNotFound,
+    TopicNotManaged,
 )
 from scalable.domain.names import TopicName
 from scalable.services.autoscale import activity
@@ -52,6 +54,8 @@ CHANGE_RESPONSES: dict[int, Any] = {204: None, 202: OperationBody, 200: LayoutCh
 CHANGE_HEADERS = {"Location": "The URL of the operation (202 only)."}
 RETRY_RESPONSES: dict[int, Any] = {204: None, 202: OperationBody}
 CHANGE_ERRORS = (
+    TopicNotManaged,
+    ChangeUnsupported,
     TopicNotFound,
     TopicDeleted,
     SegmentNotFound,

@@ -9,13 +9,16 @@ from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest.schemas.redrive import RedriveBody, RedriveQuery
 from scalable.api.rest.views.base import EndpointView, parse_topic
 from scalable.domain.access import Permission, Scope
+from scalable.domain.attached.names import require_local
 from scalable.domain.errors import (
     BatchInvalid,
     DiskFull,
     MessageTooLarge,
+    PulsarUnavailable,
     QuotaExceeded,
     SegmentStoreMissing,
     SegmentTerminated,
+    StoredBatchLost,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicDeleted,
@@ -48,6 +51,8 @@ class RedriveView(EndpointView):
                 SegmentStoreMissing,
                 QuotaExceeded,
                 DiskFull,
+                PulsarUnavailable,
+                StoredBatchLost,
             ),
         ),
     }
@@ -64,6 +69,7 @@ class RedriveView(EndpointView):
             permission=Permission.CONSUME,
             scope=Scope(source.tenant, source.namespace, source.name),
         )
+        require_local(source.tenant)
         result = redrive(
             name=name,
             subscription=subscription,

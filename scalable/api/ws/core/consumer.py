@@ -21,6 +21,7 @@ from scalable.api.server.websocket import RESET_EXTENSION
 from scalable.api.ws.core.handshake import authenticate, deny, parse_topic, select_subprotocol
 from scalable.api.ws.core.send_queue import CloseRequest, Entry, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission, Subject
+from scalable.domain.attached.names import require_local
 from scalable.domain.errors import (
     FrameInvalid,
     FrameTooLarge,
@@ -234,6 +235,8 @@ class Socket(AsyncWebsocketConsumer):
             log_context.set_actor(self.subject.role)
             check_scope(self.scope)
             self.parse_path()
+            if self.permission is not Permission.LOOKUP:
+                require_local(credentials.scope.tenant)
         except Exception as error:
             known = error if isinstance(error, ScalableError) else internal_error(error)
             await deny(self.scope, self.base_send, known)

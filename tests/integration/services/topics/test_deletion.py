@@ -19,9 +19,11 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.peers import GapCause
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.progress import HashPositions
 from scalable.metadata import stats_schedule
+from scalable.metadata.peers.gaps import record_gap
 from scalable.metadata.replication import sources
 from scalable.metadata.stats import measurements
 from scalable.metadata.subscriptions import progress
@@ -47,18 +49,21 @@ from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, elect_leader, new_node
+from tests.support.services.peers import add_link
 from tests.support.topology import ACTOR, append_everywhere, drive, read_layout
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 KEPT = {
+    "scalable_installation",
+    "scalable_peer",
     "scalable_timelineend",
     "scalable_auditevent",
     "scalable_topicchange",
     "scalable_retiredcount",
     "scalable_topictombstone",
 }
-"""Tables that outlive a topic: the audit log, retired counters, tombstones and the namespace change log."""
+"""Tables that outlive a topic, such as the audit log, tombstones and peers."""
 
 
 def counts() -> dict[str, int]:
@@ -100,6 +105,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     produce(topic, segment_id=1)
     consume_as_queue(topic, segment_id=1)
     change_layout(topic)
+    record_gap(add_link(topic), GapCause.DROPPED, detail="")
     report(topic)
     measurements.store(measure(stats_schedule.mark_active([topic.incarnation]), now_ms=1), at_ms=1)
     autoscaler.evaluate_topic(incarnation=topic.incarnation)
@@ -182,6 +188,7 @@ def test_populate_covers_every_topic_table() -> None:
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
     unrelated_tables |= {"scalable_heartbeat", "scalable_schedule", "scalable_loginlink"}
     unrelated_tables.add("scalable_loadprogress")
+    unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
     unrelated_tables.add("scalable_clientconnection")  # A node deletes these rows when the sockets close.
     before = {table for table, count in counts().items() if table.startswith("scalable_") and count}
     populate(make("full"), new_node())

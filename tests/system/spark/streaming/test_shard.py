@@ -60,6 +60,20 @@ def test_rates_match_oracle_and_repeated_batches_are_identical(seed: int) -> Non
         assert parse_rates(reported[ref]).values == pytest.approx(expected.values)
 
 
+def test_silence_of_a_poller_is_not_idleness() -> None:
+    state, rates = Shard(), {}
+    for second in range(30):
+        update = feed_heartbeat(state, START_MS + second * 1000, second)
+        assert (update.watermark_ms, update.loads) == (START_MS + second * 1000, [])
+        if not 5 <= second < 20:
+            update = feed_sample(state, START_MS + second * 1000 - 300, second, node="poller:1")
+            rates.update((second, load["msgRateIn"]) for load in update.loads)
+            assert not update.sample_faults["late"]
+    assert rates == {2: rates[2], 22: rates[2]}
+    assert not feed_heartbeat(state, START_MS + 2 * RETENTION_MS, 30).loads
+    assert len(state.segments) == len(state.samples) == 0
+
+
 class TestRates:
     def test_no_report_before_half_a_window(self) -> None:
         state = Shard()

@@ -3,15 +3,19 @@
 /**
  * `namespace` is "tenant/namespace", or null for all namespaces. `topic` is "tenant/namespace/topic" on a topic's tabs.
  * `identity` is the response of GET /admin/v2/identity. `profiles` lists the autoscaling profiles.
- * @type {{root: string, namespace: ?string, topic: ?string, identity: object, profiles: string[]}}
+ * `attached` is true if the namespace mirrors one of an attached Pulsar cluster.
+ * @type {{root: string, namespace: ?string, topic: ?string, attached: boolean, identity: object, profiles: string[]}}
  */
 export const config = JSON.parse(document.getElementById("config").textContent);
 
 const pageScope = config.topic ?? config.namespace;
 
+/** Return whether a tenant, namespace or topic belongs to an attached Pulsar cluster. */
+export const isAttached = (name) => name.startsWith("pulsar.");
+
 /**
  * Return whether the user has a permission.
- * @param {"lookup"|"produce"|"consume"|"admin"|"superuser"} permission
+ * @param {"lookup"|"produce"|"consume"|"admin"|"replicate"|"superuser"} permission
  * @param {?string} scope A tenant, namespace or topic, or null for any. Defaults to that of the page.
  */
 export function can(permission, scope = pageScope) {

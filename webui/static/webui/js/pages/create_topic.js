@@ -1,14 +1,14 @@
 /** The Create topic dialog. */
 
-import { actionDialog, api, button, can, config, parseName, parsePairs, topicUrl } from "../kit/index.js";
+import { actionDialog, api, button, can, config, isAttached, parseName, parsePairs, topicUrl } from "../kit/index.js";
 
-export const createTopicButton = () => button("Create topic", { icon: "plus", variant: "primary", permission: "admin", onclick: openCreateTopic });
+export const createTopicButton = () => !config.attached && button("Create topic", { icon: "plus", variant: "primary", permission: "admin", onclick: openCreateTopic });
 
 export async function openCreateTopic() {
   // The form also works without suggestions.
   const { namespaces } = await api.get("namespaces").catch(() => ({ namespaces: [] }));
   if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
-  const suggestions = namespaces.filter((namespace) => can("admin", namespace));
+  const suggestions = namespaces.filter((namespace) => can("admin", namespace) && !isAttached(namespace));
   actionDialog({
     title: "Create topic",
     permission: "admin",

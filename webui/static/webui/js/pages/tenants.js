@@ -5,7 +5,7 @@ import { scopePath, scopeUrl } from "../admin/scopes.js";
 import { openAdminRoles, openCreateNamespace, openCreateTenant, openDeleteTenant } from "../admin/tenants.js";
 import { DURATION } from "../admin/units.js";
 import { usageMeter } from "../admin/usage.js";
-import { api, button, byId, can, config, emptyState, h, onAction, pageUrl, params, pill, poll, remoteTable, render } from "../kit/index.js";
+import { api, button, byId, can, config, emptyState, h, isAttached, onAction, pageUrl, params, pill, poll, remoteTable, render } from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
 let selected = (params.get("tenant") ?? config.namespace)?.split("/")[0];
@@ -27,7 +27,7 @@ async function loadTenants(query) {
 /** A namespace stays in the list if its details are unavailable, for example to a user with only a topic grant. */
 async function loadNamespace(name) {
   const read = (...parts) => api.get(scopePath(name, ...parts)).catch(() => null);
-  const [settings, status] = can("lookup", name) ? await Promise.all([read(), read("quota")]) : [];
+  const [settings, status] = can("lookup", name) ? await Promise.all([read(), isAttached(name) ? null : read("quota")]) : [];
   return { name, settings, status };
 }
 
@@ -54,7 +54,7 @@ function showNamespaces(tenant) {
     columns: [
       { label: "Namespace", cell: namespaceCell },
       { label: "Storage", cell: ({ status }) => (status ? usageMeter(status.usage.storageBytes, status.quota.totalStorageBytes) : "–") },
-      { label: "Retention", cell: ({ settings }) => (settings ? retentionText(settings) : "–") },
+      { label: "Retention", cell: ({ name, settings }) => (settings && !isAttached(name) ? retentionText(settings) : "–") },
       {
         label: "Open", numeric: true,
         cell: ({ name, settings }) => [button("Topics", { href: pageUrl("topics", { namespace: name }) }), " ", settings && button("Settings", { href: scopeUrl(name) })],
@@ -82,8 +82,8 @@ function showTenant(tenant) {
   byId("tenant").hidden = false;
   render(byId("tenant-header"),
     h("h2", { class: "grow" }, tenant),
-    button("Create namespace", { icon: "plus", permission: "admin", scope: tenant, onclick: () => openCreateNamespace(tenant) }),
-    button("Delete tenant", { variant: "danger", permission: "superuser", disabledReason, onclick: () => openDeleteTenant(tenant) }));
+    !isAttached(tenant) && button("Create namespace", { icon: "plus", permission: "admin", scope: tenant, onclick: () => openCreateNamespace(tenant) }),
+    isAttached(tenant) ? pill("Attached from Pulsar") : button("Delete tenant", { variant: "danger", permission: "superuser", disabledReason, onclick: () => openDeleteTenant(tenant) }));
   if (can("admin", tenant)) showAdminRoles(tenant);
   showNamespaces(tenant);
   showPermissions(tenant);

@@ -1,7 +1,7 @@
 /** The topic list. */
 
 import {
-  api, bindFilters, button, byId, can, config, emptyState, encodeName, format, h, onAction, pageUrl, params, pill, propertyPills,
+  api, bindFilters, button, byId, can, config, emptyState, encodeName, format, h, isAttached, onAction, pageUrl, params, pill, propertyPills,
   remoteTable, render, timestamp, topicUrl,
 } from "../kit/index.js";
 import { lagLabel } from "../stats/subscriptions.js";
@@ -10,16 +10,22 @@ import { createTopicButton, openCreateTopic } from "./create_topic.js";
 const filters = bindFilters(byId("filters"));
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 
+function stateCell({ state, namespace, lastDecision }) {
+  if (lastDecision?.rule === "CLUSTER_STALE") return pill("Stale", "warning");
+  if (state !== "STEADY") return pill("Scaling", "accent");
+  return isAttached(namespace) ? pill("In Pulsar") : pill("Steady", "success");
+}
+
 const columns = [
   { label: "Topic", sort: "name", cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name) },
   { label: "Namespace", cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace) },
-  { label: "State", cell: (topic) => (topic.state === "STEADY" ? pill("Steady", "success") : pill("Scaling", "accent")) },
+  { label: "State", cell: stateCell },
   { label: "Properties", cell: (topic) => h("div", { class: "row" }, propertyPills(topic.properties, 2)) },
   { label: "Active segments", sort: "segments", numeric: true, cell: (topic) => format.number(topic.activeSegments) },
   { label: "Messages in", sort: "published", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateIn) },
   { label: "Messages out", sort: "delivered", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateOut) },
   { label: "Backlog", sort: "backlog", numeric: true, cell: ({ stats }) => format.compact(stats?.msgBacklog) },
-  { label: "Lag", sort: "lag", numeric: true, cell: ({ stats }) => lagLabel(stats ?? {}) },
+  { label: "Lag", sort: "lag", numeric: true, cell: ({ namespace, stats }) => (isAttached(namespace) ? "–" : lagLabel(stats ?? {})) },
   { label: "Storage", sort: "storage", numeric: true, cell: ({ stats }) => format.bytes(stats?.storageSize) },
   { label: "Created", sort: "created", numeric: true, cell: (topic) => timestamp(topic.createdAtMs) },
 ];

@@ -98,3 +98,9 @@ export const withLabels = (message) => message.replace(/\b[a-z]+[A-Z]\w+/g, (nam
 
 /** Return an override as the NAME=VALUE arguments of the CLI. */
 export const cliPairs = (override) => Object.entries(override).map(([name, value]) => `${name}=${toText(value)}`);
+
+/** The fields that have no effect on an attached Pulsar topic. */
+export const LOCAL_FIELDS = [
+  "maxActionsPerTick", "maxSplitChildren", "splitTargetShare", "minMergeSegments", "maxMergeSegments",
+  "loadBalancedSplit", "isolateDominantKey", "dominantKeyShare", "mergeWaitsForLag",
+];

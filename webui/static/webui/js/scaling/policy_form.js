@@ -8,8 +8,8 @@
  */
 
 import { createField } from "../kit/fields.js";
-import { api, banner, button, debounce, format, h, pill, poll, render, toast } from "../kit/index.js";
-import { describeValue, FIELDS, GROUPS, labelWithUnit, toText, withLabels } from "./policy_fields.js";
+import { api, banner, button, config, debounce, format, h, pill, poll, render, toast } from "../kit/index.js";
+import { describeValue, FIELDS, GROUPS, labelWithUnit, LOCAL_FIELDS, toText, withLabels } from "./policy_fields.js";
 import { changedFields, reviewPolicy } from "./policy_review.js";
 import { schedulesField } from "./schedules_field.js";
 
@@ -23,6 +23,7 @@ const REFRESH_INTERVAL_MS = 10_000;
  */
 export function mountPolicyForm(element, target, onPreview = () => {}) {
   const fields = new Map([...FIELDS.keys()].map((name) => [name, name === "schedules" ? schedulesField() : policyField(name)]));
+  for (const name of LOCAL_FIELDS) fields.get(name).element.hidden = config.attached;
   const groups = Object.entries(GROUPS).map(([title, members]) => ({ title, names: Object.keys(members), count: pill("", "accent") }));
   const problem = h("div", { class: "notice", role: "alert" });
   const status = h("span", { class: "muted grow nowrap", role: "status" });

@@ -25,6 +25,8 @@ export const KINDS = {
 const GUARDS = {
   POLICY_INVALID: { blocks: true, title: "Invalid policy", field: "profile", reason: ({ detail }) => `the policy is invalid: ${detail}` },
   DISABLED: { title: "Autoscaling off", field: "enabled", reason: () => "autoscaling is off" },
+  OBSERVE_ONLY: { title: "Observing", reason: () => "this server makes decisions only in the advise and manage modes" },
+  CLUSTER_STALE: { blocks: true, title: "Waiting for Pulsar", reason: () => "the data from Pulsar is stale" },
   OPERATION_IN_FLIGHT: { title: "Waiting for an operation", reason: () => "another operation is still running" },
   LOAD_UNKNOWN: { blocks: true, title: "Waiting for load data", reason: () => "there is no recent load report" },
   SEGMENT_LOAD_UNKNOWN: { title: "Waiting for load data", reason: ({ segmentIds }) => `there is no load data yet for ${segments(segmentIds)}` },
@@ -92,10 +94,11 @@ export function describeDecision(decision) {
   return { ...summary, text: sentences.join(" "), brief: sentences.at(-1), notes: [...all].filter((note) => !sentences.includes(note)) };
 }
 
-function describeActions({ action, segmentIds, fired, rejected = [] }) {
+function describeActions({ action, segmentIds, fired, advisory, rejected = [] }) {
   const { verb, icon } = KINDS[action];
   const sentences = [describeMargin(fired), ...rejected.slice(0, 1).map(({ reason }) => `The request was rejected: ${reason}`)];
-  return { title: `${verb} ${segments(segmentIds)}`, icon, tone: rejected.length > 0 ? "danger" : "accent", sentences };
+  const title = `${advisory ? `Would ${verb.toLowerCase()}` : verb} ${segments(segmentIds)}`;
+  return { title, icon, tone: rejected.length > 0 ? "danger" : "accent", sentences };
 }
 
 function describeInaction({ heldBy, margins }) {

@@ -9,8 +9,9 @@ export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 export const typeLabel = ({ type, keyShared }) => (keyShared ? "Key-shared" : TYPES[type]);
 export const lagLabel = ({ lagMs, lagging }) => (lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs));
 
-function status({ lagging, msgBacklog, consumerCount }) {
+function status({ lagging, lagMs, msgBacklog, consumerCount }) {
   if (msgBacklog === null) return pill("Not measured yet");
+  if (lagMs === null) return pill("Lag unknown");
   if (lagging) return pill("Lagging", "warning");
   return consumerCount > 0 ? pill("Keeping up", "success") : pill("No consumers");
 }

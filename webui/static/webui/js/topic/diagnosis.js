@@ -21,6 +21,8 @@ const fix = (label, onclick) => button(label, { variant: "primary", permission: 
 
 /** Return the options of a banner, or a falsy value if nothing is wrong. `quota` may still be undefined. */
 export function diagnose({ state, stats, quota }) {
+  const { attachment } = state.detail;
+  if (attachment) return (attachment.managed && (invalidPolicy(state) || overload(state))) || missingLoad(state, stats);
   return rejectedProducers(quota) || invalidPolicy(state) || overload(state) || lag(stats) || missingLoad(state, stats) || unused(stats);
 }
 

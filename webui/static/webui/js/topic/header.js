@@ -1,6 +1,8 @@
 /** The header above a topic's tabs. Its actions link to the tabs, which handle the `action` parameter. */
 
 import { api, button, byId, config, emptyState, format, menu, pageUrl, params, pill, poll, propertyPills, render } from "../kit/index.js";
+import { MODES } from "../scaling/modes.js";
+import { mountAttachment } from "./attachment.js";
 import { topic } from "./store.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
@@ -8,8 +10,8 @@ const REFRESH_INTERVAL_MS = 30_000;
 function showActions() {
   render(byId("actions"),
     button("Locate key", { icon: "crosshair", href: topic.url("topology", { action: "locate" }) }),
-    button("Produce message", { icon: "send", permission: "produce", href: topic.url("messages", { action: "produce" }) }),
-    menu("Actions", [
+    !config.attached && button("Produce message", { icon: "send", permission: "produce", href: topic.url("messages", { action: "produce" }) }),
+    !config.attached && menu("Actions", [
       button("Split or merge", { icon: "split", permission: "admin", href: topic.url("topology") }),
       button("Create subscription", { icon: "plus", permission: "consume", href: topic.url("subscriptions", { action: "create" }) }),
       button("Edit autoscaling policy", { icon: "gauge", permission: "admin", href: topic.url("autoscaling") }),
@@ -19,6 +21,8 @@ function showActions() {
 
 function statusPill({ active, detail }) {
   const policy = detail.policy?.policy;
+  const { attachment } = detail;
+  if (attachment) return attachment.stale ? pill("Stale", "warning") : pill(`Pulsar · ${MODES[attachment.mode]}`, "accent");
   if (detail.operations.some((operation) => !operation.outcome)) return pill("Scaling", "accent");
   if (!policy?.enabled) return pill("Autoscaling off");
   return active.length >= policy.maxSegments && pill("At segment limit", "warning");
@@ -36,6 +40,7 @@ function decorate(element, resource, content) {
 }
 
 showActions();
+if (config.attached) mountAttachment();
 params.subscribe(["range"], showActions);
 decorate(byId("topic-properties"), "properties", propertyPills);
 decorate(byId("subscriptions-count"), "subscriptions", (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`);

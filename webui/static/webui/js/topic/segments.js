@@ -1,7 +1,7 @@
 /** A topic's segments tab. */
 
-import { bindFilters, byId, emptyState, format, h, localTable, menu, meter, params, pill, poll } from "../kit/index.js";
-import { bucketCount, layoutButtons } from "./dag/actions.js";
+import { bindFilters, byId, config, emptyState, format, h, localTable, menu, meter, params, pill, poll } from "../kit/index.js";
+import { bucketCount, canChangeLayout, layoutButtons } from "./dag/actions.js";
 import { isActive } from "./dag/lineage.js";
 import { METRICS, currentLoads, loadTone } from "./dag/load.js";
 import { formatConsumers, loadBacklogs } from "./dag/view.js";
@@ -53,10 +53,10 @@ const table = localTable(element, {
       (segment) => load(segment) && (load(segment).rates[metric.name] ?? 0),
       (rate) => (rate === undefined ? "–" : `${metric.format(rate)}/s`))),
     numeric("Backlog", "backlog", (segment) => stored(segment)?.msgBacklog, format.compact),
-    numeric("Storage", "storage", (segment) => stored(segment)?.storageSize, format.bytes),
+    ...(config.attached ? [] : [numeric("Storage", "storage", (segment) => stored(segment)?.storageSize, format.bytes)]),
     numeric("Buckets", "buckets", bucketCount, format.number),
     { label: "Consumers", cell: consumersCell },
-    { label: "Actions", cell: (segment) => isActive(segment) && menu(h("span", { class: "visually-hidden" }, `Change segment ${segment.segmentId}`), layoutButtons(segment)) },
+    { label: "Actions", cell: (segment) => isActive(segment) && canChangeLayout() && menu(h("span", { class: "visually-hidden" }, `Change segment ${segment.segmentId}`), layoutButtons(segment)) },
   ],
 });
 

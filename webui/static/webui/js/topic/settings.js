@@ -50,7 +50,7 @@ function openDelete() {
     permission: "admin",
     description: h("div", { class: "stack" }, `This deletes ${topic.name} with all its messages, subscriptions and grants. You cannot undo this.`, contents),
     fields: [{
-      name: "force", label: "Force: delete the topic even if it is in use", type: "checkbox", errorCodes: ["topic_in_use", "segment_claimed"],
+      name: "force", label: "Force: delete the topic even if it is in use", type: "checkbox", errorCodes: ["topic_in_use", "segment_claimed", "replication_pending"],
       help: "Disconnects producers and consumers, and abandons unfinished splits and merges. Without this, they prevent the deletion.",
     }],
     confirmText: topic.shortName,
@@ -60,9 +60,11 @@ function openDelete() {
   });
 }
 
-showSettings(topic.name);
 showPermissions(topic.name);
-poll({ element: byId("properties"), load: () => api.get(topic.path("properties")), show: showProperties, intervalMs: 15_000 });
-render(byId("settings-tools"), can("lookup", config.namespace) && h("a", { href: scopeUrl(config.namespace) }, "Namespace settings"));
-render(byId("delete"), button("Delete topic", { icon: "trash-2", variant: "danger", permission: "admin", onclick: openDelete }));
-topic.ready.then(() => onAction("delete", openDelete));
+if (!config.attached) {
+  showSettings(topic.name);
+  poll({ element: byId("properties"), load: () => api.get(topic.path("properties")), show: showProperties, intervalMs: 15_000 });
+  render(byId("settings-tools"), can("lookup", config.namespace) && h("a", { href: scopeUrl(config.namespace) }, "Namespace settings"));
+  render(byId("delete"), button("Delete topic", { icon: "trash-2", variant: "danger", permission: "admin", onclick: openDelete }));
+  topic.ready.then(() => onAction("delete", openDelete));
+}

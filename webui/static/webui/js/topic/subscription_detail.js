@@ -1,10 +1,10 @@
 /** The selected subscription's history, consumers and drain state. */
 
-import { api, button, byId, emptyState, format, h, localTable, pill, poll, render, timeChart } from "../kit/index.js";
+import { api, button, byId, config, emptyState, format, h, localTable, pill, poll, render, timeChart } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { typeLabel } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
-import { subscriptionButtons } from "./subscription_actions.js";
+import { isReserved, subscriptionButtons } from "./subscription_actions.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
@@ -17,11 +17,11 @@ const consumers = localTable(byId("consumers"), {
   label: "Consumers", prefix: "consumers-", pageSize: PAGE_SIZE, sort: "-backlog", key: (row) => row.consumerName,
   columns: [
     { label: "Consumer", sort: "consumerName", cell: (row) => row.consumerName },
-    { label: "Status", cell: (row) => pill(...SESSIONS[row.session]) },
+    ...(config.attached ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
     { label: "Segments", cell: (row) => row.assignment },
     { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
   ],
-  empty: () => emptyState({ icon: "unplug", title: "No consumers connected", actions: button("View code samples", { href: topic.url("connect") }) }),
+  empty: () => emptyState({ icon: "unplug", title: "No consumers connected", actions: !config.attached && button("View code samples", { href: topic.url("connect") }) }),
 });
 const segments = localTable(byId("drain-state"), {
   label: "Drain state", prefix: "segments-", pageSize: PAGE_SIZE, sort: "-msgBacklog", key: (row) => row.id,
@@ -60,7 +60,7 @@ function describeLeader(stats) {
 }
 
 function showStats(stats) {
-  render(byId("leader"), describeLeader(stats));
+  render(byId("leader"), !config.attached && describeLeader(stats));
   consumers.update(stats.consumers.map((each) => ({ ...each, ...describeConsumer(each, stats) })));
   segments.update(Object.entries(stats.segments).map(([id, each]) => ({ id: Number(id), ...each })));
 }
@@ -80,8 +80,9 @@ export function showSubscription(summary) {
   byId("selection").hidden = !summary;
   if (!summary) return;
   const { name } = summary;
-  render(byId("subscription-header"),
-    h("h2", { class: "truncate" }, name), pill(typeLabel(summary)), h("span", { class: "grow" }), h("div", { class: "row" }, subscriptionButtons(summary)));
+  const showHeader = (replication) => render(byId("subscription-header"),
+    h("h2", { class: "truncate" }, name), pill(typeLabel(summary)), h("span", { class: "grow" }), h("div", { class: "row" }, !config.attached && subscriptionButtons(summary, replication)));
+  showHeader();
   polls = [
     poll({ element: byId("subscription-detail"), load: () => api.get(topic.path("subscriptions", name)), show: showStats }),
     poll({
@@ -89,4 +90,5 @@ export function showSubscription(summary) {
       show: showHistory, dependsOn: ["range"], intervalMs: HISTORY_INTERVAL_MS,
     }),
   ];
+  if (!isReserved(name) && !config.attached) polls.push(poll({ load: () => api.get(topic.path("subscriptions", name, "replication")), show: showHeader }));
 }

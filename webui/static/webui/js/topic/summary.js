@@ -1,6 +1,6 @@
 /** The overview's diagnosis, tiles and charts. None of their requests grows with the number of segments. */
 
-import { api, banner, byId, format, poll, render } from "../kit/index.js";
+import { api, banner, byId, config, format, poll, render } from "../kit/index.js";
 import { mountHistoryCharts, statsTiles } from "../stats/history.js";
 import { diagnose } from "./diagnosis.js";
 import { topic } from "./store.js";
@@ -22,8 +22,7 @@ export function mountSummary() {
   const polls = [
     poll({ element: byId("totals"), load: () => api.get(topic.path("stats", "summary")), show: update("stats") }),
     mountHistoryCharts(topic.path("stats", "history"), {}, update("history")),
-    pollSetting("quota"),
-    pollSetting("retentionPolicy"),
+    ...(config.attached ? [] : ["quota", "retentionPolicy"]).map(pollSetting),
   ];
   topic.subscribe(update("state"));
   topic.gone.then(() => polls.forEach(({ stop }) => stop()));
@@ -45,7 +44,7 @@ function largestBacklog({ subscriptions }, history) {
   if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
   const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
   const growing = largest.lagging && largest.msgBacklog > trend.at(-3) ? ", growing" : "";
-  const note = `${largest.name} · ${format.duration(largest.lagMs)} behind${growing}`;
+  const note = largest.lagMs === null ? largest.name : `${largest.name} · ${format.duration(largest.lagMs)} behind${growing}`;
   return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
 }
 

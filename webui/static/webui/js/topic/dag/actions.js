@@ -1,12 +1,12 @@
 /** Split, merge and rebucket, each after the server's preview. */
 
-import { actionDialog, api, button, format, h, toast } from "../../kit/index.js";
+import { actionDialog, api, button, config, format, h, toast } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { compareRates, formatRate } from "./load.js";
 
 const MAX_PARTS = 256;
 const MAX_LISTED = 8;
-const MERGE_NEIGHBOURS = 16;
+const MERGE_NEIGHBOURS = config.attached ? 1 : 16;
 const BASIS_NOTES = {
   history: "Rates are estimated from the recent load within the range.",
   width: "Rates assume that keys are spread evenly.",
@@ -14,6 +14,9 @@ const BASIS_NOTES = {
 };
 
 export const bucketCount = (segment) => (segment.entryBucketSplits?.length ?? 0) + 1;
+
+/** Return false for an attached topic that this server does not manage. */
+export const canChangeLayout = () => topic.state.detail.attachment?.managed ?? true;
 
 /** Return the buttons for an active segment. */
 export function layoutButtons(segment) {
@@ -40,7 +43,7 @@ export function describePreview({ kind, children, moves }) {
   const moved = Object.entries(moves).flatMap(([subscription, changes]) =>
     changes.map(({ segmentId, toConsumer }) => `${subscription}: segment ${segmentId} would go to ${toConsumer}.`));
   const list = (lines) => [lines.slice(0, MAX_LISTED).map((line) => h("p", {}, line)), lines.length > MAX_LISTED && h("p", {}, `and ${lines.length - MAX_LISTED} more`)];
-  return h("div", {}, list(children.map(describeChild)), list(moved.length > 0 ? [...new Set(moved)] : ["No consumer assignments would change."]));
+  return h("div", {}, list(children.map(describeChild)), !config.attached && list(moved.length > 0 ? [...new Set(moved)] : ["No consumer assignments would change."]));
 }
 
 function split(segment) {
@@ -50,7 +53,7 @@ function split(segment) {
   changeLayout("Split", {
     segment,
     description: `The children take over ${format.hashRange(segment)}. Consumers finish this segment first, so each key stays in order.`,
-    fields: [
+    fields: config.attached ? [] : [
       { name: "method", label: "Method", type: "select", options: { halves: "In halves", load: "By load", boundaries: "At given boundaries" } },
       {
         name: "parts", label: "Parts", type: "number", value: 2, min: 2, max: MAX_PARTS, required: true,

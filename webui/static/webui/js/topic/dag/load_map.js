@@ -1,6 +1,6 @@
 /** The Load map card: hash ranges from top to bottom, time from left to right, and the current load at the right edge. */
 
-import { api, color, format, h, params, poll, render, timeRange } from "../../kit/index.js";
+import { api, color, config, format, h, params, poll, render, timeRange } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { MAX_RATIO } from "./load.js";
@@ -41,7 +41,7 @@ export function mountLoadMap(card, view) {
   card.classList.add("stack");
   card.replaceChildren(h("div", { class: "card-header" },
     h("h2", {}, "Load map"), note,
-    h("label", { class: "row muted small" }, h("input", { type: "checkbox", checked: withinSegments(), onchange }), "Heat within segments"),
+    h("label", { class: "row muted small", hidden: config.attached }, h("input", { type: "checkbox", checked: withinSegments(), onchange }), "Heat within segments"),
     h("span", { class: "row muted small" }, "0%", h("span", { class: "heat-scale" }), format.percent(MAX_RATIO))), figure);
 
   let history, size, scale, palette, drawn;

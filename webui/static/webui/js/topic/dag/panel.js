@@ -1,8 +1,8 @@
 /** The card that describes the selected segment. */
 
-import { api, can, facts, format, h, pill, poll, render, timeChart, timeRange } from "../../kit/index.js";
+import { api, can, config, facts, format, h, pill, poll, render, timeChart, timeRange } from "../../kit/index.js";
 import { topic } from "../store.js";
-import { describePreview, layoutButtons } from "./actions.js";
+import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
 import { DrainEstimator } from "./drain.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { METRICS, compareRates, loadTone } from "./load.js";
@@ -63,12 +63,12 @@ export function mountPanel(card, view) {
         "Hash range": `${format.hashRange(segment)} (${formatShare((segment.end - segment.start + 1) / (FULL_RANGE.end + 1))})`,
         Created: [formatTime(segment.createdAtMs), origin && [`, ${origin} of `, links(lineage.parents(segment))]],
         ...(!isActive(segment) && { Sealed: [formatTime(segment.sealedAtMs), ", continued in ", links(lineage.children(segment))] }),
-        ...(stored && { Storage: [format.bytes(stored.storageSize), " · ", h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages")] }),
+        ...(stored && !config.attached && { Storage: [format.bytes(stored.storageSize), " · ", h("a", { href: topic.url("messages", { segment: segmentId }) }, "Messages")] }),
         ...(stored?.nodeUrl && { Node: h("span", { title: `${stored.nodeUrl} serves the stream reads` }, new URL(stored.nodeUrl).host) }),
       }),
       h("div", { class: "stack" }, view.backlogs?.segmentId === segmentId && subscriptions(view.backlogs.subscriptions)),
       h("div", { class: "preview" }, details?.preview && [h("b", {}, "Split preview"), describePreview(details.preview)]),
-      isActive(segment) && h("div", { class: "row panel-actions" }, layoutButtons(segment)));
+      isActive(segment) && canChangeLayout() && h("div", { class: "row panel-actions" }, layoutButtons(segment)));
     drawChart(segment, load);
   }
 
@@ -131,7 +131,7 @@ function formatTime(timeMs) {
 
 async function loadDetails(segment) {
   const { segmentId } = segment;
-  const canSplit = isActive(segment) && segment.start < segment.end && can("admin");
+  const canSplit = isActive(segment) && segment.start < segment.end && can("admin") && canChangeLayout();
   const [{ rollups }, preview] = await Promise.all([
     api.get(topic.path("loadHistory"), { segmentId, fromMs: timeRange().fromMs }),
     // The preview is optional, and fails if the segment has just been sealed.

@@ -1,0 +1,1 @@
+"""Rules for the scalable topics of attached Pulsar clusters. See docs/design/attached-clusters.md."""

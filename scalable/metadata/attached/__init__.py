@@ -1,0 +1,1 @@
+"""Queries for attached Pulsar clusters and their mirrored topics."""

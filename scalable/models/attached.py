@@ -1,0 +1,77 @@
+"""Attached Pulsar clusters, and the state of their mirrored topics."""
+
+from typing import get_args
+
+from django.contrib.postgres.fields import ArrayField
+from django.db import models
+from django.db.models import Q
+
+from scalable.domain.attached.control import Mode
+from scalable.domain.attached.names import CLUSTER_PATTERN
+from scalable.models.credentials import CredentialField
+from scalable.models.topics import Topic
+
+
+class AttachedCluster(models.Model):
+    """A Pulsar cluster that a worker polls under a lease. An empty `namespaces` selects all of them.
+
+    A `detaching` cluster is deleted once its overrides are restored, or after one attempt if `forced`.
+    """
+
+    name = models.CharField(max_length=40, unique=True)
+    admin_url = models.CharField(max_length=500, unique=True)
+    token = CredentialField(null=True)
+    ca_certificate = models.TextField(default="")
+    namespaces = ArrayField(models.TextField(), default=list)
+    mode = models.CharField(max_length=7)
+    detaching = models.BooleanField(default=False)
+    forced = models.BooleanField(default=False)
+    next_poll_at = models.DateTimeField(null=True)
+    polled_at = models.DateTimeField(null=True)
+    reachable = models.BooleanField(default=True)
+    error = models.TextField(null=True)
+    lease_token = models.BigIntegerField(default=0)
+    lease_expires_at = models.DateTimeField(null=True)
+    next_sample_sequence = models.BigIntegerField(default=0)
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(condition=Q(mode__in=get_args(Mode)), name="attached_cluster_mode"),
+            models.CheckConstraint(
+                condition=Q(name__regex=f"^{CLUSTER_PATTERN}$"), name="attached_cluster_name"
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class AttachedTopic(models.Model):
+    """Marks a topic as the mirror of one in Pulsar. `Attachment` in the domain layer describes the fields.
+
+    Neither reference cascades, so that no other deletion can lose an override that must be restored.
+    """
+
+    topic = models.OneToOneField(Topic, on_delete=models.PROTECT, primary_key=True, related_name="attachment")
+    cluster = models.ForeignKey(AttachedCluster, on_delete=models.PROTECT, related_name="topics")
+    remote_name = models.TextField()
+    epoch_offset = models.PositiveSmallIntegerField()
+    mode = models.CharField(max_length=7, null=True)
+    override_saved = models.BooleanField(default=False)
+    saved_override = models.JSONField(null=True)
+    autoscaler_off = models.BooleanField(default=False)
+    observation = models.JSONField(default=dict)
+    polled_at = models.DateTimeField(null=True)
+    error = models.TextField(null=True)
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(condition=Q(mode__in=get_args(Mode)), name="attached_topic_mode"),
+            models.CheckConstraint(
+                condition=Q(override_saved=True) | Q(autoscaler_off=False, saved_override__isnull=True),
+                name="attached_topic_override_saved",
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.remote_name

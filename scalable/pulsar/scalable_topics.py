@@ -1,0 +1,102 @@
+"""Calls to the scalable topics API of Pulsar 5. None of them deletes a topic, subscription or message.
+
+Every function raises PulsarUnavailable or PulsarRefused.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from scalable.domain.attached.control import Override
+from scalable.domain.attached.stats import RemoteStats
+from scalable.domain.errors import InvalidRange, PulsarUnavailable
+from scalable.domain.names import TopicName
+from scalable.domain.topics.buckets import bucket_count
+from scalable.domain.topics.layout import Layout, LayoutChange, layout_from_json
+from scalable.domain.topics.operations import OperationKind
+from scalable.pulsar.admin import PulsarAdmin
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteTopic:
+    """A topic's metadata, with Pulsar's epochs."""
+
+    layout: Layout
+    properties: dict[str, str]
+    override: Override
+
+
+def list_tenants(admin: PulsarAdmin) -> list[str]:
+    return _list(admin, "tenants")
+
+
+def list_namespaces(admin: PulsarAdmin, tenant: str) -> list[str]:
+    """Return names of the form `tenant/namespace`."""
+    return _list(admin, f"namespaces/{quote(tenant)}")
+
+
+def list_topics(admin: PulsarAdmin, namespace: str) -> list[str]:
+    """Return full topic names. A missing namespace has none."""
+    return _list(admin, f"scalable/{quote(namespace)}")
+
+
+def read_topic(admin: PulsarAdmin, name: TopicName) -> RemoteTopic | None:
+    """Return a topic's metadata, or None if Pulsar confirms that the topic does not exist."""
+    with _parsing(_path(name)):
+        body = _find(admin, _path(name))
+        if body is None:
+            return None
+        properties = msgspec.convert(body.get("properties") or {}, dict[str, str])
+        return RemoteTopic(layout_from_json(body), properties, body.get("autoScalePolicy"))
+
+
+def read_stats(admin: PulsarAdmin, name: TopicName) -> RemoteStats:
+    path = f"{_path(name)}/stats"
+    with _parsing(path):
+        return msgspec.json.decode(admin.request("GET", path).content, type=RemoteStats)
+
+
+def write_override(admin: PulsarAdmin, name: TopicName, override: Override) -> None:
+    """Replace or remove a topic's autoscale policy override."""
+    admin.request("DELETE" if override is None else "POST", f"{_path(name)}/autoScalePolicy", json=override)
+
+
+def change_layout(admin: PulsarAdmin, name: TopicName, plan: LayoutChange) -> None:
+    """Request a split, merge or rebucket. After an error, the change may still have been made."""
+    path = "/".join([_path(name), plan.kind.lower(), *map(str, plan.parent_ids)])
+    params = {"bucketCount": bucket_count(plan.children[0].entry_bucket_splits)}
+    admin.request("POST", path, params=params if plan.kind is OperationKind.REBUCKET else None)
+
+
+def _path(name: TopicName) -> str:
+    return f"scalable/{quote(name.path)}"
+
+
+def _list(admin: PulsarAdmin, path: str) -> list[str]:
+    with _parsing(path):
+        return msgspec.convert(_find(admin, path) or [], list[str])
+
+
+def _find(admin: PulsarAdmin, path: str) -> Any:
+    response = admin.request("GET", path, allow=(HTTPStatus.NOT_FOUND,))
+    body = response.json()
+    if response.is_success:
+        return body
+    # A proxy without a backend can also respond with 404. Only Pulsar's own error means "deleted".
+    if "reason" not in body:
+        raise ValueError(path)
+    return None
+
+
+@contextmanager
+def _parsing(path: str) -> Iterator[None]:
+    try:
+        yield
+    except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError, InvalidRange):
+        problem = f"the response to GET {path} is not that of Pulsar 5 with scalable topics enabled"
+        raise PulsarUnavailable(problem=problem) from None

@@ -1,0 +1,182 @@
+"""Attach, update and detach Pulsar clusters, and set their topics' modes. The poller acts on the changes."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import httpx
+from django.db import transaction
+
+from scalable.domain.attached.control import Attachment, Mode
+from scalable.domain.attached.names import is_attached, validate_cluster
+from scalable.domain.errors import AttachmentConflict, InvalidParameter, PulsarNotConfigured, TopicNotAttached
+from scalable.domain.names import NamespaceName, TopicName
+from scalable.metadata.attached import clusters as metadata
+from scalable.metadata.attached import mirrors
+from scalable.metadata.attached.clusters import ClusterRecord
+from scalable.metadata.subscriptions.subscriptions import get_incarnation
+from scalable.metadata.topics import topics
+from scalable.pulsar import scalable_topics
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.config import PulsarConfig
+from scalable.services.attached.mirror import publish_changes
+from scalable.services.audit import log as audit_log
+
+MAX_CLUSTERS = 8
+MAX_PORT = 65_535
+
+
+def list_clusters() -> list[ClusterRecord]:
+    return metadata.list_all()
+
+
+def get_cluster(*, name: str) -> ClusterRecord:
+    """Return a cluster's settings and state. Raises AttachedClusterNotFound."""
+    return metadata.read(name)
+
+
+def attach_cluster(
+    *,
+    name: str,
+    admin_url: str,
+    token: str = "",
+    ca_certificate: str = "",
+    namespaces: Sequence[str] = (),
+    mode: Mode = "observe",
+    actor: str,
+) -> None:
+    """Check that a cluster responds, and start polling it.
+
+    Raises InvalidParameter, InvalidName, AttachmentConflict, SecretKeyRequired, PulsarUnavailable or
+    PulsarRefused.
+    """
+    validate_cluster(name)
+    selected = _parse_namespaces(namespaces)
+    config = PulsarConfig(admin_url=_parse_url(admin_url), token=token, tls_ca_pem=ca_certificate)
+    _check_connection(config, selected)
+    with transaction.atomic():
+        metadata.lock_settings()
+        taken = [cluster.name for cluster in metadata.list_all()]
+        if name in taken:
+            raise AttachmentConflict(cluster=name, problem="the name is in use")
+        if len(taken) >= MAX_CLUSTERS:
+            raise AttachmentConflict(cluster=name, problem=f"the limit is {MAX_CLUSTERS} clusters")
+        _check_url_unused(name, config.admin_url)
+        metadata.insert(name, config, mode=mode, namespaces=selected)
+        audit_log.record("pulsar.attach", _target(name), actor=actor, after=_describe(metadata.read(name)))
+
+
+def update_cluster(
+    *,
+    name: str,
+    admin_url: str | None = None,
+    token: str | None = None,
+    ca_certificate: str | None = None,
+    namespaces: Sequence[str] | None = None,
+    mode: Mode | None = None,
+    actor: str,
+) -> None:
+    """Change the settings that are not None. Only new connection settings need a reachable cluster.
+
+    Raises AttachedClusterNotFound, CredentialUnreadable or any error of `attach_cluster`.
+    """
+    before = metadata.read(name)
+    columns: dict[str, Any] = {} if mode is None else {"mode": mode}
+    if namespaces is not None:
+        columns["namespaces"] = _parse_namespaces(namespaces)
+    url = before.admin_url if admin_url is None else _parse_url(admin_url)
+    if url != before.admin_url and before.has_token and token is None:
+        # Otherwise a superuser could read the stored token by having it sent to a server of their own.
+        raise InvalidParameter(parameter="token", value=None, problem="it is required when the URL changes")
+    if url != before.admin_url or token is not None or ca_certificate is not None:
+        config = replace(metadata.read_config(name, token=token), admin_url=url)
+        if ca_certificate is not None:
+            config = replace(config, tls_ca_pem=ca_certificate)
+        _check_connection(config, columns.get("namespaces", before.namespaces))
+        columns |= metadata.config_columns(config)
+    with transaction.atomic():
+        metadata.lock_settings()
+        _check_url_unused(name, url)
+        _write(name, columns)
+        after = _describe(metadata.read(name)) | {"tokenChanged": token is not None}
+        audit_log.record("pulsar.update", _target(name), actor=actor, before=_describe(before), after=after)
+
+
+@transaction.atomic
+def detach_cluster(*, name: str, force: bool = False, actor: str) -> None:
+    """Stop scaling a cluster's topics. The poller then restores their overrides and deletes the mirrors.
+
+    With `force`, the poller gives up on an override after one attempt. Raises AttachedClusterNotFound.
+    """
+    metadata.lock_settings()
+    before = _describe(metadata.read(name))
+    _write(name, {"detaching": True, "forced": force})
+    audit_log.record("pulsar.detach", _target(name), actor=actor, before=before, after={"force": force})
+
+
+def get_attachment(*, name: TopicName) -> Attachment:
+    """Return the state of an attached topic. Raises TopicNotFound or TopicNotAttached."""
+    incarnation = get_incarnation(name)
+    if not is_attached(name.tenant):
+        raise TopicNotAttached(topic=str(name))
+    return mirrors.read(incarnation)
+
+
+@transaction.atomic
+def set_topic_mode(*, name: TopicName, mode: Mode | None, actor: str) -> None:
+    """Set a topic's mode, or with None inherit the cluster's. Raises TopicNotFound or TopicNotAttached."""
+    attachment = get_attachment(name=name)
+    metadata.schedule(attachment.cluster)
+    topics.lock_row(attachment.incarnation)
+    mirrors.update(attachment.incarnation, mode=mode)
+    publish_changes([attachment])
+    audit_log.record(
+        "pulsar.mode", name, actor=actor, before={"mode": attachment.topic_mode}, after={"mode": mode}
+    )
+
+
+def _write(name: str, columns: dict[str, Any]) -> None:
+    metadata.schedule(name, **columns)
+    publish_changes(mirrors.list_for_cluster(name))
+
+
+def _parse_namespaces(names: Sequence[str]) -> list[str]:
+    return sorted({NamespaceName.parse(name).path for name in names})
+
+
+def _parse_url(text: str) -> str:
+    try:
+        url = httpx.URL(text.strip())
+        is_valid = url.scheme in {"http", "https"} and url.host and 0 <= (url.port or 0) <= MAX_PORT
+    except (httpx.InvalidURL, ValueError):
+        is_valid = False
+    if not is_valid or not text.isascii() or set(text.strip()) & set("@?# "):
+        # The error omits the value, which may contain a password.
+        problem = "it must be an http or https URL without credentials or a query, such as http://pulsar:8080"
+        raise InvalidParameter(parameter="adminUrl", value="***", problem=problem)
+    return str(url).rstrip("/").removesuffix("/admin/v2")
+
+
+def _check_url_unused(name: str, url: str) -> None:
+    for other in metadata.list_all():
+        if other.admin_url == url and other.name != name:
+            raise AttachmentConflict(cluster=name, problem=f"its URL is already attached as {other.name}")
+
+
+def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> None:
+    try:
+        admin = PulsarAdmin(config)
+    except PulsarNotConfigured as error:
+        raise InvalidParameter(parameter="caCertificate", value="***", problem=error.problem) from None
+    with admin:
+        if not namespaces:
+            scalable_topics.list_tenants(admin)
+        scalable_topics.list_topics(admin, namespaces[0] if namespaces else "public/default")
+
+
+def _target(name: str) -> str:
+    return f"scalable-attachments/{name}"
+
+
+def _describe(cluster: ClusterRecord) -> dict[str, Any]:
+    return {"adminUrl": cluster.admin_url, "mode": cluster.mode, "namespaces": cluster.namespaces}

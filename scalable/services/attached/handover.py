@@ -1,0 +1,89 @@
+"""Turn Pulsar's autoscaler off for a managed topic, and restore its override afterwards.
+
+The override is saved before Pulsar is changed, and discarded only after Pulsar has it back. The next poll
+can therefore repeat any step after a crash or a lost response.
+"""
+
+from typing import Any
+
+from django.db import transaction
+
+from scalable.domain.attached.control import (
+    Attachment,
+    Override,
+    disable_autoscaler,
+    is_disabled,
+    restore_autoscaler,
+)
+from scalable.domain.attached.names import local_name
+from scalable.domain.errors import AttachmentConflict
+from scalable.metadata.attached import clusters, mirrors
+from scalable.metadata.attached.clusters import PollLease
+from scalable.metadata.topics import topics
+from scalable.pulsar import scalable_topics
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.scalable_topics import RemoteTopic
+from scalable.services.attached import mirror
+from scalable.services.audit import log as audit_log
+
+
+def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remote: RemoteTopic) -> None:
+    """Ensure that Pulsar's autoscaler is off, even if an operator has turned it on again.
+
+    Raises LeaseLost, AttachmentConflict, PulsarUnavailable or PulsarRefused.
+    """
+    if attachment.autoscaler_off and is_disabled(remote.override):
+        return
+    original = remote.override
+    if attachment.override_saved:
+        original = restore_autoscaler(remote.override, attachment.saved_override)
+    with transaction.atomic():
+        _check_sole_manager(attachment, remote)
+        _write(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
+        if not attachment.override_saved or original != attachment.saved_override:
+            _audit("pulsar.take_over", attachment, original)
+    scalable_topics.write_override(admin, attachment.remote_name, disable_autoscaler(original))
+    _write(lease, attachment, autoscaler_off=True)
+
+
+def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remote: RemoteTopic) -> None:
+    """Restore the saved override, if there is one. Raises LeaseLost, PulsarUnavailable or PulsarRefused."""
+    if not attachment.override_saved:
+        return
+    original = restore_autoscaler(remote.override, attachment.saved_override)
+    _write(lease, attachment, autoscaler_off=False)
+    # Pulsar may never have accepted the takeover, for example from a token that can only read.
+    if attachment.autoscaler_off or original != remote.override:
+        scalable_topics.write_override(admin, attachment.remote_name, original)
+    with transaction.atomic():
+        _write(lease, attachment, override_saved=False, saved_override=None)
+        _audit("pulsar.hand_back", attachment, original)
+
+
+@transaction.atomic
+def abandon(lease: PollLease, attachment: Attachment) -> None:
+    """Delete a mirror, and leave its saved override in the audit log for an operator to restore."""
+    mirror.delete_mirror(lease, attachment)
+    _audit("pulsar.abandon", attachment, attachment.saved_override)
+
+
+def _check_sole_manager(attachment: Attachment, remote: RemoteTopic) -> None:
+    """A cluster can be attached under two URLs. A second manager would save the first one's override."""
+    clusters.lock_settings()
+    for other in mirrors.list_managed_namesakes(attachment.remote_name):
+        if other.cluster != attachment.cluster and mirror.is_mirror_of(other, remote):
+            problem = f"the topic is already managed as part of {other.cluster}"
+            raise AttachmentConflict(cluster=attachment.cluster, problem=problem)
+
+
+@transaction.atomic
+def _write(lease: PollLease, attachment: Attachment, **columns: Any) -> None:
+    clusters.renew(lease)
+    topics.lock_row(attachment.incarnation)
+    mirrors.update(attachment.incarnation, **columns)
+    mirror.publish_changes([attachment])
+
+
+def _audit(action: str, attachment: Attachment, override: Override) -> None:
+    name = local_name(attachment.cluster, attachment.remote_name)
+    audit_log.record(action, name, actor=mirror.ACTOR, before={"pulsarOverride": override})

@@ -1,0 +1,34 @@
+"""The `pulsar` commands, and the clients' view of an attached topic."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cli.conftest import Command
+from tests.support.attached import poll
+from tests.support.pulsar import PulsarCluster
+
+
+@pytest.mark.slow
+def test_attach_use_and_detach(
+    command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str, tmp_path: Path
+) -> None:
+    command = partial(command, "--json")
+    with pulsar_cluster.admin() as admin:
+        admin.request("PUT", f"scalable/{pulsar_namespace}/a%20b%2Bc")
+    topic, token = f"pulsar.prod.{pulsar_namespace}/a b+c", tmp_path / "token"
+    token.write_text("secret\n")
+    assert command("pulsar", "attach", "prod", "http://127.0.0.1:1").error["code"] == "pulsar_unavailable"
+    command("pulsar", "attach", "prod", pulsar_cluster.admin_url, "--namespace", pulsar_namespace)
+    command("pulsar", "update", "prod", "--pulsar-token-file", str(token))
+    poll()
+    cluster = command("pulsar", "get", "prod").body
+    assert (cluster["hasToken"], cluster["topics"], cluster["error"]) == (True, 1, None)
+    command("pulsar", "set-mode", topic, "advise")
+    assert command("pulsar", "get-mode", topic).body["mode"] == "advise"
+    assert command("produce", topic, "-m", "hello").error["code"] == "owned_by_pulsar"
+    assert command("consume", topic, "-s", "billing").error["code"] == "owned_by_pulsar"
+    command("pulsar", "detach", "prod", "--yes")
+    poll()
+    assert command("pulsar", "list").body == []
