@@ -91,6 +91,18 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.subscription }} of {{ $labels.topic }} has more consumers than segments to read"
+      - alert: ScalablePulsarStorageDown
+        expr: max(scalable_unhealthy_components{kind="pulsar"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A node cannot use the message storage in Pulsar"
+      - alert: ScalablePulsarBatchLost
+        expr: sum(increase(scalable_pulsar_errors_total{kind="lost"}[15m])) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A stored batch is missing or corrupt in Pulsar"
       - alert: ScalableDiskFull
         expr: max(scalable_disk_available_bytes) == 0
         for: 1m
@@ -135,3 +147,27 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Unused subscriptions were deleted"
+  - name: scalable-topics-replication
+    rules:
+      - alert: ScalableReplicationDown
+        expr: max by (peer, state) (scalable_replication_links{state=~"unreachable|stopped|waiting"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replication to {{ $labels.peer }} is {{ $labels.state }}"
+      - alert: ScalableReplicationLagging
+        expr: max by (peer) (scalable_replication_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} is more than five minutes behind"
+      - alert: ScalableReplicationBacklogFilling
+        expr: max by (peer) (scalable_replication_quota_ratio) > 0.8
+        labels: {severity: critical}
+        annotations:
+          summary: "A backlog for {{ $labels.peer }} is close to its quota"
+      - alert: ScalableReplicationGap
+        expr: max by (peer) (scalable_replication_links_with_gaps) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Replication to {{ $labels.peer }} has a gap"

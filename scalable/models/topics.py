@@ -7,6 +7,9 @@ from django.db import models
 from django.db.models import F, Func, Q, Value
 from django.db.models.functions import Upper
 
+_VALID_BACKEND = Q(storage_backend__in=["", "postgres", "pulsar"])
+"""An empty backend is inherited."""
+
 
 def _hash_range() -> Func:
     return Func(F("hash_start"), F("hash_end"), Value("[]"), function="int4range")
@@ -24,12 +27,14 @@ class Namespace(models.Model):
     session_grace_seconds = models.FloatField(null=True)
     retention_seconds = models.BigIntegerField(null=True)
     quota = models.JSONField(null=True)
+    storage_backend = models.TextField(blank=True, db_default="", default="")
     deleting = models.BooleanField(default=False)
     created_at = models.DateTimeField()
 
     class Meta:
         constraints = [
             models.UniqueConstraint(fields=["tenant", "name"], name="namespace_unique"),
+            models.CheckConstraint(condition=_VALID_BACKEND, name="namespace_storage_backend"),
             models.CheckConstraint(
                 condition=Q(session_grace_seconds=None) | Q(session_grace_seconds__gte=0),
                 name="namespace_session_grace",
@@ -69,6 +74,7 @@ class Topic(models.Model):
     sealed_segments = models.IntegerField(db_default=0)
     msg_rate_in = models.FloatField(db_default=0)
     quota = models.JSONField(null=True)
+    storage_backend = models.TextField(blank=True, db_default="", default="")
     dropped_messages = models.PositiveBigIntegerField(db_default=0)
     expired_messages = models.PositiveBigIntegerField(db_default=0)
     trimmed_messages = models.PositiveBigIntegerField(db_default=0)
@@ -78,6 +84,7 @@ class Topic(models.Model):
     class Meta:
         constraints = [
             models.UniqueConstraint(fields=["namespace", "name"], name="topic_unique"),
+            models.CheckConstraint(condition=_VALID_BACKEND, name="topic_storage_backend"),
             models.CheckConstraint(condition=Q(epoch__gte=0, next_segment_id__gte=1), name="topic_counters"),
             models.CheckConstraint(
                 condition=Q(session_grace_seconds=None) | Q(session_grace_seconds__gte=0),

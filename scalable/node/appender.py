@@ -30,6 +30,7 @@ from scalable.node.tail_cache import tail_cache
 from scalable.services.messaging import appends
 from scalable.services.quotas import admission
 from scalable.storage.base import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
+from scalable.storage.pulsar.payloads import upload_async
 
 logger = logging.getLogger(__name__)
 
@@ -114,6 +115,7 @@ class Appender:
     def __init__(self, call: Call) -> None:
         self._call = call
         self._lanes: dict[LaneKey, Lane] = {}
+        self._uploads: dict[PendingAppend, asyncio.Task[None]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
@@ -127,6 +129,10 @@ class Appender:
     def stop(self) -> None:
         """Fail all unfinished requests with Unavailable. Those of a running statement may still be stored."""
         lanes, self._lanes, self._loop = self._lanes, {}, None
+        uploads, self._uploads = self._uploads, {}
+        for pending, task in uploads.items():
+            task.cancel()
+            pending.finish(Unavailable(reference="append interrupted"))
         for lane in lanes.values():
             lane.task.cancel()
             for pending in (*lane.group, *lane.waiting):
@@ -136,10 +142,13 @@ class Appender:
         """Queue one or more requests for the same topic. A full lane fails them with TooManyRequests."""
         incarnation = requests[0].request.incarnation
         payloads = [batch.payload for pending in requests for batch in pending.request.batches]
-        is_admitted = admission.admit_from_memory(incarnation, payloads)
-        key = MAIN_LANE if is_admitted else LaneKey("never", unmeasured=incarnation)
+        backend = admission.admit_from_memory(incarnation, payloads)
+        key = MAIN_LANE if backend else LaneKey("never", unmeasured=incarnation)
         for pending in requests:
-            self._enqueue(key, pending)
+            if backend == "pulsar":
+                self._start_upload(pending)
+            else:
+                self._enqueue(key, pending)
 
     def append_from_thread(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
         """Store a request and block until it has committed. The caller must not be in a transaction."""
@@ -152,6 +161,20 @@ class Appender:
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
+
+    def _start_upload(self, pending: PendingAppend) -> None:
+        self._uploads[pending] = asyncio.create_task(self._upload(pending), name="upload")
+
+    async def _upload(self, pending: PendingAppend) -> None:
+        """Join a group only after Pulsar has the payloads, so that no lane waits for Pulsar."""
+        try:
+            pending.request = await upload_async(pending.request)
+        except Exception as error:
+            pending.finish(error)
+        else:
+            self._enqueue(MAIN_LANE, pending)
+        finally:
+            self._uploads.pop(pending, None)
 
     def _enqueue(self, key: LaneKey, pending: PendingAppend) -> None:
         lane = self._lanes.get(key)
@@ -192,6 +215,8 @@ class Appender:
         for pending, outcome in zip(group, outcomes, strict=True):
             if isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
+            elif isinstance(outcome, appends.UploadRequired):
+                self._start_upload(pending)
             else:
                 pending.finish(outcome)
         _notify_readers(group, outcomes)

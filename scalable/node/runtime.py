@@ -25,6 +25,7 @@ from scalable.node.tail_cache import tail_cache
 from scalable.services import timelines
 from scalable.services.controller import sessions as controller
 from scalable.services.subscriptions import balance, reconcile
+from scalable.storage.pulsar.session import close_session
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -165,6 +166,7 @@ class Node:
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
         await asyncio.to_thread(executor.close)
+        await asyncio.to_thread(close_session)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a synchronous service on the executor. Raises TooManyRequests if its queue is full."""

@@ -6,6 +6,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from scalable.services.quotas import admission
 from scalable.services.stats.storage import StorageMetrics, read_storage_metrics
+from scalable.storage.pulsar import metrics as pulsar_metrics
+from scalable.storage.pulsar.catalog import stored_bytes
 
 COUNTERS = {
     "dropped_messages": "Unacknowledged messages deleted to make space.",
@@ -18,12 +20,19 @@ COUNTERS = {
 def cluster_metrics() -> Iterator[Metric]:
     stats = read_storage_metrics()
     yield GaugeMetricFamily("scalable_storage_bytes", "Size of all messages.", value=stats.storage_bytes)
+    yield GaugeMetricFamily(
+        "scalable_pulsar_storage_bytes", "Size of the messages in Pulsar.", value=stored_bytes()
+    )
     for name, text in COUNTERS.items():
         yield CounterMetricFamily(f"scalable_{name}", text, value=stats.counters[name])
     available = GaugeMetricFamily("scalable_disk_available_bytes", "Disk space left for messages.")
     if stats.disk is not None:
         available.add_metric([], stats.disk.available_bytes())
     yield available
+    dead_rows = GaugeMetricFamily("scalable_dead_rows", "Rows that await vacuum.", labels=["table"])
+    for table, count in stats.dead_rows.items():
+        dead_rows.add_metric([table], count)
+    yield dead_rows
     yield from _usage_metrics(stats)
 
 
@@ -34,6 +43,8 @@ def node_metrics() -> Iterator[Metric]:
     for quota, count in admission.rejections.items():
         rejected.add_metric([quota], count)
     yield rejected
+    for metric in pulsar_metrics.ALL:
+        yield from metric.collect()
 
 
 def _usage_metrics(stats: StorageMetrics) -> Iterator[Metric]:

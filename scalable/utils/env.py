@@ -132,6 +132,13 @@ def url_scheme(*schemes: str) -> Callable[[str], None]:
     return validator
 
 
+def validate_pulsar_url(url: str) -> None:
+    """Accept a service URL, which can list several brokers: `pulsar://a:6650,b:6650`."""
+    scheme, separator, addresses = url.partition("://")
+    for address in addresses.split(","):
+        url_scheme("pulsar", "pulsar+ssl")(scheme + separator + address)
+
+
 def _suggest(name: str, prefix: str, known: Iterable[str]) -> str:
     # Compare without the prefix, which would make all names look similar.
     by_suffix = {

@@ -25,7 +25,13 @@ from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
 from scalable.client.serializers import Serializer, deserialize, validate_serializer
-from scalable.domain.errors import BatchInvalid, InvalidParameter, SubscriptionNotFound, TopicDeleted
+from scalable.domain.errors import (
+    BatchInvalid,
+    InvalidParameter,
+    StoredBatchLost,
+    SubscriptionNotFound,
+    TopicDeleted,
+)
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire.frames import PROTOCOL_VERSION, CheckpointBody, Hello, Register
@@ -200,7 +206,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             raise error
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
-        usable = self._failure is None or isinstance(self._failure, BatchInvalid)
+        usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
         message = self._next_message() if usable else None
         if message is None or self._serializer is None:
             return message

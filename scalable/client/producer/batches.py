@@ -23,10 +23,16 @@ ENTRY_OVERHEAD_BYTES = 200
 """The estimated memory used by an entry in addition to its key, value and properties."""
 MAX_SPAN = 2**32 - 1
 """The largest allowed difference between sequence ids in one batch."""
-RECORDS_PER_SUB_BLOCK = 32
-"""The minimum average number of records in a sub-block."""
 TRANSIENT_ERROR_CODES = frozenset(
-    {"internal", "unavailable", "too_many_requests", "segment_store_missing", "no_leader", "lease_lost"}
+    {
+        "internal",
+        "unavailable",
+        "pulsar_unavailable",
+        "too_many_requests",
+        "segment_store_missing",
+        "no_leader",
+        "lease_lost",
+    }
 )
 """Transient errors after which a batch is retried with backoff."""
 
@@ -188,16 +194,6 @@ def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
 
 def fills_batch(entries: Sequence[Entry], limits: BatchLimits) -> bool:
     return len(entries) >= limits.max_records or sum([entry.size for entry in entries]) >= limits.max_bytes
-
-
-def sub_block_starts(entry_bucket_splits: Sequence[int], records: int) -> Sequence[int]:
-    """Choose the bucket boundaries at which to divide a batch into sub-blocks.
-
-    Small batches use fewer boundaries, because a tiny sub-block costs more than it saves a key-shared
-    consumer.
-    """
-    step = -(-RECORDS_PER_SUB_BLOCK * (len(entry_bucket_splits) + 1) // records)
-    return entry_bucket_splits[step - 1 :: step]
 
 
 def is_duplicate(entry: Entry, last_sequences: Sequence[SequenceRange]) -> bool:

@@ -29,3 +29,14 @@ class PulsarRefused(ScalableError):
     request: str
     status: int
     problem: str
+
+
+class StoredBatchLost(ScalableError):
+    """Cannot read {count} messages from offset {offset} of segment {segment_id}: Pulsar {problem}."""
+
+    code = "stored_batch_lost"
+    hint_template = "Restore the entry in Pulsar, or skip these messages in each subscription."
+    segment_id: int
+    offset: int
+    count: int
+    problem: str

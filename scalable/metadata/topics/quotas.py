@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from django.conf import settings
 from django.db import connection
 from django.db.models import F, Q, QuerySet
 
@@ -11,6 +12,7 @@ from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics.quotas import Quota
+from scalable.domain.topics.storage import StoragePolicy, resolve_storage
 from scalable.metadata.clock import optional_milliseconds
 from scalable.models import Namespace, RetiredCount, Subscription, Topic
 
@@ -33,6 +35,8 @@ class QuotaRecord:
     quota: Quota
     counters: Mapping[str, int]
     unsubscribed_at_ms: int | None
+    storage: StoragePolicy
+    """Part of this record so that an append needs no second query."""
 
     @property
     def namespace_limit_bytes(self) -> int | None:
@@ -122,6 +126,12 @@ def _to_records(rows: QuerySet[Topic]) -> list[QuotaRecord]:
             quota=Quota.resolve(row.quota, row.namespace.quota),
             counters={name: getattr(row, name) for name in COUNTERS},
             unsubscribed_at_ms=optional_milliseconds(row.unsubscribed_at),
+            storage=resolve_storage(
+                row.namespace.tenant,
+                topic=row.storage_backend,
+                namespace=row.namespace.storage_backend,
+                server=settings.SCALABLE_STORAGE_BACKEND,
+            ),
         )
         for row in rows.select_related("namespace")
     ]

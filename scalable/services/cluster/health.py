@@ -15,11 +15,14 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.cluster import heartbeats, schedules
 from scalable.metadata.cluster.schedules import ScheduleRecord
 from scalable.metadata.load.progress import QueryProgress, read_queries
+from scalable.services import pulsar_storage
 from scalable.services.cluster.heartbeats import TIMEOUT_MS
 from scalable.services.controller import nodes
 from scalable.storage.postgres import disk
 
-Kind = Literal["node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "disk"]
+Kind = Literal[
+    "node", "worker", "beat", "autoscaler", "task", "spark", "postgres", "valkey", "pulsar", "disk"
+]
 Status = Literal["healthy", "stalled", "down", "paused", "failing", "full"]
 
 AUTOSCALE_TASK = "autoscale-tick"
@@ -36,6 +39,7 @@ OUTAGES: dict[Kind, str] = {
     "autoscaler": "Topics are not being evaluated. Check that beat is running and that a worker is free.",
     "spark": "Topics do not scale by load. Check the load reporter, which takes about a minute to start.",
     "valkey": "Tasks cannot be queued, and notifications are delayed. Check the server at REDIS_URL.",
+    "pulsar": "Topics that store messages in Pulsar may fail. Check the cluster and the PULSAR_* settings.",
     "disk": "Producers are rejected. Consume backlogs, delete unused topics or enlarge the disk.",
 }
 
@@ -87,6 +91,8 @@ def check_health() -> Health:
         for task in tasks.values()
         if task.consecutive_failures >= FAILING_AFTER_RUNS
     ]
+    if pulsar_storage.is_used():
+        components.append(_check_pulsar(now_ms))
     space = disk.measure() if disk.is_monitored() else None
     if space is not None and not space.available_bytes():
         components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
@@ -156,6 +162,13 @@ def _check_valkey(now_ms: int) -> Component:
     except (redis.RedisError, OSError):
         return Component("valkey", "Valkey", "down", None, OUTAGES["valkey"])
     return Component("valkey", "Valkey", "healthy", now_ms, _response_time(started_at))
+
+
+def _check_pulsar(now_ms: int) -> Component:
+    started_at = time.perf_counter()
+    if problem := pulsar_storage.find_problem():
+        return Component("pulsar", "Pulsar", "down", None, f"{problem} {OUTAGES['pulsar']}")
+    return Component("pulsar", "Pulsar", "healthy", now_ms, _response_time(started_at))
 
 
 def _response_time(started_at: float) -> str:

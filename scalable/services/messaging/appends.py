@@ -1,8 +1,12 @@
 """Append batches: check the quotas, store the batches and explain rejections."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from django.db import connection
 
 from scalable import events
+from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import (
     DiskFull,
     QuotaExceeded,
@@ -16,17 +20,37 @@ from scalable.domain.names import TopicName
 from scalable.services.messaging.segment_errors import not_found_error, terminated_error
 from scalable.services.quotas import admission
 from scalable.storage.base import AppendOutcome, AppendRequest, AppendResult, LockWait, SegmentKey
+from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
+
+
+class UploadRequired(Exception):
+    """A request was admitted but not stored, because its payloads must go to Pulsar first."""
+
+
+def upload(request: AppendRequest) -> AppendRequest:
+    """Send the payloads to Pulsar if the topic stores them there. Raises PulsarUnavailable.
+
+    Call this before a transaction that appends the request. Otherwise the payloads stay in PostgreSQL.
+    """
+    with suppress(TopicNotFound):  # The append reports this.
+        if not connection.in_atomic_block and admission.get_backend(request.incarnation) == "pulsar":
+            return payloads.upload(request)
+    return request
 
 
 def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -> list[AppendResult]:
     """Store one request in the caller's transaction, and notify the readers after the commit.
 
     `admitted` skips the quotas. Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing,
-    TopicDeleted, BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull or a transaction error.
+    TopicDeleted, BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull, PulsarUnavailable or a
+    transaction error.
     """
-    store = append_group if admitted else admit_and_append_group
-    (outcome,) = store([request], names={request.incarnation: name}, wait="fully")
+    names = {request.incarnation: name}
+    outcome = None if admitted else admit_and_append_group([request], names=names, wait="fully")[0]
+    if outcome is None or isinstance(outcome, UploadRequired):
+        uploaded = request if name.tenant == SYSTEM_TENANT else upload(request)
+        (outcome,) = append_group([uploaded], names=names, wait="fully")
     if isinstance(outcome, Exception):
         raise outcome
     results = zip(request.batches, outcome, strict=True)
@@ -57,11 +81,13 @@ def append_group(
 
 def admit_and_append_group(
     requests: Sequence[AppendRequest], *, names: Mapping[int, TopicName], wait: LockWait
-) -> list[AppendOutcome]:
+) -> Sequence[AppendOutcome | UploadRequired]:
     """Like `append_group`, for requests to a single topic whose quotas have not been checked."""
     ((incarnation, name),) = names.items()
     try:
         admission.admit(incarnation, [batch.payload for request in requests for batch in request.batches])
+        if admission.get_backend(incarnation) == "pulsar":
+            return [UploadRequired() for _ in requests]
     except TopicNotFound:
         return [TopicDeleted(topic=str(name)) for _ in requests]
     except (QuotaExceeded, DiskFull) as error:

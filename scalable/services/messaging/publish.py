@@ -54,6 +54,7 @@ def append_in_transaction(name: TopicName, request: AppendRequest) -> list[Appen
     """Append on this thread's connection, and mark the request's idempotency key in the same commit."""
     # Admission comes first, because it cannot evict messages inside a transaction.
     admission.admit(request.incarnation, [batch.payload for batch in request.batches])
+    request = appends.upload(request)
     with atomic():
         results = appends.append(name, request, admitted=True)
         idempotency.mark_done()

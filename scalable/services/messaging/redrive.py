@@ -5,27 +5,31 @@ the messages, so a failed, repeated or concurrent request neither loses nor dupl
 """
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from django.db import transaction
 
-from scalable.domain.errors import InvalidParameter
+from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord, get_incarnation
+from scalable.metadata.subscriptions.subscriptions import get_incarnation
 from scalable.metadata.topics import topics
 from scalable.services.audit import log as audit_log
+from scalable.services.messaging import appends
 from scalable.services.messaging.publish import NewMessage, publish
+from scalable.services.quotas import admission
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.storage.base import SegmentKey
+from scalable.storage.base import AppendRequest, AppendResult, SegmentKey
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch
 
 MAX_MESSAGES = 1_000
 MAX_BYTES = 4 * 1024 * 1024
 """Limits per request, which keep the topic locks short."""
+MAX_ATTEMPTS = 50
 
 
 class RedriveResult(NamedTuple):
@@ -56,69 +60,114 @@ def redrive(
         )
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
-    with transaction.atomic():
-        progress = _lock_progress(name, subscription, dead_letter_topic)
-        unread = _find_unread(progress, before_ms)
-        total = sum(get_storage().count_visible_many(incarnation=progress.incarnation, spans=unread).values())
-        records, positions = _read_page(progress.incarnation, unread, max_messages)
-        messages = [
-            _restore(record)
-            for record in records
-            if _came_from(record, name, subscription, dead_letter_topic)
-        ]
-        if messages:
-            publish(name=name, messages=messages)
-        for segment_id, position in positions.items():
-            key = SegmentKey(progress.incarnation, segment_id)
-            get_storage().skip_to(key, subscription=progress.name, position=position)
-        skipped = len(records) - len(messages)
-        audit_log.record(
-            "subscription.redrive",
-            f"{name}/subscriptions/{subscription}",
-            after={"deadLetterTopic": str(dead_letter_topic), "redriven": len(messages), "skipped": skipped},
+    for _ in range(MAX_ATTEMPTS):
+        with suppress(_ProgressChanged):
+            return _Attempt(name, subscription, dead_letter_topic, before_ms, max_messages).run()
+    raise TooManyRequests(limit=MAX_ATTEMPTS, retry_after_seconds=1.0)
+
+
+class _ProgressChanged(Exception):
+    """Another request has moved a cursor since the page was read."""
+
+
+class _Attempt:
+    """Redrives one page. It reads and uploads before its transaction, because both may wait for Pulsar."""
+
+    def __init__(
+        self, name: TopicName, subscription: str, source: TopicName, before_ms: int, max_messages: int
+    ) -> None:
+        self._name, self._subscription, self._source = name, subscription, source
+        self._origin = subscriptions.find_subscription(
+            name=name, subscription=subscription, kind=SubscriptionType.QUEUE
         )
-    return RedriveResult(len(messages), skipped, total - len(records), before_ms)
+        self._incarnation = get_incarnation(source)
+        self._progress = dead_letters.redrive_subscription(name, subscription)
+        ends = get_storage().offsets_at(incarnation=self._incarnation, time_ms=before_ms)
+        self._unread = {
+            segment_id: offsets
+            for segment_id, start in sorted(self._read_progress().items())
+            if (offsets := range(start, ends.get(segment_id, 0)))
+        }
+        total = sum(
+            get_storage().count_visible_many(incarnation=self._incarnation, spans=self._unread).values()
+        )
+        records, self._page = _read_page(self._incarnation, self._unread, max_messages)
+        self._messages = [
+            _restore(record) for record in records if _came_from(record, name, subscription, source)
+        ]
+        redriven = len(self._messages)
+        self._result = RedriveResult(redriven, len(records) - redriven, total - len(records), before_ms)
 
+    def run(self) -> RedriveResult:
+        if self._messages:
+            publish(name=self._name, messages=self._messages, append=self._append)
+        else:
+            with self._advance():
+                pass
+        return self._result
 
-def _lock_progress(name: TopicName, subscription: str, dead_letter_topic: TopicName) -> SubscriptionRecord:
-    """Lock both topics, which serializes redrives, and return the subscription that records the progress."""
-    origin = subscriptions.find_subscription(
-        name=name, subscription=subscription, kind=SubscriptionType.QUEUE
-    )
-    incarnation = get_incarnation(dead_letter_topic)
-    for each in sorted([origin.incarnation, incarnation]):
-        topics.lock_row(each)
-    return subscriptions.create_subscription(
-        name=dead_letter_topic,
-        subscription=dead_letters.redrive_subscription(name, subscription),
-        kind=SubscriptionType.QUEUE,
-        holds_pruning=False,
-        incarnation=incarnation,
-    )
+    def _append(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
+        admission.admit(request.incarnation, [batch.payload for batch in request.batches])
+        request = appends.upload(request)
+        with self._advance():
+            return appends.append(name, request, admitted=True)
 
+    def _read_progress(self) -> dict[int, int]:
+        """Return the next offset by segment id. The first redrive has no cursors yet."""
+        if cursors := get_storage().backlogs(incarnation=self._incarnation, subscription=self._progress):
+            return {cursor.segment_id: cursor.next_offset for cursor in cursors}
+        stores = get_storage().segment_stats(incarnation=self._incarnation)
+        return {segment_id: stats.start_offset for segment_id, stats in stores.items()}
 
-def _find_unread(progress: SubscriptionRecord, before_ms: int) -> dict[int, range]:
-    """Return the offsets that are left to redrive, by segment id."""
-    ends = get_storage().offsets_at(incarnation=progress.incarnation, time_ms=before_ms)
-    return {
-        cursor.segment_id: offsets
-        for cursor in get_storage().backlogs(incarnation=progress.incarnation, subscription=progress.name)
-        if (offsets := range(cursor.next_offset, ends.get(cursor.segment_id, 0)))
-    }
+    @contextmanager
+    def _advance(self) -> Iterator[None]:
+        """Run the block in a transaction that moves the cursors past the page."""
+        with transaction.atomic():
+            self._lock_progress()
+            yield
+            for segment_id, offsets in self._page.items():
+                key = SegmentKey(self._incarnation, segment_id)
+                get_storage().skip_to(key, subscription=self._progress, position=offsets.stop)
+            audit_log.record(
+                "subscription.redrive",
+                f"{self._name}/subscriptions/{self._subscription}",
+                after={
+                    "deadLetterTopic": str(self._source),
+                    "redriven": self._result.redriven,
+                    "skipped": self._result.skipped,
+                },
+            )
+
+    def _lock_progress(self) -> None:
+        """Lock both topics, which serializes redrives, and check that the page is still the next one."""
+        for each in sorted([self._origin.incarnation, self._incarnation]):
+            topics.lock_row(each)
+        subscriptions.create_subscription(
+            name=self._source,
+            subscription=self._progress,
+            kind=SubscriptionType.QUEUE,
+            holds_pruning=False,
+            incarnation=self._incarnation,
+        )
+        progress = self._read_progress()
+        for segment_id, offsets in self._page.items():
+            if not self._unread[segment_id].start <= progress.get(segment_id, -1) <= offsets.start:
+                raise _ProgressChanged
 
 
 def _read_page(
     incarnation: int, unread: Mapping[int, range], max_messages: int
-) -> tuple[list[Record], dict[int, int]]:
-    """Return the records for one request, and the position after them in each segment."""
-    records, positions, size_bytes = [], {}, 0
+) -> tuple[list[Record], dict[int, range]]:
+    """Return the records for one request, and the offsets that they span in each segment."""
+    records, size_bytes = [], 0
+    spans: dict[int, range] = {}
     for segment_id, offset, record in _scan(incarnation, unread):
         records.append(record)
-        positions[segment_id] = offset + 1
+        spans[segment_id] = range(spans[segment_id].start if segment_id in spans else offset, offset + 1)
         size_bytes += NewMessage(record).size_bytes + len(record.key or "")
         if len(records) >= max_messages or size_bytes >= MAX_BYTES:
             break
-    return records, positions
+    return records, spans
 
 
 def _scan(incarnation: int, unread: Mapping[int, range]) -> Iterator[tuple[int, int, Record]]:

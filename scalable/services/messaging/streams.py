@@ -96,11 +96,14 @@ def read(
         raise not_found_error(name, incarnation, segment_id) from error
 
 
-def read_many(
+def read_index(
     *, name: TopicName, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
 ) -> list[ReadResult | ScalableError]:
-    """Read several segments in one statement. Return a page or an error per request, up to the limits."""
-    pages = get_storage().read_many(
+    """Read several segments in one statement. Return a page or an error per request, up to the limits.
+
+    A batch in Pulsar has a location instead of its payload.
+    """
+    pages = get_storage().read_index(
         incarnation=incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
     )
     return [

@@ -15,6 +15,7 @@ from django.db import connection
 
 from scalable.domain.errors import DiskFull, QuotaExceeded
 from scalable.domain.topics.quotas import QuotaUsage
+from scalable.domain.topics.storage import StorageBackend
 from scalable.metadata.topics import quotas as metadata
 from scalable.metadata.topics.quotas import QuotaRecord
 from scalable.services.quotas import eviction
@@ -52,19 +53,27 @@ def admit(incarnation: int, batches: Sequence[bytes]) -> None:
         _spend(key, size_bytes, measure)
 
 
-def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> bool:
-    """Admit the batches if recent measurements allow it. Otherwise return False, and `admit` must decide."""
+def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBackend | None:
+    """Admit the batches if recent measurements allow it, and return the topic's storage backend.
+
+    Otherwise return None, and `admit` must decide.
+    """
     size_bytes = sum(map(len, batches))
     with _lock:
         topic = _quotas.get((incarnation,))
         if topic is None:
-            return False
+            return None
         allowances = [_allowances.get(key) or _Allowance(-1) for key, _ in _limits(topic, batches)]
         if any(allowance.remaining_bytes < size_bytes for allowance in allowances):
-            return False
+            return None
         for allowance in allowances:
             allowance.remaining_bytes -= size_bytes
-    return True
+    return topic.storage.backend
+
+
+def get_backend(incarnation: int) -> StorageBackend:
+    """Return the storage backend that a topic had at most `CACHE_SECONDS` ago. Raises TopicNotFound."""
+    return _read_quota(incarnation).storage.backend
 
 
 def _limits(topic: QuotaRecord, batches: Sequence[bytes]) -> Iterator[tuple[Hashable, Callable[[], int]]]:

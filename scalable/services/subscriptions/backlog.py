@@ -6,11 +6,12 @@ buckets of a segment are at different offsets, and that scan is bounded.
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from sys import maxsize
 from typing import NamedTuple
 
-from scalable.domain.errors import BatchInvalid
+from scalable.domain.errors import BatchInvalid, PulsarUnavailable, StoredBatchLost
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import BlockingAncestor, blocking_ancestors, drained_segments
 from scalable.domain.subscriptions.cursors import cursor_names
@@ -19,6 +20,7 @@ from scalable.metadata.subscriptions import checkpoints
 from scalable.metadata.subscriptions.subscriptions import SubscriptionRecord
 from scalable.metadata.topics.topics import TopicRecord
 from scalable.storage.base import CursorBacklog, CursorUsage, SegmentKey, StoredBatch
+from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.bucket_batch import record_bucket_hashes
@@ -175,9 +177,10 @@ def _segment_backlog(
     count, scanned_to = max(0, stable_offset - high), low
     if any(cursor.aborted for cursor in cursors):
         count = storage.count_visible(key, first=high, end=stable_offset)
-    for batch in scanner.batches(key, low, before=high):
-        count += sum(offset < high for offset, _ in pending_in(batch, segment, ack_states))
-        scanned_to = batch.base_offset + batch.count
+    with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The count is then inexact.
+        for batch in scanner.batches(key, low, before=high):
+            count += sum(offset < high for offset, _ in pending_in(batch, segment, ack_states))
+            scanned_to = batch.base_offset + batch.count
     unscanned = storage.count_visible(key, first=scanned_to, end=high)
     return SegmentBacklog(segment, cursors, count + unscanned, ack_states, exact=not unscanned)
 

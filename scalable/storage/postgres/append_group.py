@@ -8,7 +8,7 @@ from uuid import UUID
 
 import msgspec
 
-from scalable.storage.base import AppendRequest, TransactionRef
+from scalable.storage.base import AppendRequest, EntryLocation, TransactionRef
 from scalable.wire.records.header import NO_SEQUENCE
 
 
@@ -47,6 +47,8 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     start: int
     size: int
     transaction_index: int | None = None
+    origin: str | None = None
+    location: EntryLocation | None = None
 
 
 def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendRequest) -> dict[str, object]:
@@ -79,10 +81,13 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     start=start,
                     size=len(batch.payload),
                     transaction_index=transaction_index,
+                    origin=batch.origin,
+                    location=batch.location,
                 )
             )
-            payloads.append(batch.payload)
-            start += len(batch.payload)
+            if batch.location is None:
+                payloads.append(batch.payload)
+                start += len(batch.payload)
     return {
         "logs": msgspec.json.encode([LogRow(*key, key in awaited_keys) for key in keys]).decode(),
         "transactions": msgspec.json.encode([*transactions.values()]).decode() if transactions else None,

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from scalable.domain.errors import ScalableError, SegmentStoreMissing, TransactionSequenceUsed
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import DeduplicationExpiry
@@ -11,6 +13,7 @@ from scalable.storage.base import (
     AppendRequest,
     AppendResult,
     BatchSummary,
+    EntryLocation,
     LockWait,
     LogLocked,
     NewBatch,
@@ -25,9 +28,12 @@ from scalable.storage.base import (
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.append_group import group_parameters
 from scalable.storage.postgres.base import PostgresBase, key_parameters, raise_for_error, range_parameters
+from scalable.storage.pulsar import metrics, payloads
+from scalable.storage.pulsar.session import get_session
 from scalable.storage.validation import outside_range_error, partly_duplicate_error, validate_batches
 from scalable.wire.records.deduplication import SequenceRange, flatten
 
+_LOCATION_ERRORS = frozenset({"below_floor", "wrong_topic"})
 _LOG_ERRORS = frozenset({"missing", "terminated", "outside_range", "partly_duplicate"})
 
 
@@ -59,7 +65,9 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             start, end = end, end + len(request.batches)
             outcomes[index] = results[start:end]
             for batch, error in zip(request.batches, errors[start:end], strict=True):
-                if error:
+                if error in _LOCATION_ERRORS:
+                    outcomes[index] = self._append_inline(error, request, batch, "never" if index else wait)
+                elif error:
                     outcomes[index] = self._batch_error(error, request, batch)
         return [outcomes[index] for index in range(len(requests))]
 
@@ -75,6 +83,20 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
     def read_many(
         self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
     ) -> list[ReadResult | None]:
+        pages = self.read_index(
+            incarnation=incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
+        )
+        if not (locations := payloads.find_locations(pages)):
+            return pages
+        entries = payloads.download(locations)
+        return [
+            page and payloads.fill_page(request.segment_id, page, entries)
+            for request, page in zip(requests, pages, strict=False)
+        ]
+
+    def read_index(
+        self, *, incarnation: int, requests: Sequence[ReadRequest], max_bytes: int, max_batches: int
+    ) -> list[ReadResult | None]:
         parameters = {
             "incarnation": incarnation,
             "segment_ids": [request.segment_id for request in requests],
@@ -88,9 +110,10 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
         for row in self._execute(queries.READ, parameters).fetchall():
             payload, offset, end_offset = row[:3]
             if payload is not None:
-                batches.append(StoredBatch(offset, end_offset - offset, payload))
+                location = row[7] and EntryLocation(*row[7])
+                batches.append(StoredBatch(offset, end_offset - offset, payload, row[6], location))
             else:
-                pages.append(None if offset is None else ReadResult(tuple(batches), *row[1:]))
+                pages.append(None if offset is None else ReadResult(tuple(batches), *row[1:6]))
                 batches = []
         return pages
 
@@ -132,6 +155,16 @@ class PostgresSegmentLog(PostgresBase, SegmentLog):
             ProducerSequence(producer, HashRange(entry.hash_start, entry.hash_end), entry.last_sequence)
             for entry in sequences
         ]
+
+    def _append_inline(
+        self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait
+    ) -> AppendOutcome:
+        """Store the payloads themselves, because a sweep may delete the uploaded entries."""
+        if error == "wrong_topic":  # The database was restored.
+            get_session().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
+        metrics.INLINE_BATCHES.labels("stale").inc(len(request.batches))
+        batches = [replace(each, location=None) for each in request.batches]
+        return self.append_group([replace(request, batches=batches)], wait=wait)[0]
 
     def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError | LogLocked:
         if error == "locked":

@@ -30,7 +30,8 @@ SELECT errors, base_offsets, duplicates FROM segment_append(
     %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
 """
 READ = """
-SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset FROM segment_read(
+SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location
+FROM segment_read(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
     %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
@@ -52,7 +53,8 @@ JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = request
 """
 LIST_BATCHES = """
 SELECT l.segment_id, b.base_offset, b.end_offset, b.hash_min, b.hash_max,
-       (extract(epoch FROM b.appended_at) * 1000000)::bigint, b.outcome IS NOT DISTINCT FROM 'aborted'
+       (extract(epoch FROM b.appended_at) * 1000000)::bigint, b.outcome IS NOT DISTINCT FROM 'aborted',
+       b.origin
 FROM unnest(%(segment_ids)s::bigint[], %(positions)s::bigint[]) AS requested (segment_id, position)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
 CROSS JOIN segment_list_batches(l.log_id, requested.position, %(backward)s, %(limit)s::integer) b
@@ -194,7 +196,8 @@ SEGMENT_STATS = """
 SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL,
        coalesce((SELECT b.end_bytes FROM segment_batch b
                  WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-              - (SELECT b.end_bytes - octet_length(b.payload) FROM segment_batch b
+              - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload))
+                 FROM segment_batch b
                  WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1), 0),
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
        floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l)
@@ -204,14 +207,16 @@ STATS = SEGMENT_STATS + "AND l.segment_id = %(segment_id)s"
 SIZES = """
 SELECT l.segment_id, coalesce((SELECT b.end_bytes FROM segment_batch b
                                WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-                            - (SELECT b.end_bytes - octet_length(b.payload) FROM segment_batch b
+                            - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload))
+                               FROM segment_batch b
                                WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1), 0)
 FROM segment_log l WHERE l.incarnation = %(incarnation)s
 """
 TOPIC_SIZES = """
 SELECT l.incarnation, coalesce(sum((SELECT b.end_bytes FROM segment_batch b
                                     WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-                                 - (SELECT b.end_bytes - octet_length(b.payload) FROM segment_batch b
+                                 - (SELECT b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload))
+                                    FROM segment_batch b
                                     WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)), 0)::bigint
 FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
 GROUP BY 1 ORDER BY 2 DESC, 1
@@ -224,7 +229,8 @@ SELECT segment_id, max(end_offset) FROM (
          AS requested (segment_id, low, high)
     JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
     CROSS JOIN LATERAL (
-        SELECT base_offset + count AS end_offset, appended_at, octet_length(payload) AS size
+        SELECT base_offset + count AS end_offset, appended_at,
+               coalesce(entry_bytes, octet_length(payload)) AS size
         FROM segment_batch
         WHERE log_id = l.log_id AND base_offset >= greatest(l.start_offset, segment_batch_at(l.log_id, low))
           AND base_offset < (SELECT least(high, segment_stable_offset(l)))
@@ -270,7 +276,8 @@ CROSS JOIN LATERAL (
                WHERE last.log_id = l.log_id ORDER BY last.base_offset DESC LIMIT 1
            ) - min(b.before_bytes), 0) AS bytes
     FROM (
-        SELECT b.base_offset, b.end_bytes - octet_length(b.payload) AS before_bytes FROM segment_batch b
+        SELECT b.base_offset, b.end_bytes - coalesce(b.entry_bytes, octet_length(b.payload)) AS before_bytes
+        FROM segment_batch b
         WHERE b.log_id = l.log_id AND b.base_offset >= segment_batch_at(l.log_id, at.position)
         ORDER BY b.base_offset LIMIT 1
     ) b

@@ -9,6 +9,7 @@ from scalable.storage.base import (
     ClaimedRange,
     ClaimRequest,
     ClaimResult,
+    EntryLocation,
     QueueDispatch,
     Ranges,
     SegmentKey,
@@ -43,16 +44,18 @@ class PostgresQueueDispatch(PostgresBase, QueueDispatch):
             "max_ahead": MAX_BATCHES_AHEAD,
         }
         results: dict[int, ClaimResult] = {}
-        batches: dict[int, tuple[int, bytes, list[ClaimedRange]]] = {}
+        batches: dict[int, tuple[int, bytes, EntryLocation | None, list[ClaimedRange]]] = {}
         for row in self._execute(queries.CLAIM, parameters).fetchall():
-            (segment_id, base_offset, count, payload), claimed_range, cursor = row[:4], row[4:8], row[8:]
+            segment_id, base_offset, count, payload, location = row[:5]
+            claimed_range, cursor = row[5:9], row[9:]
             if base_offset is not None:
-                *_, ranges = batches.setdefault(base_offset, (count, payload, []))
+                location = location and EntryLocation(*location)
+                *_, ranges = batches.setdefault(base_offset, (count, payload, location, []))
                 ranges.append(ClaimedRange(*claimed_range))
                 continue
             claimed = [
-                ClaimedBatch(offset, count, payload, tuple(sorted(ranges)))
-                for offset, (count, payload, ranges) in sorted(batches.items())
+                ClaimedBatch(offset, count, payload, tuple(sorted(ranges)), location)
+                for offset, (count, payload, location, ranges) in sorted(batches.items())
             ]
             results[segment_id] = ClaimResult(tuple(claimed), *cursor)
             batches.clear()

@@ -10,6 +10,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import AppendResult, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.integration.storage.lineage import check_history
+from tests.support.pulsar_storage import example_count
 from tests.support.storage import (
     HIGH,
     LOW,
@@ -131,7 +132,7 @@ def test_trim_preserves_sequences_and_offsets(storage: SegmentStorage) -> None:
 
 
 def test_resent_records_are_stored_once_and_in_order(storage: SegmentStorage) -> None:
-    @settings(max_examples=40, deadline=None, derandomize=True)
+    @settings(max_examples=example_count(storage, 40), deadline=None, derandomize=True)
     @given(st.data())
     def history(data: st.DataObject) -> None:
         check_history(storage, data)

@@ -15,12 +15,15 @@ from django.db import connections
 
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.metadata.schema import SQL_FILES
+from scalable.services.transactions import sweep
 from scalable.storage.base import AppendRequest, SegmentKey
 from scalable.storage.postgres import queries
 from scalable.storage.postgres.append_group import group_parameters
 from scalable.storage.postgres.backend import PostgresStorage
 from scalable.storage.validation import validate_batches
+from tests.support.services.transactional_writes import commit, send_open
 from tests.support.storage import batch, create_store, fresh_key
+from tests.support.topology import make_topic, read_all
 
 SECONDS = 30
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) "
@@ -33,8 +36,15 @@ SELECT (SELECT array_agg((c.ctid, c.xmin)::text) FROM segment_cursor c WHERE c.l
     || (l.ctid, l.xmin)::text
 FROM segment_log l WHERE l.incarnation = %s
 """
+STABLE_OFFSET = "SELECT segment_stable_offset(l) FROM segment_log l WHERE incarnation = %(incarnation)s"
 INDEX_ONLY = re.compile(r"CREATE FUNCTION (\w+)[^$]*SET enable_seqscan = off")
 TABLES = ("log", "batch", "producer", "sequence", "cursor", "position", "pending")
+
+
+@pytest.fixture
+def storage(transactional_db: None) -> PostgresStorage:
+    """These tests measure the database alone."""
+    return PostgresStorage()
 
 
 @pytest.fixture
@@ -170,6 +180,21 @@ def test_query_cost_does_not_grow_with_dead_rows(
         load.step()
     final = load.pages()
     assert {name: pages for name, pages in final.items() if pages > baseline[name] + 12} == {}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_stable_offset_lookup_skips_ended_transactions(old_snapshot: None) -> None:
+    topic = make_topic("ledger", segments=1)
+    values = {"incarnation": topic.incarnation}
+    for number in range(400):
+        commit(send_open(topic, range(number, number + 1)))
+    running = send_open(topic, range(400, 401))
+    before = min(_pages(STABLE_OFFSET, values) for _ in range(2))
+    sweep.delete_expired()
+    assert min(_pages(STABLE_OFFSET, values) for _ in range(2)) < before
+    assert len(read_all(topic)) == 400
+    commit(running)
+    assert len(read_all(topic)) == 401
 
 
 def test_hot_functions_disable_sequential_scans(storage: PostgresStorage) -> None:

@@ -18,6 +18,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.storage.base import ClaimResult, SegmentKey, SegmentStorage
 from scalable.wire.records.batch import decode_batch
 from tests.integration.storage.claim_model import HOUR, check_claims
+from tests.support.pulsar_storage import example_count
 from tests.support.storage import (
     batch,
     create_store,
@@ -66,7 +67,7 @@ def filled_store(storage: SegmentStorage, number: int = 30, each: int = 10) -> S
 
 
 def test_shared_cursor_matches_reference_model(storage: SegmentStorage) -> None:
-    @settings(max_examples=60, deadline=None, derandomize=True)
+    @settings(max_examples=example_count(storage, 60), deadline=None, derandomize=True)
     @given(st.data())
     def history(data: st.DataObject) -> None:
         check_claims(storage, data)

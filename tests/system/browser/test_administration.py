@@ -144,6 +144,9 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     await submit(page)
     await expect(page.locator("[data-key=messageTtlSeconds]")).to_contain_text("1 dFrom namespace")
     assert console.call("GET", f"{ORDERS}/quota")["quota"] == {"storageBytes": 100_000}
+    await click(page, "Edit Storage backend")
+    await submit(page)
+    await expect(page.locator("[data-key=backend]")).to_contain_text("PostgreSQLSet here")
     await click(page, "Edit properties")
     await submit(page, properties=(await page.input_value("textarea")).replace("sales", "shop"))
     await expect(page.locator("#properties")).to_contain_text("shop")

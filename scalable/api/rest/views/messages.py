@@ -27,10 +27,12 @@ from scalable.domain.errors import (
     DiskFull,
     InvalidParameter,
     MalformedBody,
+    PulsarUnavailable,
     QuotaExceeded,
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
+    StoredBatchLost,
     TopicDeleted,
     TopicNotFound,
     TransactionAborted,
@@ -45,8 +47,9 @@ from scalable.domain.transactions import parse_transaction_id
 from scalable.node.runtime import node
 from scalable.node.sampling.sampler import sampler
 from scalable.services.messaging.browse import Filters, browse
-from scalable.services.messaging.publish import NewMessage, Published, append_in_transaction, publish
+from scalable.services.messaging.publish import NewMessage, append_in_transaction, publish
 from scalable.services.transactions import writes
+from scalable.wire.frames import Publish
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.header import decode_header
 
@@ -60,7 +63,14 @@ class MessagesView(EndpointView):
             permission=Permission.CONSUME,
             query=BrowseQuery,
             responses={200: MessagePageBody},
-            errors=(TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack),
+            errors=(
+                TopicNotFound,
+                TopicDeleted,
+                SegmentNotFound,
+                DatabaseRolledBack,
+                PulsarUnavailable,
+                StoredBatchLost,
+            ),
         ),
         "POST": Endpoint(
             operation_id="publishMessages",
@@ -77,6 +87,7 @@ class MessagesView(EndpointView):
                 SegmentStoreMissing,
                 QuotaExceeded,
                 DiskFull,
+                PulsarUnavailable,
                 TransactionAborted,
                 TransactionCommitted,
                 TransactionConflict,
@@ -112,7 +123,7 @@ class MessagesView(EndpointView):
         append = node.appender.append_from_thread if can_join else append_in_transaction
         messages = _parse_messages(request._request.body)
         published = publish(name=name, messages=messages, append=append, transaction=transaction)
-        async_to_sync(_count_load)(name, published)
+        async_to_sync(count_load)(name, published.incarnation, published.batches)
         ids = [{"segmentId": segment_id, "offset": offset} for segment_id, offset in published.message_ids]
         return Response({"messageIds": ids})
 
@@ -133,7 +144,7 @@ def _parse_messages(body: bytes) -> list[NewMessage]:
     return messages
 
 
-async def _count_load(name: TopicName, published: Published) -> None:
+async def count_load(name: TopicName, incarnation: int, batches: list[Publish]) -> None:
     """Runs on the event loop, because the sampler is not thread-safe."""
-    for batch in published.batches:
-        sampler.count_in(name, published.incarnation, batch, decode_header(batch.batch))
+    for batch in batches:
+        sampler.count_in(name, incarnation, batch, decode_header(batch.batch))

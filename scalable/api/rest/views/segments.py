@@ -28,6 +28,7 @@ from scalable.domain.errors import (
     DatabaseRolledBack,
     InvalidParameter,
     InvalidRange,
+    PulsarUnavailable,
     ScalableError,
     SegmentClaimed,
     SegmentNotFound,
@@ -35,6 +36,7 @@ from scalable.domain.errors import (
     SegmentNotPrunable,
     SegmentsProtected,
     SegmentStoreMissing,
+    StoredBatchLost,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicDeleted,
@@ -285,7 +287,14 @@ class BatchesView(EndpointView):
             permission=Permission.CONSUME,
             query=BatchesQuery,
             responses={200: bytes},
-            errors=(TopicNotFound, TopicDeleted, SegmentNotFound, SegmentStoreMissing),
+            errors=(
+                PulsarUnavailable,
+                StoredBatchLost,
+                TopicNotFound,
+                TopicDeleted,
+                SegmentNotFound,
+                SegmentStoreMissing,
+            ),
             headers={
                 NEXT_OFFSET_HEADER: "The offset for the next request.",
                 START_OFFSET_HEADER: "The offset of the segment's first retained message.",
@@ -299,6 +308,7 @@ class BatchesView(EndpointView):
 
     def get(self, request: Request, **path: str) -> HttpResponse:
         query = self.query(BatchesQuery)
+        timeline = current_timeline()  # A read from Pulsar releases the connection.
         page = streams.read_by_name(
             name=parse_topic(path),
             incarnation=query.incarnation,
@@ -313,7 +323,7 @@ class BatchesView(EndpointView):
             STABLE_OFFSET_HEADER: str(page.stable_offset),
             END_OFFSET_HEADER: str(page.end_offset),
             TERMINATED_HEADER: str(page.terminated).lower(),
-            TIMELINE_HEADER: str(current_timeline()),
+            TIMELINE_HEADER: str(timeline),
         }
         return HttpResponse(pack_batches(page.batches), content_type=BINARY_TYPE, headers=headers)
 

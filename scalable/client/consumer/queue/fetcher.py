@@ -21,7 +21,7 @@ from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.client.consumer.ranges import FRAME_RANGES
-from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound
+from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
 from scalable.wire.frames import (
     Detached,
     ErrorFrame,
@@ -260,6 +260,8 @@ class QueueFetcher:
 
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)
+        if isinstance(error, StoredBatchLost):
+            raise error
         segment = None if frame.segment_id is None else self._receive_queue.segments.get(frame.segment_id)
         if isinstance(error, SegmentNotFound):
             # Expected when a drained segment is pruned. The topology watch may have removed it already.

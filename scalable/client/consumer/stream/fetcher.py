@@ -21,7 +21,7 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
 from scalable.client.consumer.stream.route import NodeRoute
-from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned, SessionSuperseded
+from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned, SessionSuperseded, StoredBatchLost
 from scalable.domain.subscriptions.assignment import BucketKey
 from scalable.wire.frames import (
     Ack,
@@ -299,6 +299,8 @@ class StreamFetcher:
 
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)
+        if isinstance(error, StoredBatchLost):
+            raise error
         if isinstance(error, SessionSuperseded):
             self._receive_queue.discard_all()
             raise error

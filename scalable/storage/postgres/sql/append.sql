@@ -45,7 +45,7 @@ $$;
 -- scalable/storage/postgres/append_group.py describes their fields. `transactions` is NULL if no request has one.
 --
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
--- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction.
+-- locked, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.
 -- The other results of that request have no meaning.
 CREATE FUNCTION segment_append(
     logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
@@ -66,10 +66,12 @@ DECLARE
     -- What the accepted batches add: messages and bytes by log_index, and the last sequence by stream_index.
     added_messages  bigint[] := array_fill(0, ARRAY[jsonb_array_length(logs)]);
     added_bytes     bigint[] := added_messages;
+    added_in_pulsar bigint[] := added_messages;
     added_sequences bigint[] := '{}';
     -- The same values before the current request, to undo it.
     kept_messages   bigint[];
     kept_bytes      bigint[];
+    kept_in_pulsar  bigint[];
     kept_sequences  bigint[];
     kept_rows       integer;
     row_count       integer := 0;
@@ -95,14 +97,17 @@ BEGIN
         SELECT r.*, l.*, known.state, known.last_stored,
                coalesce(r.hash_min, l.hash_start) AS hash_low, coalesce(r.hash_max, l.hash_end) AS hash_high,
                coalesce(tail.next_offset, l.start_offset) AS next_offset, coalesce(tail.end_bytes, 0) AS end_bytes,
+               coalesce(tail.end_entry_bytes, 0) AS end_entry_bytes,
+               segment_check_location(l.log_id, r.location) AS location_error,
                greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at
         FROM ROWS FROM (jsonb_to_recordset(batches) AS (
             starts_request boolean, log_index integer, stream_index integer, producer text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
-            deliver_at_ms bigint, start integer, size integer, transaction_index integer)) WITH ORDINALITY AS r
+            deliver_at_ms bigint, start integer, size integer, transaction_index integer, origin text,
+            location jsonb)) WITH ORDINALITY AS r
         LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
         LEFT JOIN LATERAL (
-            SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.appended_at FROM segment_batch b
+            SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.end_entry_bytes, b.appended_at FROM segment_batch b
             WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1) tail ON true
         LEFT JOIN LATERAL (
             SELECT s AS state, greatest(s.deleted_sequence, (
@@ -121,6 +126,7 @@ BEGIN
             error := NULL;
             kept_messages := added_messages;
             kept_bytes := added_bytes;
+            kept_in_pulsar := added_in_pulsar;
             kept_sequences := added_sequences;
             kept_rows := row_count;
         END IF;
@@ -137,6 +143,8 @@ BEGIN
             verdict := 'terminated';
         ELSIF batch.hash_low < batch.hash_start OR batch.hash_high > batch.hash_end THEN
             verdict := 'outside_range';
+        ELSIF batch.location_error IS NOT NULL THEN
+            verdict := batch.location_error;
         ELSIF batch.producer IS NULL THEN
             verdict := 'new';
         ELSE
@@ -169,13 +177,19 @@ BEGIN
             added_messages[batch.log_index] := added_messages[batch.log_index] + batch.count;
             added_bytes[batch.log_index] := added_bytes[batch.log_index] + batch.size;
             added_sequences[batch.stream_index] := batch.last_sequence;
+            IF batch.location IS NOT NULL THEN
+                added_in_pulsar[batch.log_index] := added_in_pulsar[batch.log_index] + batch.size;
+            END IF;
             row_count := row_count + 1;
             new_rows[row_count] := ROW(
                 batch.log_id, base_offsets[batch.ordinality], batch.count, batch.hash_low, batch.hash_high,
                 state.producer_id, batch.first_sequence, batch.last_sequence,
-                batch.end_bytes + added_bytes[batch.log_index], substr(payloads, batch.start, batch.size),
+                batch.end_bytes + added_bytes[batch.log_index],
+                CASE WHEN batch.location IS NULL THEN substr(payloads, batch.start, batch.size) END,
                 batch.appended_at, nullif(batch.deliver_at_ms, 0),
-                transaction_ids[batch.transaction_index])::segment_batch;
+                transaction_ids[batch.transaction_index], batch.origin,
+                batch.location[1]::bigint, batch.location[2]::bigint, batch.location[4]::bigint,
+                nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer)::segment_batch;
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
             base_offsets[batch.ordinality] := coalesce((
@@ -187,6 +201,7 @@ BEGIN
             errors[batch.ordinality] := error;
             added_messages := kept_messages;
             added_bytes := kept_bytes;
+            added_in_pulsar := kept_in_pulsar;
             added_sequences := kept_sequences;
             row_count := kept_rows;
         END IF;

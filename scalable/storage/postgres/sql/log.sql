@@ -73,12 +73,13 @@ $$;
 --
 -- A page is one row per batch, with its offsets and payload, and then a row without a payload. That row has the
 -- offset of the next page and the bounds of the log, or only NULLs if the log is missing. octet_length reads only
--- the TOAST pointer, so payloads beyond max_bytes are not fetched.
+-- the TOAST pointer, so payloads beyond max_bytes are not fetched. A batch in Pulsar has an empty payload and a location.
 CREATE FUNCTION segment_read(
     p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
     max_batches integer
 ) RETURNS TABLE (
-    payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint
+    payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint,
+    origin text, location jsonb
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
@@ -97,11 +98,11 @@ BEGIN
     FOR i IN 1 .. cardinality(segment_ids) LOOP
         SELECT l AS log,
                (SELECT p.first_offset FROM transaction_participant p
-                WHERE p.log_id = l.log_id AND p.first_offset >= l.start_offset ORDER BY p.first_offset LIMIT 1) AS pin,
+                WHERE p.log_id = l.log_id AND p.first_offset >= l.pin_floor ORDER BY p.first_offset LIMIT 1) AS pin,
                EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id AND a.end_offset > offsets[i]) AS has_aborted
         INTO target FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
         IF NOT FOUND THEN
-            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint;
+            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb;
             CONTINUE;
         END IF;
         log := target.log;
@@ -112,8 +113,9 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, payload, outcome IN
-            SELECT b.base_offset, b.base_offset + b.count, b.payload,
+        FOR at_offset, end_offset, payload, origin, location, outcome IN
+            SELECT b.base_offset, b.base_offset + b.count, coalesce(b.payload, ''), b.origin,
+                   segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
                    CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
             FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
@@ -124,7 +126,7 @@ BEGIN
         LOOP
             EXIT WHEN at_offset >= target.pin;
             IF outcome IS DISTINCT FROM 'aborted' THEN
-                total_bytes := total_bytes + octet_length(payload);
+                total_bytes := total_bytes + coalesce(location[3]::integer, octet_length(payload));
                 is_full := total_batches > 0 AND total_bytes > max_bytes;
                 EXIT WHEN is_full;
                 RETURN NEXT;
@@ -152,7 +154,8 @@ $$;
 -- List the batches from an offset onward, or those before it, without their payloads.
 CREATE FUNCTION segment_list_batches(p_log_id bigint, p_offset bigint, p_backward boolean, max_batches integer)
 RETURNS TABLE (
-    base_offset bigint, end_offset bigint, hash_min integer, hash_max integer, appended_at timestamptz, outcome text
+    base_offset bigint, end_offset bigint, hash_min integer, hash_max integer, appended_at timestamptz, outcome text,
+    origin text
 )
 LANGUAGE plpgsql STABLE ROWS 10
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -160,13 +163,13 @@ BEGIN
     IF p_backward THEN
         RETURN QUERY
         SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at,
-               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id)
+               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id), b.origin
         FROM segment_batch b
         WHERE b.log_id = p_log_id AND b.base_offset < p_offset ORDER BY b.base_offset DESC LIMIT max_batches;
     ELSE
         RETURN QUERY
         SELECT b.base_offset, b.base_offset + b.count, b.hash_min, b.hash_max, b.appended_at,
-               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id)
+               segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id), b.origin
         FROM segment_batch b
         WHERE b.log_id = p_log_id AND b.base_offset >= (SELECT segment_batch_at(p_log_id, p_offset))
           AND b.base_offset + b.count > p_offset
@@ -235,7 +238,9 @@ BEGIN
     before_offset := least(before_offset, segment_stable_offset(log));
     SELECT max(target.end_offset) INTO new_start FROM (
         SELECT b.base_offset + b.count AS end_offset,
-               sum(octet_length(b.payload)) OVER (ORDER BY b.base_offset) - octet_length(b.payload) AS older_bytes
+               -- Only inline payloads add to the WAL of the deletion.
+               coalesce(sum(octet_length(b.payload)) OVER (
+                   ORDER BY b.base_offset ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS older_bytes
         FROM segment_batch b
         WHERE b.log_id = log.log_id AND b.base_offset < before_offset AND b.base_offset + b.count <= before_offset
         ORDER BY b.base_offset LIMIT max_batches

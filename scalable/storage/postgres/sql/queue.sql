@@ -39,7 +39,7 @@ CREATE FUNCTION segment_claim(
     segment_ids bigint[], sessions text[], permits bigint[], lease_seconds float8[],
     max_messages bigint, max_bytes bigint, max_ranges integer, max_ahead integer
 ) RETURNS TABLE (
-    claimed_segment_id bigint, batch_base bigint, batch_count integer, batch_payload bytea,
+    claimed_segment_id bigint, batch_base bigint, batch_count integer, batch_payload bytea, batch_location jsonb,
     claim_first bigint, claim_end bigint, delivery_count integer, unreported_count integer,
     cursor_incarnation bigint, at_end boolean, drained boolean, next_due_seconds float8, has_more boolean
 ) LANGUAGE plpgsql
@@ -94,7 +94,8 @@ BEGIN
 
         IF target.has_due THEN
             FOR candidate IN
-                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, b.payload,
+                SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, coalesce(b.payload, '') AS payload,
+                       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                        p.unreported + (NOT p.reported)::integer AS unreported
                 FROM segment_pending p, LATERAL (
                     SELECT * FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = p.batch_offset LIMIT 1) AS b
@@ -103,9 +104,10 @@ BEGIN
             LOOP
                 state.due_floor := candidate.due_at;
                 batch_payload := CASE WHEN candidate.batch_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
-                is_full := bytes < max_bytes AND (octet_length(batch_payload) > bytes) IS TRUE;
+                batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
+                is_full := bytes < max_bytes AND (coalesce(batch_location[3]::integer, octet_length(batch_payload)) > bytes) IS TRUE;
                 EXIT WHEN is_full;
-                bytes := bytes - coalesce(octet_length(batch_payload), 0);
+                bytes := bytes - coalesce(batch_location[3]::integer, octet_length(batch_payload), 0);
                 batch_base := candidate.batch_offset;
                 batch_count := candidate.count;
                 claim_first := candidate.first_offset;
@@ -129,7 +131,8 @@ BEGIN
             delivery_count := 1;
             unreported_count := 0;
             FOR candidate IN
-                SELECT b.base_offset, b.count, b.payload, b.deliver_at_ms,
+                SELECT b.base_offset, b.count, coalesce(b.payload, '') AS payload, b.deliver_at_ms,
+                       segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                        segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome
                 FROM segment_batch b
                 WHERE b.log_id = log.log_id AND b.base_offset + b.count > state.frontier AND b.base_offset >= coalesce((
@@ -152,9 +155,10 @@ BEGIN
                         segment_due_at(candidate.deliver_at_ms), 0, NULL, NULL, true, 0)::segment_pending;
                 ELSE
                     batch_payload := CASE WHEN candidate.base_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
-                    is_full := bytes < max_bytes AND (octet_length(batch_payload) > bytes) IS TRUE;
+                    batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
+                    is_full := bytes < max_bytes AND (coalesce(batch_location[3]::integer, octet_length(batch_payload)) > bytes) IS TRUE;
                     EXIT WHEN is_full;
-                    bytes := bytes - coalesce(octet_length(batch_payload), 0);
+                    bytes := bytes - coalesce(batch_location[3]::integer, octet_length(batch_payload), 0);
                     batch_base := candidate.base_offset;
                     batch_count := candidate.count;
                     claim_end := least(claim_end, claim_first + remaining);

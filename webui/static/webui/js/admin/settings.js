@@ -1,5 +1,5 @@
 /**
- * The retention, grace period and quotas of a topic or namespace.
+ * The retention, grace period, quotas and storage backend of a topic or namespace.
  *
  * @typedef {object} Setting
  * @property {string} name The REST field.
@@ -14,13 +14,13 @@
  * @property {string} [unlimited] The label of the value -1, if the setting allows it.
  */
 
-import { actionDialog, api, button, byId, h, pill, poll, render } from "../kit/index.js";
+import { actionDialog, api, button, byId, format, h, pill, poll, render } from "../kit/index.js";
 import { scopeLevel, scopePath } from "./scopes.js";
 import { DURATION, SIZE } from "./units.js";
 import { showUsage } from "./usage.js";
 
 const UNLIMITED = -1;
-const RESOURCES = ["retentionPolicy", "sessionGrace", "quota"];
+const RESOURCES = ["retentionPolicy", "sessionGrace", "quota", "storagePolicy"];
 const QUOTA = { resource: "quota", command: "quotas" };
 
 const TIME_SETTINGS = [
@@ -53,6 +53,10 @@ const TOTAL_STORAGE = {
   ...QUOTA, name: "totalStorageBytes", label: "Namespace storage", option: "--total-storage", unit: SIZE, unlimited: "No limit",
   permission: "superuser", help: "Rejects producers when all topics together reach this size.",
 };
+const BACKEND = {
+  name: "backend", label: "Storage backend", resource: "storagePolicy", command: "storage", option: "--backend",
+  choices: { postgres: "PostgreSQL", pulsar: "Apache Pulsar" },
+};
 
 /** Fill admin/settings.html for a topic or namespace. */
 export function showSettings(scope) {
@@ -66,6 +70,7 @@ export function showSettings(scope) {
       const row = (setting) => settingRow(scope, setting, readSetting(setting, responses[setting.resource]));
       render(byId("time-settings"), TIME_SETTINGS.map(row));
       render(byId("quota-settings"), quotas.map(row));
+      render(byId("storage-settings"), backendRow(scope, responses.storagePolicy));
       showUsage(scope, responses.quota);
     },
   });
@@ -77,6 +82,14 @@ function readSetting({ name, resource, choices }, response) {
   const defaultValue = choices ? Object.keys(choices)[0] : UNLIMITED;
   const value = (response.effective ?? response.quota)[name] ?? defaultValue;
   return { own: response.quota[name] ?? null, value, isDefault: value === defaultValue };
+}
+
+function backendRow(scope, { backend, source, pulsarConfigured, postgresBytes, pulsarBytes }) {
+  const help = pulsarConfigured || pulsarBytes > 0
+    ? `Applies to new messages. PostgreSQL holds ${format.bytes(postgresBytes)} and Pulsar holds ${format.bytes(pulsarBytes)}.`
+    : "To store messages in Apache Pulsar, set PULSAR_URL and PULSAR_ADMIN_URL on the server.";
+  const own = source === scopeLevel(scope) ? backend : null;
+  return settingRow(scope, { ...BACKEND, help }, { own, value: backend, isDefault: source !== "namespace" });
 }
 
 function settingRow(scope, setting, current) {

@@ -9,6 +9,7 @@ import { loadHealth } from "../shell/health.js";
 const KINDS = {
   postgres: { icon: "database", label: "Metadata and messages" },
   valkey: { icon: "zap", label: "Tasks and notifications" },
+  pulsar: { icon: "database", label: "Message storage" },
   node: { icon: "server", label: "Web node" },
   worker: { icon: "cog", label: "Celery worker" },
   beat: { icon: "calendar-clock", label: "Celery scheduler" },

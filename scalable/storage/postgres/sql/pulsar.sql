@@ -1,0 +1,55 @@
+-- References from batches to entries in Apache Pulsar. See docs/design/pulsar-storage.md.
+--
+-- A location is a JSON array with the fields of EntryLocation in scalable/storage/base.py.
+
+-- Return a batch's location. The function is STRICT, so PostgreSQL does not call it for an inline batch.
+CREATE FUNCTION segment_location(p_log_id bigint, ledger_id bigint, entry_id bigint, entry_bytes integer, checksum bigint)
+RETURNS jsonb LANGUAGE plpgsql STABLE STRICT
+SET enable_seqscan = off AS $$
+BEGIN
+    RETURN jsonb_build_array(
+        (SELECT t.name FROM segment_pulsar_topic t WHERE t.log_id = p_log_id), ledger_id, entry_id, entry_bytes, checksum);
+END
+$$;
+
+-- Return NULL, or why a new batch must not refer to a location. The caller has locked the log.
+CREATE FUNCTION segment_check_location(p_log_id bigint, location jsonb) RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET enable_seqscan = off AS $$
+DECLARE
+    topic segment_pulsar_topic;
+BEGIN
+    SELECT * INTO topic FROM segment_pulsar_topic t WHERE t.log_id = p_log_id;
+    RETURN CASE
+        WHEN topic.name IS DISTINCT FROM location ->> 0 THEN 'wrong_topic'
+        WHEN (location[1]::bigint, location[2]::bigint) < (topic.floor_ledger_id, topic.floor_entry_id) THEN 'below_floor'
+    END;
+END
+$$;
+
+-- Raise a topic's floor to the lowest entry that a batch refers to, or to the given end if there is none.
+-- That is not always the entry of the first batch, because uploads can commit in any order.
+CREATE FUNCTION segment_raise_floor(p_name text, end_ledger_id bigint, end_entry_id bigint) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    log    segment_log;
+    ledger bigint;
+    entry  bigint;
+BEGIN
+    SELECT * INTO log FROM segment_log
+    WHERE log_id = (SELECT t.log_id FROM segment_pulsar_topic t WHERE t.name = p_name) FOR NO KEY UPDATE;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    SELECT b.ledger_id, b.entry_id INTO ledger, entry FROM segment_batch b
+    WHERE b.log_id = log.log_id AND b.ledger_id IS NOT NULL ORDER BY b.ledger_id, b.entry_id LIMIT 1;
+    ledger := coalesce(ledger, end_ledger_id);
+    entry := coalesce(entry, end_entry_id);
+    UPDATE segment_pulsar_topic SET swept_offset = log.start_offset WHERE name = p_name;
+    UPDATE segment_pulsar_topic SET floor_ledger_id = ledger, floor_entry_id = entry
+    WHERE name = p_name AND (floor_ledger_id, floor_entry_id) < (ledger, entry);
+    IF FOUND THEN
+        INSERT INTO segment_pulsar_floor (name, ledger_id, entry_id) VALUES (p_name, ledger, entry);
+    END IF;
+END
+$$;

@@ -1,0 +1,1 @@
+"""Batch payloads in Apache Pulsar. See docs/design/pulsar-storage.md."""

@@ -1,0 +1,149 @@
+"""Queries for the Pulsar topic of each segment, and for the space that waits to be freed."""
+
+import secrets
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django.db import connection
+
+from scalable.storage.base import SegmentKey
+
+FLOORS_PER_WINDOW = 24
+"""How often a topic's floor may rise within one backup window."""
+
+_PREFIX = "(SELECT %(namespace)s || '/' || lineage_id || '-' FROM scalable_installation)"
+_IN_NAMESPACE = "starts_with(t.name, %(namespace)s || '/')"
+_CUTOFF = "clock_timestamp() - make_interval(secs => %(age_seconds)s)"
+_CREATE_IDENTITY = """
+INSERT INTO scalable_installation (id, installation_id, lineage_id) VALUES (1, %(id)s, %(id)s)
+ON CONFLICT DO NOTHING
+"""
+_REGISTER = f"""
+INSERT INTO segment_pulsar_topic AS t (name, log_id)
+SELECT {_PREFIX} || concat_ws('-', incarnation, segment_id, %(suffix)s), log_id FROM segment_log
+WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s AND end_offset IS NULL FOR KEY SHARE
+ON CONFLICT (log_id) DO UPDATE SET is_created = t.is_created RETURNING name, is_created
+"""
+_ADOPT = f"""
+INSERT INTO segment_pulsar_topic (name)
+SELECT name FROM unnest(%(names)s::text[]) AS name WHERE starts_with(name, {_PREFIX}) ON CONFLICT DO NOTHING
+"""
+_MARK_UNUSED = """
+UPDATE segment_pulsar_topic SET unused_since = clock_timestamp() WHERE log_id IS NULL AND unused_since IS NULL
+"""
+_UNUSED = f"""
+SELECT name FROM segment_pulsar_topic t WHERE {_IN_NAMESPACE} AND unused_since <= {_CUTOFF}
+ORDER BY random() LIMIT %(limit)s
+"""
+_TRIMMED = f"""
+SELECT name FROM segment_pulsar_topic t JOIN segment_log l USING (log_id)
+WHERE {_IN_NAMESPACE} AND t.is_created AND l.start_offset > t.swept_offset AND (
+    SELECT count(*) <= {FLOORS_PER_WINDOW} AND coalesce(max(recorded_at) <= {_CUTOFF}, true)
+    FROM segment_pulsar_floor f WHERE f.name = t.name)
+ORDER BY random() LIMIT %(limit)s
+"""
+_FLOORS = f"""
+SELECT * FROM (
+    SELECT DISTINCT ON (name) name, ledger_id, entry_id FROM segment_pulsar_floor t
+    WHERE {_IN_NAMESPACE} AND recorded_at <= {_CUTOFF} ORDER BY name, ledger_id DESC, entry_id DESC
+) AS highest ORDER BY random() LIMIT %(limit)s
+"""
+_DELETE_FLOORS = """
+DELETE FROM segment_pulsar_floor
+WHERE name = %(topic)s AND (ledger_id, entry_id) <= (%(ledger_id)s, %(entry_id)s)
+"""
+_STORED_BYTES = """
+SELECT coalesce(sum(
+    (SELECT coalesce(b.end_entry_bytes, 0) FROM segment_batch b
+     WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
+  - (SELECT coalesce(b.end_entry_bytes, 0) - coalesce(b.entry_bytes, 0) FROM segment_batch b
+     WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)), 0)::bigint
+FROM segment_pulsar_topic JOIN segment_log l USING (log_id)
+WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY (%(incarnations)s::bigint[])
+"""
+
+
+class SegmentTopic(NamedTuple):
+    name: str
+    is_created: bool
+
+
+class Floor(NamedTuple):
+    """No batch refers to an entry of the topic before this one, and none ever will."""
+
+    topic: str
+    ledger_id: int
+    entry_id: int
+
+
+def register(key: SegmentKey, namespace: str) -> SegmentTopic | None:
+    """Return a segment's topic, naming it on first use. Return None if the segment accepts no appends."""
+    _query(_CREATE_IDENTITY, id=secrets.token_hex(8))
+    # A restored database reuses incarnations and segment ids, so those do not make a name unique.
+    rows = _query(
+        _REGISTER,
+        namespace=namespace,
+        incarnation=key.incarnation,
+        segment_id=key.segment_id,
+        suffix=secrets.token_hex(6),
+    )
+    return SegmentTopic(*rows[0]) if rows else None
+
+
+def has_topics() -> bool:
+    return bool(_query("SELECT 1 FROM segment_pulsar_topic LIMIT 1"))
+
+
+def mark_created(topic: str) -> None:
+    _query("UPDATE segment_pulsar_topic SET is_created = true WHERE name = %(topic)s", topic=topic)
+
+
+def mark_unused(namespace: str, existing: Sequence[str]) -> None:
+    """Start the backup window of each of this installation's topics that no segment uses."""
+    _query(_ADOPT, namespace=namespace, names=list(existing))
+    _query(_MARK_UNUSED)
+
+
+def find_unused(namespace: str, *, age_seconds: float, limit: int) -> list[str]:
+    return [name for (name,) in _query(_UNUSED, namespace=namespace, age_seconds=age_seconds, limit=limit)]
+
+
+def delete(topic: str) -> None:
+    _query("DELETE FROM segment_pulsar_topic WHERE name = %(topic)s", topic=topic)
+
+
+def find_trimmed(namespace: str, *, window_seconds: float, limit: int) -> list[str]:
+    """Return topics that are due for a new floor, because their segment was trimmed."""
+    age_seconds = window_seconds / FLOORS_PER_WINDOW
+    return [name for (name,) in _query(_TRIMMED, namespace=namespace, age_seconds=age_seconds, limit=limit)]
+
+
+def raise_floor(limit: Floor) -> None:
+    """Raise a topic's floor to the lowest entry that a batch refers to, or to `limit` if there is none."""
+    _query("SELECT segment_raise_floor(%(topic)s, %(ledger_id)s, %(entry_id)s)", **limit._asdict())
+
+
+def find_floors(namespace: str, *, age_seconds: float, limit: int) -> list[Floor]:
+    """Return each topic's highest floor that has this age and has not been applied in Pulsar."""
+    return [Floor(*row) for row in _query(_FLOORS, namespace=namespace, age_seconds=age_seconds, limit=limit)]
+
+
+def mark_applied(floor: Floor) -> None:
+    _query(_DELETE_FLOORS, **floor._asdict())
+
+
+def stored_bytes(incarnations: Sequence[int] | None = None) -> int:
+    """Return the size of the retained batches that these topics (default: all) have in Pulsar."""
+    return int(_query(_STORED_BYTES, incarnations=incarnations)[0][0])
+
+
+def release_connection() -> None:
+    """Return this thread's database connection to the pool, before a wait for Pulsar."""
+    if not connection.in_atomic_block:
+        connection.close()
+
+
+def _query(statement: str, **values: Any) -> list[tuple[Any, ...]]:
+    with connection.cursor() as cursor:
+        cursor.execute(statement, values)
+        return cursor.fetchall() if cursor.description else []

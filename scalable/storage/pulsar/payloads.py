@@ -1,0 +1,149 @@
+"""Move the payloads of batches to and from Pulsar.
+
+The blocking functions release the thread's database connection while they wait. Inside a transaction they
+never wait. The event loop uses the coroutines, so that no service thread waits for Pulsar.
+"""
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent import futures
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from time import monotonic
+
+import msgspec
+from django.conf import settings
+from django.db import connection
+
+from scalable.domain.errors import PulsarUnavailable, ScalableError, StoredBatchLost
+from scalable.storage.base import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
+from scalable.storage.pulsar.catalog import release_connection
+from scalable.storage.pulsar.downloader import TIMED_OUT, Entries, Failure
+from scalable.storage.pulsar.session import get_session
+
+OPTIONAL_WAIT_SECONDS = 2.0
+OPTIONAL_PAUSE_SECONDS = 30.0
+_UNCONFIRMED = "it did not confirm a write in time"
+
+_is_optional = ContextVar("is_optional", default=False)
+_retained: ContextVar[Entries | None] = ContextVar("retained", default=None)
+
+
+def upload(request: AppendRequest) -> AppendRequest:
+    """Return the request with the locations of the batches that Pulsar stored. Raises PulsarUnavailable."""
+    if connection.in_atomic_block:
+        return request
+    release_connection()
+    try:
+        return get_session().uploader.start(request).result(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
+    except TimeoutError:
+        raise PulsarUnavailable(problem=_UNCONFIRMED) from None
+
+
+async def upload_async(request: AppendRequest) -> AppendRequest:
+    """Like `upload`, for the event loop."""
+    try:
+        async with asyncio.timeout(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS):
+            return await asyncio.wrap_future(get_session().uploader.start(request))
+    except TimeoutError:
+        raise PulsarUnavailable(problem=_UNCONFIRMED) from None
+
+
+def download(locations: Sequence[EntryLocation]) -> Entries:
+    """Read entries. Those that arrive too late are left out, and a retry finds them in the cache."""
+    retained = _retained.get()
+    entries = {} if retained is None else retained
+    known, downloads = _start([each for each in locations if not isinstance(entries.get(each), bytes)])
+    entries |= known
+    if downloads and not connection.in_atomic_block:
+        release_connection()
+        for done in _wait(downloads):
+            entries |= done.result()
+    return entries
+
+
+async def download_async(locations: Sequence[EntryLocation], *, timeout_seconds: float) -> Entries:
+    """Like `download`, for the event loop."""
+    entries, downloads = _start(locations)
+    if downloads:
+        finished, _ = await asyncio.wait(map(asyncio.wrap_future, downloads), timeout=timeout_seconds)
+        for done in finished:
+            entries |= done.result()
+    return entries
+
+
+@contextmanager
+def optional() -> Iterator[None]:
+    """Make reads give up early, for a caller that can do without them."""
+    token = _is_optional.set(True)
+    try:
+        yield
+    finally:
+        _is_optional.reset(token)
+
+
+@contextmanager
+def retain() -> Iterator[None]:
+    """Keep every entry that the block reads, so that a transaction in the block can read it again."""
+    token = _retained.set({})
+    try:
+        yield
+    finally:
+        _retained.reset(token)
+
+
+def find_locations(pages: Iterable[object]) -> list[EntryLocation]:
+    """Return the locations of the batches in those items that are a `ReadResult`."""
+    return [
+        batch.location
+        for page in pages
+        if isinstance(page, ReadResult)
+        for batch in page.batches
+        if batch.location
+    ]
+
+
+def get_payload(segment_id: int, batch: StoredBatch | ClaimedBatch, entries: Entries) -> bytes:
+    """Return a batch's payload. Raises PulsarUnavailable or StoredBatchLost."""
+    outcome = batch.payload if batch.location is None else entries.get(batch.location, TIMED_OUT)
+    if not isinstance(outcome, Failure):
+        return outcome
+    if outcome.is_lost:
+        raise StoredBatchLost(
+            segment_id=segment_id, offset=batch.base_offset, count=batch.count, problem=outcome.problem
+        )
+    raise PulsarUnavailable(problem=outcome.problem)
+
+
+def fill_page(segment_id: int, page: ReadResult, entries: Entries) -> ReadResult:
+    """Add the payloads. The page ends before an unreadable batch, or raises its error if it is the first."""
+    batches: list[StoredBatch] = []
+    for batch in page.batches:
+        try:
+            payload = get_payload(segment_id, batch, entries)
+        except ScalableError:
+            if not batches:
+                raise
+            return replace(page, batches=tuple(batches), next_offset=batch.base_offset)
+        batches.append(msgspec.structs.replace(batch, payload=payload, location=None))
+    return replace(page, batches=tuple(batches))
+
+
+def _start(locations: Sequence[EntryLocation]) -> tuple[Entries, list[futures.Future[Entries]]]:
+    try:
+        return get_session().downloader.start(locations) if locations else ({}, [])
+    except PulsarUnavailable as error:
+        return dict.fromkeys(locations, Failure(error.problem)), []
+
+
+def _wait(downloads: Sequence[futures.Future[Entries]]) -> set[futures.Future[Entries]]:
+    if not _is_optional.get():
+        return futures.wait(downloads, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS).done
+    session = get_session()
+    if monotonic() < session.slow_until:
+        return set()
+    done, late = futures.wait(downloads, OPTIONAL_WAIT_SECONDS)
+    if late:
+        session.slow_until = monotonic() + OPTIONAL_PAUSE_SECONDS
+    return done

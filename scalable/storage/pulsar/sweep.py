@@ -1,0 +1,64 @@
+"""Free the space of trimmed batches and deleted segments in Pulsar, once the backup window has passed."""
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from time import monotonic
+from typing import TypeVar
+
+from scalable.domain.errors import PulsarRefused, PulsarUnavailable, ScalableError
+from scalable.storage.pulsar import catalog
+from scalable.storage.pulsar.catalog import Floor
+from scalable.storage.pulsar.namespace import StorageNamespace
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+MAX_TOPICS = 1_000
+
+
+def sweep(namespace: StorageNamespace, *, window_seconds: float, step_seconds: float) -> None:
+    """Run each of the three steps for up to `step_seconds`. Repeated and concurrent sweeps are safe.
+
+    A failing topic does not stop the others. Its error is raised at the end.
+    """
+    name = namespace.name
+    catalog.release_connection()
+    catalog.mark_unused(name, namespace.list_topics())
+    trimmed = catalog.find_trimmed(name, window_seconds=window_seconds, limit=MAX_TOPICS)
+    errors = _run(partial(_raise_floor, namespace), trimmed, step_seconds)
+    floors = catalog.find_floors(name, age_seconds=window_seconds, limit=MAX_TOPICS)
+    errors += _run(partial(_apply_floor, namespace), floors, step_seconds)
+    unused = catalog.find_unused(name, age_seconds=window_seconds, limit=MAX_TOPICS)
+    errors += _run(partial(_delete, namespace), unused, step_seconds)
+    if errors:
+        raise errors[0]
+
+
+def _run(step: Callable[[T], None], items: Sequence[T], seconds: float) -> list[ScalableError]:
+    errors: list[ScalableError] = []
+    deadline = monotonic() + seconds
+    for item in items:
+        catalog.release_connection()
+        try:
+            step(item)
+        except (PulsarRefused, PulsarUnavailable) as error:
+            logger.warning("Could not free the space of %s: %s", item, error)
+            errors.append(error)
+        if monotonic() >= deadline:
+            break
+    return errors
+
+
+def _raise_floor(namespace: StorageNamespace, topic: str) -> None:
+    catalog.raise_floor(Floor(topic, *namespace.read_end(topic)))
+
+
+def _apply_floor(namespace: StorageNamespace, floor: Floor) -> None:
+    namespace.release_before(*floor)
+    catalog.mark_applied(floor)
+
+
+def _delete(namespace: StorageNamespace, topic: str) -> None:
+    namespace.delete_topic(topic)
+    catalog.delete(topic)

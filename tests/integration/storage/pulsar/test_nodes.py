@@ -1,0 +1,209 @@
+"""Clients of real nodes whose topics store their payloads in Pulsar."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import httpx
+import pytest
+
+from scalable.client import (
+    Admin,
+    AsyncProducer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    BatchLimits,
+    KeySharedConsumer,
+    Producer,
+    QueueConsumer,
+    StoredBatchLost,
+    StreamConsumer,
+    TransactionClient,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import redrive_subscription
+from scalable.utils.prepared import execute
+from tests.support.client.proxy import TcpProxy
+from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.pulsar import PulsarCluster
+from tests.support.pulsar_storage import WAIT_SECONDS, wait_until
+from tests.support.ws.peers import run_sync
+
+pytestmark = pytest.mark.slow
+
+TOPIC, OTHER = "public/default/orders", "public/default/other"
+MESSAGES = f"/admin/v2/scalable/{TOPIC}/messages"
+StartNode = Callable[..., LiveNode]
+
+
+@pytest.fixture
+def start_node(processes: ProcessFactory, pulsar_cluster: PulsarCluster, pulsar_namespace: str) -> StartNode:
+    return partial(
+        processes.node,
+        **pulsar_cluster.environment,
+        SCALABLE_PULSAR_NAMESPACE=pulsar_namespace,
+        SCALABLE_PULSAR_INLINE_BYTES="0",
+        SCALABLE_PULSAR_TIMEOUT_SECONDS=str(WAIT_SECONDS),
+    )
+
+
+def open_topic(admin: Admin, topic: str) -> None:
+    """Publish until the node has opened the Pulsar topic."""
+    before = admin.get_storage_policy(topic)["pulsarBytes"]
+
+    def is_open() -> bool:
+        admin.publish_messages(topic, [{"value": "warm-up"}])
+        return admin.get_storage_policy(topic)["pulsarBytes"] > before
+
+    wait_until(is_open)
+
+
+def create_topic(admin: Admin, topic: str) -> None:
+    admin.create_topic(topic)
+    admin.set_storage_policy(topic, "pulsar")
+    open_topic(admin, topic)
+    admin.create_subscription(topic, "stream", start="latest")
+    admin.create_subscription(topic, "queue", kind="QUEUE", start="latest")
+
+
+def receive(consumer: Any, count: int) -> list[bytes]:
+    return [consumer.receive(timeout_seconds=WAIT_SECONDS).value for _ in range(count)]
+
+
+def test_every_append_and_read_path(start_node: StartNode) -> None:
+    writer, reader = start_node(), start_node()
+    token = writer.admin_token
+    with Admin(writer.url, token) as admin:
+        create_topic(admin, f"{TOPIC}-queue-DLQ")
+        admin.create_subscription(
+            f"{TOPIC}-queue-DLQ",
+            redrive_subscription(TopicName.resolve(TOPIC), "queue"),
+            kind="QUEUE",
+            start="latest",
+        )
+        create_topic(admin, TOPIC)
+        admin.create_subscription(TOPIC, "keys", start="latest", key_shared=True)
+        inline_bytes = admin.get_storage_policy(TOPIC)["postgresBytes"]
+        with Producer(writer.url, TOPIC, token) as producer, TransactionClient(writer.url, token) as client:
+            first = producer.send("k", b"socket")
+            for value, headers in (("rest", {}), ("idempotent", {"Idempotency-Key": "one"})):
+                body = {"key": "k", "value": value}
+                httpx.post(
+                    writer.url + MESSAGES, json=body, headers=writer.headers | headers, timeout=WAIT_SECONDS
+                ).raise_for_status()
+            aborted = client.begin()
+            producer.send("k", b"aborted", transaction=aborted)
+            aborted.abort()
+            with client.transaction() as transaction:
+                producer.send("k", b"committed", transaction=transaction)
+            admin.publish_messages(f"{TOPIC}-queue-DLQ", [{"key": "k", "value": "redriven"}])
+            admin.redrive(TOPIC, "queue")
+            assert admin.get_storage_policy(TOPIC)["postgresBytes"] == inline_bytes
+            admin.remove_storage_policy(TOPIC)
+            producer.send("k", b"inline")
+            assert admin.get_storage_policy(TOPIC)["postgresBytes"] > inline_bytes
+
+    expected = [b"socket", b"rest", b"idempotent", b"committed", b"redriven", b"inline"]
+    consumers: dict[str, Any] = {"queue": QueueConsumer, "stream": StreamConsumer, "keys": KeySharedConsumer}
+    for subscription, kind in consumers.items():
+        with kind(reader.url, TOPIC, subscription, token) as consumer:
+            assert receive(consumer, len(expected)) == expected
+    with Admin(reader.url, token) as admin:
+        assert len(admin.peek(TOPIC, "stream")) == len(expected)
+        assert len(admin.browse_messages(TOPIC, key="k")["messages"]) == len(expected)
+
+    execute("UPDATE segment_batch SET checksum = checksum # 1 WHERE base_offset = %s", [first.offset + 1])
+    with StreamConsumer(reader.url, TOPIC, "stream", token) as stream:
+        assert receive(stream, 1) == [b"socket"]
+        with pytest.raises(StoredBatchLost):
+            receive(stream, 1)
+    with pytest.raises(StoredBatchLost), QueueConsumer(reader.url, TOPIC, "queue", token) as queue:
+        receive(queue, len(expected))
+
+
+def through(binary: TcpProxy, web: TcpProxy) -> dict[str, str]:
+    return {"PULSAR_URL": binary.url.replace("http", "pulsar"), "PULSAR_ADMIN_URL": web.url}
+
+
+async def test_hanging_broker_holds_no_thread_connection_or_delivery_attempt(
+    start_node: StartNode, pulsar_cluster: PulsarCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    def prepare(**environment: str) -> LiveNode:
+        writer = start_node()
+        with Admin(writer.url, writer.admin_token) as admin:
+            admin.create_topic(OTHER)
+            create_topic(admin, TOPIC)
+            admin.publish_messages(TOPIC, [{"key": "k", "value": "uncached"}])
+        writer.process.stop()
+        node = start_node(SCALABLE_EXECUTOR_THREADS="1", SCALABLE_REQUEST_CONNECTIONS="1", **environment)
+        with Admin(node.url, node.admin_token) as admin:
+            open_topic(admin, TOPIC)
+        return node
+
+    async with TcpProxy(pulsar_cluster.service_url) as binary, TcpProxy(pulsar_cluster.admin_url) as web:
+        node = await run_sync(prepare, **through(binary, web))
+        url, token = node.url, node.admin_token
+        binary.pause_responses()
+        web.pause_responses()
+        async with (
+            httpx.AsyncClient(base_url=url, headers=node.headers, timeout=WAIT_SECONDS) as http,
+            AsyncProducer(url, TOPIC, token, send_timeout_seconds=None) as producer,
+            AsyncProducer(url, OTHER, token) as other,
+            AsyncStreamConsumer(url, TOPIC, "stream", token) as stream,
+        ):
+            calls = [
+                asyncio.create_task(http.get(MESSAGES, params={"key": "k"})),
+                asyncio.create_task(http.post(MESSAGES, json={"value": "a"})),
+                asyncio.create_task(
+                    http.post(MESSAGES, json={"value": "b"}, headers={"Idempotency-Key": "b"})
+                ),
+            ]
+            send = asyncio.create_task(producer.send("k", b"c"))
+            async with AsyncQueueConsumer(url, TOPIC, "queue", token, ack_timeout_seconds=2):
+                await run_sync(wait_until, lambda: "Pulsar is unavailable" in caplog.text)
+            await other.send("k", b"unaffected")
+            assert (await http.post(MESSAGES.replace(TOPIC, OTHER), json={"value": "d"})).is_success
+            assert (await http.get("/readyz")).is_success
+            assert not any(task.done() for task in (send, *calls))
+
+            binary.resume_responses()
+            web.resume_responses()
+            await send
+            assert [response.status_code for response in await asyncio.gather(*calls)] == [200] * 3
+            assert (await stream.receive(timeout_seconds=WAIT_SECONDS)).value == b"uncached"
+            async with AsyncQueueConsumer(url, TOPIC, "queue", token) as queue:
+                while (message := await queue.receive(timeout_seconds=WAIT_SECONDS)).value != b"uncached":
+                    pass
+                assert message.deliveries == 1
+
+
+async def test_producer_retries_in_order_while_the_broker_is_down(
+    start_node: StartNode, pulsar_cluster: PulsarCluster
+) -> None:
+    def health() -> Any:
+        return next(each for each in admin.get_health()["components"] if each["kind"] == "pulsar")
+
+    values = [b"%d" % number for number in range(30)]
+    async with TcpProxy(pulsar_cluster.service_url) as binary, TcpProxy(pulsar_cluster.admin_url) as web:
+        node = await run_sync(start_node, SCALABLE_PULSAR_TIMEOUT_SECONDS="2", **through(binary, web))
+        url, token = node.url, node.admin_token
+        with Admin(url, token, retry_timeout_seconds=WAIT_SECONDS) as admin:
+            await run_sync(create_topic, admin, TOPIC)
+            async with (
+                httpx.AsyncClient(base_url=url, headers=node.headers, timeout=WAIT_SECONDS) as http,
+                AsyncProducer(
+                    url, TOPIC, token, limits=BatchLimits(max_records=2), send_timeout_seconds=None
+                ) as producer,
+            ):
+                binary.block("")
+                sends = [asyncio.create_task(producer.send("k", value)) for value in values[:20]]
+                rejected = await http.post(MESSAGES, json={"value": "rejected"})
+                assert (rejected.status_code, rejected.json()["code"]) == (503, "pulsar_unavailable")
+                await run_sync(wait_until, lambda: "Pulsar is unavailable" in health()["detail"])
+                binary.unblock_except()
+                await asyncio.gather(*sends, *(producer.send("k", value) for value in values[20:]))
+            await run_sync(wait_until, lambda: health()["status"] == "healthy")
+            assert len(await run_sync(admin.peek, TOPIC, "stream", count=100)) == len(values)
+        async with AsyncStreamConsumer(url, TOPIC, "stream", token) as stream:
+            assert [(await stream.receive(timeout_seconds=WAIT_SECONDS)).value for _ in values] == values

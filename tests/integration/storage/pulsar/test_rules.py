@@ -1,0 +1,239 @@
+"""The rules in docs/design/pulsar-storage.md, against a real broker."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from django.db import IntegrityError, transaction
+
+from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
+from scalable.metadata.peers.installation import get_installation
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.services.pulsar_storage import find_problem, sweep_storage
+from scalable.storage.base import AppendOutcome, AppendRequest, EntryLocation, ReadRequest, SegmentKey
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.pulsar import catalog, metrics, payloads
+from scalable.storage.pulsar.namespace import StorageNamespace
+from scalable.storage.pulsar.session import close_session
+from scalable.storage.validation import validate_batches
+from scalable.utils.prepared import execute
+from scalable.wire.records.batch import Record, encode_batch
+from tests.support.pulsar import PulsarCluster
+from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage, wait_until
+from tests.support.storage import batch, new_store, read_all, remove_store, sequences
+from tests.support.values import non_null
+
+storage = PostgresStorage()
+
+
+@pytest.fixture
+def key(pulsar_storage: UploadingStorage) -> SegmentKey:
+    return new_store(storage)
+
+
+@pytest.fixture
+def admin(pulsar_cluster: PulsarCluster) -> Iterator[PulsarAdmin]:
+    with pulsar_cluster.admin() as client:
+        yield client
+
+
+def request(key: SegmentKey, *batches: bytes) -> AppendRequest:
+    return AppendRequest(key.incarnation, validate_batches(key.segment_id, batches))
+
+
+def upload(key: SegmentKey, *numbers: int) -> AppendRequest:
+    return UploadingStorage().upload(request(key, *(batch(number, number + 1) for number in numbers)))
+
+
+def commit(uploaded: AppendRequest) -> AppendOutcome:
+    return storage.append_group([uploaded], wait="fully")[0]
+
+
+def locations(key: SegmentKey) -> list[EntryLocation | None]:
+    (page,) = storage.read_index(
+        incarnation=key.incarnation, requests=[ReadRequest(0, 0)], max_bytes=2**30, max_batches=100
+    )
+    return [each.location for each in non_null(page).batches]
+
+
+def topic_path(key: SegmentKey) -> str:
+    return f"persistent/{next(filter(None, locations(key))).topic}"
+
+
+def read_from_broker(key: SegmentKey) -> list[int]:
+    close_session(WAIT_SECONDS)
+    return sequences(storage, key)
+
+
+def held_entries(admin: PulsarAdmin, path: str) -> int:
+    stats = admin.get(f"{path}/stats", params={"getPreciseBacklog": True})
+    return int(stats["subscriptions"]["hold"]["msgBacklog"])
+
+
+def pass_backup_window() -> None:
+    execute("UPDATE segment_pulsar_floor SET recorded_at = recorded_at - interval '3 days'")
+    execute("UPDATE segment_pulsar_topic SET unused_since = unused_since - interval '3 days'")
+
+
+def test_seal_rejects_the_commit_but_leaves_the_pulsar_topic_open(key: SegmentKey) -> None:
+    commit(upload(key, 0))
+    storage.terminate(key)
+    late = upload(key, 1)
+    assert late.batches[0].location is not None
+    assert isinstance(commit(late), SegmentTerminated)
+    assert read_from_broker(key) == [0]
+
+
+def test_first_small_and_oversized_batches_stay_inline(key: SegmentKey, settings: Any) -> None:
+    commit(payloads.upload(request(key, batch(0, 1))))
+    upload(key, 0)
+    settings.SCALABLE_PULSAR_INLINE_BYTES = 1_000
+    sizes = [1, 2_000, 6 * 2**20]
+    batches = [encode_batch([Record("k", b"x" * size)], published_at_ms=0) for size in sizes]
+    commit(payloads.upload(request(key, *batches)))
+    assert [location is not None for location in locations(key)] == [False, False, True, False]
+    assert execute("SELECT base_offset FROM segment_batch WHERE payload IS NULL") == [(2,)]
+    assert catalog.stored_bytes([key.incarnation]) == len(batches[1])
+    close_session(WAIT_SECONDS)
+    assert [len(record.value or b"") for record in read_all(storage, key)] == [1, *sizes]
+    with pytest.raises(IntegrityError):
+        execute("UPDATE segment_batch SET payload = NULL")
+
+
+def test_namespace_keeps_every_entry(
+    key: SegmentKey, admin: PulsarAdmin, pulsar_namespace: str, settings: Any
+) -> None:
+    settings.SCALABLE_PULSAR_NAMESPACE = pulsar_namespace
+    namespace = f"namespaces/{pulsar_namespace}"
+    commit(upload(key, 0, 1))
+    assert f"{pulsar_namespace}/{get_installation().lineage_id}-{key.incarnation}-0-" in topic_path(key)
+    assert held_entries(admin, topic_path(key)) == 2
+    assert admin.get(f"{namespace}/autoTopicCreation")["allowAutoTopicCreation"] is False
+    wait_until(lambda: find_problem() is None)
+    admin.request("POST", f"{namespace}/messageTTL", json=600)
+    wait_until(lambda: "message_ttl" in (find_problem() or ""))
+    sweep_storage()
+    assert admin.get(f"{namespace}/messageTTL") == 0
+
+    admin.request("PUT", f"persistent/{pulsar_namespace}/orders", json={})
+    admin.request("POST", f"{namespace}/messageTTL", json=600)
+    with pytest.raises(PulsarNotConfigured, match="must not be shared"):
+        sweep_storage()
+    assert admin.get(f"{namespace}/messageTTL") == 600
+
+
+def test_reads_use_the_cache_then_a_reader_or_the_admin_api(key: SegmentKey) -> None:
+    def reads() -> list[float]:
+        return [metrics.READ_BATCHES.labels(source)._value.get() for source in ("cache", "reader", "admin")]
+
+    overtaken = upload(key, *range(10, 20))
+    upload(key, 99)
+    commit(upload(key, *range(10)))
+    commit(overtaken)
+    cache, reader, single = reads()
+    assert sequences(storage, key) == list(range(20))
+    assert reads() == [cache + 20, reader, single]
+    assert read_from_broker(key) == list(range(20))
+    assert reads()[1] > reader
+    assert reads()[2] == single
+    close_session(WAIT_SECONDS)
+    assert storage.read(key, offset=5, max_bytes=1, max_batches=1).batches[0].payload == batch(5, 6)
+    assert reads()[2] == single + 1
+
+
+@pytest.mark.parametrize(
+    ("damage", "problem"),
+    [("checksum = checksum # 1", "wrong checksum"), ("ledger_id = ledger_id - 1", "is missing")],
+)
+def test_unreadable_entry_ends_the_page_and_then_raises(key: SegmentKey, damage: str, problem: str) -> None:
+    commit(upload(key, 0, 1, 2))
+    execute(f"UPDATE segment_batch SET {damage} WHERE base_offset = 1")
+    close_session(WAIT_SECONDS)
+    page = storage.read(key, offset=0, max_bytes=10_000, max_batches=10)
+    assert ([each.payload for each in page.batches], page.next_offset) == ([batch(0, 1)], 1)
+    with pytest.raises(StoredBatchLost, match=f"offset 1 .*{problem}"):
+        storage.read(key, offset=1, max_bytes=10_000, max_batches=10)
+
+
+def test_trim_keeps_the_lowest_entry_and_an_append_in_flight(
+    key: SegmentKey, admin: PulsarAdmin, settings: Any
+) -> None:
+    settings.SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS = 0
+    in_flight, first, third, second = (upload(key, number) for number in (3, 0, 2, 1))
+    for uploaded in (first, second, third):
+        commit(uploaded)
+    path = topic_path(key)
+    storage.trim(key, before_offset=1, max_batches=10)
+    sweep_storage()
+    assert held_entries(admin, path) == 2
+    commit(in_flight)
+    assert locations(key)[-1] is None
+    assert read_from_broker(key) == [1, 2, 3]
+
+    storage.trim(key, before_offset=4, max_batches=10)
+    sweep_storage()
+    assert held_entries(admin, path) == 0
+    commit(upload(key, 4))
+    assert held_entries(admin, topic_path(key)) == 1
+
+
+def test_space_is_freed_only_after_the_backup_window(
+    key: SegmentKey, admin: PulsarAdmin, settings: Any
+) -> None:
+    namespace = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE)
+    commit(upload(key, 0))
+    path, first = topic_path(key), non_null(locations(key)[0])
+    close_session(WAIT_SECONDS)
+    admin.request("PUT", f"{path}/unload")  # Start another ledger.
+    commit(upload(key, 1))
+    storage.trim(key, before_offset=1, max_batches=10)
+    sweep_storage()
+    assert held_entries(admin, path) == 2
+    pass_backup_window()
+    sweep_storage()
+
+    def is_ledger_deleted() -> bool:
+        admin.request("POST", f"{path}/trim")
+        return first.ledger_id not in [
+            each["ledgerId"] for each in admin.get(f"{path}/internalStats")["ledgers"]
+        ]
+
+    wait_until(is_ledger_deleted)
+    assert read_from_broker(key) == [1]
+    remove_store(storage, key)
+    sweep_storage()
+    assert first.topic in namespace.list_topics()
+    pass_backup_window()
+    sweep_storage()
+    assert first.topic not in namespace.list_topics()
+    assert not catalog.has_topics()
+
+
+def test_topic_that_a_restored_database_lacks_is_replaced_and_swept(
+    key: SegmentKey, admin: PulsarAdmin, settings: Any
+) -> None:
+    settings.SCALABLE_PULSAR_BACKUP_WINDOW_SECONDS = 0
+    namespace = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE)
+    stale = upload(key, 0)
+    foreign = f"{namespace.name}/another-1-0-{'0' * 12}"
+    namespace.create_topic(foreign)
+    execute("DELETE FROM segment_pulsar_topic")
+    commit(stale)
+    commit(upload(key, 1))
+    sweep_storage()
+    assert [location is not None for location in locations(key)] == [False, True]
+    assert {foreign, non_null(stale.batches[0].location).topic} & set(namespace.list_topics()) == {foreign}
+    assert read_from_broker(key) == [0, 1]
+
+
+def test_database_transaction_never_waits_for_the_broker(key: SegmentKey, settings: Any) -> None:
+    settings.SCALABLE_PULSAR_CACHE_BYTES = 1
+    commit(upload(key, 0))
+    with transaction.atomic():
+        assert payloads.upload(request(key, batch(1, 2))).batches[0].location is None
+        with pytest.raises(PulsarUnavailable):
+            sequences(storage, key)
+    with payloads.retain():
+        sequences(storage, key)
+        with transaction.atomic():
+            assert sequences(storage, key) == [0]

@@ -1,0 +1,54 @@
+"""Helpers for tests that store payloads in Pulsar."""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from scalable.storage.base import AppendOutcome, AppendRequest, ClaimResult, LockWait, SegmentKey
+from scalable.storage.postgres.backend import PostgresStorage
+from scalable.storage.pulsar import payloads
+from scalable.storage.pulsar.session import get_session
+
+T = TypeVar("T")
+WAIT_SECONDS = 90
+
+
+def wait_until(poll: Callable[[], T]) -> T:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not (result := poll()):
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    return result
+
+
+class UploadingStorage(PostgresStorage):
+    """Adds the uploads and downloads that a node makes around appends and claims. No batch stays inline."""
+
+    def upload(self, request: AppendRequest) -> AppendRequest:
+        def is_uploaded() -> bool:
+            nonlocal request
+            request = get_session().uploader.start(request).result(WAIT_SECONDS)
+            inline = {batch.segment_id for batch in request.batches if batch.location is None}
+            stores = self.segment_stats(incarnation=request.incarnation) if inline else {}
+            return all(stores[segment_id].terminated for segment_id in inline & set(stores))
+
+        wait_until(is_uploaded)
+        return request
+
+    def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
+        return super().append_group([self.upload(request) for request in requests], wait=wait)
+
+    def claim(self, key: SegmentKey, **options: Any) -> ClaimResult:
+        result = super().claim(key, **options)
+        entries = payloads.download([batch.location for batch in result.batches if batch.location])
+        batches = [
+            replace(batch, payload=payloads.get_payload(key.segment_id, batch, entries))
+            for batch in result.batches
+        ]
+        return replace(result, batches=tuple(batches))
+
+
+def example_count(storage: object, count: int) -> int:
+    """Use fewer generated examples on Pulsar, where each of them creates topics."""
+    return count // 6 if isinstance(storage, UploadingStorage) else count
